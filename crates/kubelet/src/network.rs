@@ -1,7 +1,10 @@
 //! The CNI configuration of Skiff's own containerd: a bridge, IP addresses from the Node's pod CIDR, and host ports.
 //! kube-proxy masquerades, because it knows all cluster CIDRs; `pod-network` routes to other nodes.
 
+pub(crate) mod host_ports;
+
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 
 use component::informer::{Change, Informer};
@@ -11,14 +14,24 @@ use tokio::sync::watch;
 
 /// The pods' bridge.
 pub const BRIDGE: &str = "skiff-pods";
+/// Where another pod network installs its CNI configuration.
+pub const STANDARD_CONFIG_DIR: &str = "/etc/cni/net.d";
+/// Where another pod network installs its CNI plugins.
+pub const STANDARD_PLUGINS_DIR: &str = "/opt/cni/bin";
+/// The network's name, which plugins put into their rules and paths.
+const NAME: &str = "skiff";
+const CNI_VERSION: &str = "0.4.0";
 /// The file name, which sorts first.
 const FILE: &str = "10-skiff.conflist";
 
-/// Keeps `range` equal to the Node's `spec.podCIDR`. It is never unset.
+/// Keeps `range` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
 pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>) {
     own.on_change(move |change: Change<'_, Node>| {
         let spec = change.new.and_then(|node| node.spec.as_ref());
-        let given = spec.and_then(|spec| spec.pod_cidr.clone()).filter(|given| !given.is_empty());
+        let given = spec.and_then(|spec| {
+            let all = spec.pod_cidrs.as_ref().filter(|all| !all.is_empty());
+            all.map(|all| all.join(",")).or(spec.pod_cidr.clone()).filter(|given| !given.is_empty())
+        });
         range.send_if_modified(|known| {
             let news = given.is_some() && *known != given;
             if news {
@@ -29,12 +42,29 @@ pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>)
     });
 }
 
-/// The CNI configuration. `addresses` is the IPAM data directory; without `mtu` the kernel's default applies.
+/// A sandbox's addresses as a pod reports them: one per family, first that of the node's primary address. The runtime
+/// puts IPv4 first whatever the cluster prefers.
+pub(crate) fn order_pod_ips(sandbox: &[String], node: &[String]) -> Vec<String> {
+    let is_ipv6 = |text: &String| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
+    let primary = node.first().is_some_and(is_ipv6);
+    [primary, !primary]
+        .iter()
+        .filter_map(|ipv6| sandbox.iter().find(|ip| is_ipv6(ip) == *ipv6))
+        .cloned()
+        .collect()
+}
+
+/// The CNI configuration. `pod_cidr` has one CIDR per family, separated by a comma; `addresses` is the IPAM data
+/// directory; without `mtu` the kernel's default applies.
 #[must_use]
 pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
+    let cidrs = || pod_cidr.split(',').map(str::trim);
+    let ranges: Vec<_> = cidrs().map(|cidr| json!([{"subnet": cidr}])).collect();
+    let default = |cidr: &str| if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" };
+    let routes: Vec<_> = cidrs().map(|cidr| json!({"dst": default(cidr)})).collect();
     let mut config = json!({
-        "cniVersion": "0.4.0",
-        "name": "skiff",
+        "cniVersion": CNI_VERSION,
+        "name": NAME,
         "plugins": [
             {
                 "type": "bridge",
@@ -46,8 +76,8 @@ pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
                 "ipam": {
                     "type": "host-local",
                     "dataDir": addresses,
-                    "ranges": [[{"subnet": pod_cidr}]],
-                    "routes": [{"dst": "0.0.0.0/0"}],
+                    "ranges": ranges,
+                    "routes": routes,
                 },
             },
             {"type": "portmap", "capabilities": {"portMappings": true}, "snat": true},
@@ -73,6 +103,17 @@ pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Pat
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_dual_stack_pod_gets_an_address_and_a_default_route_in_each_family() {
+        let text = config("fd42::/64,10.42.7.0/24", None, Path::new("/addresses"));
+        let ipam = &serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["plugins"][0]["ipam"];
+        assert_eq!(ipam["ranges"], json!([[{"subnet": "fd42::/64"}], [{"subnet": "10.42.7.0/24"}]]));
+        assert_eq!(ipam["routes"], json!([{"dst": "::/0"}, {"dst": "0.0.0.0/0"}]));
+        let sandbox = ["10.42.7.2", "fd42::2", "fd42::3"].map(String::from);
+        assert_eq!(order_pod_ips(&sandbox, &["fd30::1".into()]), ["fd42::2", "10.42.7.2"]);
+        assert_eq!(order_pod_ips(&sandbox, &["192.0.2.1".into()]), ["10.42.7.2", "fd42::2"]);
+    }
 
     #[test]
     fn the_bridge_has_the_mtu_of_the_pod_network() {

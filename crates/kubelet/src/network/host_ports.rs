@@ -1,0 +1,277 @@
+//! Restores the hostPort rules of running pods after a firewall reload. The portmap plugin writes them once, when a
+//! sandbox is created; it is run again for each sandbox whose rules are incomplete.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use cri::messages::PodSandboxState;
+use host::ip_family::IpFamily;
+use host::iptables::{Backend, Iptables, TableMonitor};
+use host::process::{Command, LinuxRunner, ProcessError, Runner};
+use retry::Backoff;
+use serde_json::{Value, json};
+use tokio_util::task::TaskTracker;
+
+use crate::files;
+use crate::runtime::Runtime;
+
+const TABLE: &str = "nat";
+const RETRY: Backoff = Backoff::from_millis(500, 30_000);
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Runtime(#[from] cri::Error),
+    #[error(transparent)]
+    Program(#[from] ProcessError),
+    #[error("portmap failed: {0}")]
+    Plugin(String),
+    #[error("failed to read the allocated pod addresses: {0}")]
+    Addresses(#[from] std::io::Error),
+}
+
+/// A sandbox's addresses, and its port mappings as the plugin takes them.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct HostPorts {
+    addresses: Vec<IpAddr>,
+    mappings: Vec<Value>,
+}
+
+impl HostPorts {
+    /// Reads containerd's verbose information about a sandbox.
+    fn mappings(info: &Value) -> Vec<Value> {
+        let all = info.pointer("/config/port_mappings").and_then(Value::as_array).into_iter().flatten();
+        let mapping = |port: &Value| {
+            let protocol = match port["protocol"].as_u64() {
+                Some(1) => "udp",
+                Some(2) => "sctp",
+                _ => "tcp",
+            };
+            let (host, container) = (port["host_port"].as_u64()?, port["container_port"].as_u64()?);
+            let host_ip = port["host_ip"].as_str().unwrap_or_default();
+            Some(
+                json!({"hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": host_ip}),
+            )
+        };
+        all.filter_map(mapping).collect()
+    }
+
+    /// How many DNAT rules the sandbox has in a family.
+    fn rules(&self, family: IpFamily) -> usize {
+        if !self.addresses.iter().any(|address| IpFamily::of(*address) == family) {
+            return 0;
+        }
+        let applies = |host_ip: &str| host_ip.is_empty() || family.parse_address(host_ip).is_some();
+        let distinct: BTreeSet<String> = self
+            .mappings
+            .iter()
+            .filter(|mapping| applies(mapping["hostIP"].as_str().unwrap_or_default()))
+            .map(Value::to_string)
+            .collect();
+        distinct.len()
+    }
+}
+
+/// The number of DNAT rules by sandbox ID in a `nat` table. Rules that no packet reaches are not counted.
+fn installed(saved: &str) -> BTreeMap<&str, usize> {
+    let has = |chain: &str, end: &str| {
+        let start = format!("-A {chain} ");
+        saved.lines().filter(|line| line.starts_with(&start) && line.contains(end)).count()
+    };
+    let reachable = [
+        ("PREROUTING", "-j CNI-HOSTPORT-DNAT"),
+        ("OUTPUT", "-j CNI-HOSTPORT-DNAT"),
+        ("POSTROUTING", "-j CNI-HOSTPORT-MASQ"),
+        ("CNI-HOSTPORT-MASQ", "-j MASQUERADE"),
+        ("CNI-HOSTPORT-SETMARK", "-j MARK"),
+    ]
+    .into_iter()
+    .all(|(chain, end)| has(chain, end) > 0);
+    let owner = format!("name: \\\"{}\\\" id: \\\"", super::NAME);
+    let entries = saved.lines().filter(|line| line.starts_with("-A CNI-HOSTPORT-DNAT ")).filter_map(|line| {
+        let (id, _) = line.split_once(&owner)?.1.split_once('\\')?;
+        let (_, chain) = line.rsplit_once("-j ")?;
+        Some((id, if reachable { has(chain, "-j DNAT") } else { 0 }))
+    });
+    entries.collect()
+}
+
+/// Keeps the hostPort rules of Skiff's own pod network complete.
+pub(crate) struct HostPortRestorer {
+    pub runtime: Arc<dyn Runtime>,
+    /// The directory of CNI plugins.
+    pub plugins: PathBuf,
+    /// The IPAM plugin's allocations.
+    pub addresses: PathBuf,
+}
+
+impl HostPortRestorer {
+    /// Runs until it is dropped.
+    pub async fn run(self, tasks: TaskTracker) {
+        let mut monitor = match TableMonitor::start(TABLE, tasks) {
+            Ok(monitor) => monitor,
+            Err(error) => {
+                return tracing::warn!(%error, "hostPorts will not be restored after a firewall reload");
+            }
+        };
+        let (mut known, mut backoff, mut reported) = (BTreeMap::new(), RETRY, None);
+        loop {
+            let error = self.sync(&mut known).await.err().map(|error| error.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != reported) {
+                tracing::warn!(error, "failed to check or restore hostPort rules; retrying");
+            }
+            reported = error;
+            tokio::select! {
+                () = monitor.changed() => {}
+                () = backoff.wait(), if reported.is_some() => {}
+            }
+        }
+    }
+
+    /// `known` caches the ready sandboxes, whose ports and addresses never change.
+    async fn sync(&self, known: &mut BTreeMap<String, HostPorts>) -> Result<(), Error> {
+        let sandboxes = self.runtime.sandboxes(None).await?.into_iter();
+        let ready = sandboxes.filter(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
+        let ready: BTreeSet<String> = ready.map(|sandbox| sandbox.id).collect();
+        known.retain(|id, _| ready.contains(id));
+        for id in ready {
+            if !known.contains_key(&id) {
+                let ports = self.read(&id).await?;
+                known.insert(id, ports);
+            }
+        }
+        let mut outcome = Ok(());
+        for family in IpFamily::ALL {
+            if known.values().all(|ports| ports.rules(family) == 0) {
+                continue;
+            }
+            let saved = Iptables { backend: Backend::Default, family }.save(TABLE).await?;
+            let installed = installed(&saved);
+            // Read after the rules: a sandbox has its address from before its rules are added until they are removed.
+            let allocated = self.allocated()?;
+            for id in installed.keys().filter(|id| !allocated.contains(**id) && !known.contains_key(**id)) {
+                // Reloading saved rules brings back those of deleted pods, which hide a successor's.
+                outcome = outcome.and(self.remove(id).await);
+            }
+            for (id, ports) in known.iter() {
+                if installed.get(id.as_str()).copied().unwrap_or(0) < ports.rules(family) {
+                    outcome = outcome.and(self.restore(id, ports).await);
+                }
+            }
+        }
+        outcome
+    }
+
+    async fn read(&self, id: &str) -> Result<HostPorts, Error> {
+        let (info, status) = match tokio::try_join!(self.runtime.sandbox_info(id), self.runtime.sandbox(id)) {
+            Err(error) if error.is_not_found() => return Ok(HostPorts::default()),
+            both => both?,
+        };
+        let info: Value =
+            info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        // A sandbox on the host's network has no addresses, and so no rules.
+        let network = status.network.unwrap_or_default();
+        let addresses = [network.ip].into_iter().chain(network.additional_ips.into_iter().map(|one| one.ip));
+        let addresses = addresses.filter_map(|address| address.parse().ok()).collect();
+        Ok(HostPorts { addresses, mappings: HostPorts::mappings(&info) })
+    }
+
+    /// The IDs of the sandboxes that have an address.
+    fn allocated(&self) -> std::io::Result<BTreeSet<String>> {
+        let mut ids = BTreeSet::new();
+        for path in files::list(&self.addresses)? {
+            match std::fs::read_to_string(path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                text => ids.extend(text?.lines().next().map(str::to_owned)),
+            }
+        }
+        Ok(ids)
+    }
+
+    async fn restore(&self, id: &str, ports: &HostPorts) -> Result<(), Error> {
+        let added = self.portmap("ADD", id, ports).await;
+        // containerd stops a sandbox before it removes its rules. If that has begun, these may have come too late.
+        match self.runtime.sandbox(id).await {
+            Ok(status) if status.state() == PodSandboxState::SandboxReady => {
+                added.inspect(|()| tracing::info!(sandbox = id, "restored the hostPort rules of a pod"))
+            }
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => self.remove(id).await,
+        }
+    }
+
+    async fn remove(&self, id: &str) -> Result<(), Error> {
+        // The plugin finds the rules by the ID, but does nothing without any mapping.
+        let mappings = vec![json!({"hostPort": 9, "containerPort": 9, "protocol": "tcp"})];
+        self.portmap("DEL", id, &HostPorts { addresses: Vec::new(), mappings }).await
+    }
+
+    async fn portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
+        let entry = |address: &IpAddr| {
+            let (version, length) = IpFamily::of(*address).select(("4", 32), ("6", 128));
+            json!({"version": version, "address": format!("{address}/{length}")})
+        };
+        let addresses: Vec<Value> = ports.addresses.iter().map(entry).collect();
+        let config = json!({
+            "cniVersion": super::CNI_VERSION,
+            "name": super::NAME,
+            "type": "portmap",
+            "snat": true,
+            "runtimeConfig": {"portMappings": ports.mappings},
+            "prevResult": {"cniVersion": super::CNI_VERSION, "ips": addresses},
+        });
+        let mut command = Command::new(self.plugins.join("portmap")).stdin(config.to_string());
+        // The plugin requires a namespace and an interface, and uses neither.
+        let fixed = [("CNI_NETNS", "/dev/null"), ("CNI_IFNAME", "eth0"), ("CNI_NETNS_OVERRIDE", "true")];
+        let variables = [("CNI_COMMAND", verb), ("CNI_CONTAINERID", id)].into_iter().chain(fixed);
+        command.env.extend(variables.map(|(name, value)| (name.into(), value.into())));
+        command.env.insert("CNI_PATH".into(), self.plugins.clone().into());
+        let output = LinuxRunner.output(&command).await?;
+        match output.success() {
+            true => Ok(()),
+            false => Err(Error::Plugin(
+                String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" "),
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAVED: &str = r#"-A PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT
+-A OUTPUT -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT
+-A POSTROUTING -m comment --comment "CNI portfwd requiring masquerade" -j CNI-HOSTPORT-MASQ
+-A CNI-DN-1 -p tcp -m tcp --dport 8080 -j DNAT --to-destination 10.42.0.2:80
+-A CNI-HOSTPORT-DNAT -p tcp -m comment --comment "dnat name: \"skiff\" id: \"abc\"" -m multiport --dports 8080 -j CNI-DN-1
+-A CNI-HOSTPORT-MASQ -m mark --mark 0x2000/0x2000 -j MASQUERADE
+-A CNI-HOSTPORT-SETMARK -j MARK --set-xmark 0x2000/0x2000
+"#;
+
+    #[test]
+    fn a_sandbox_has_its_rules_only_if_no_line_is_missing() {
+        assert_eq!(installed(SAVED), BTreeMap::from([("abc", 1)]));
+        for line in SAVED.lines() {
+            assert_ne!(installed(&SAVED.replace(line, "")).get("abc"), Some(&1), "{line}");
+        }
+        assert!(installed(&SAVED.replace("skiff", "podman")).is_empty());
+    }
+
+    #[test]
+    fn a_mapping_applies_to_the_families_of_its_host_ip_and_of_the_pod() {
+        let info = json!({"config": {"port_mappings": [
+            {"container_port": 80, "host_port": 8080},
+            {"protocol": 1, "container_port": 53, "host_port": 53, "host_ip": "::1"},
+            {"container_port": 81},
+        ]}});
+        let mut ports =
+            HostPorts { addresses: vec![IpAddr::from([10, 42, 0, 2])], mappings: HostPorts::mappings(&info) };
+        assert_eq!(ports.mappings[1]["protocol"], "udp");
+        assert_eq!(IpFamily::ALL.map(|family| ports.rules(family)), [1, 0]);
+        ports.addresses.push("fd42::2".parse().unwrap());
+        assert_eq!(IpFamily::ALL.map(|family| ports.rules(family)), [1, 2]);
+    }
+}

@@ -19,7 +19,10 @@ impl NodeInfo {
         if is_host_network(pod) {
             return self.facts.addresses.clone();
         }
-        runtime.active().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
+        runtime
+            .active()
+            .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &self.facts.addresses))
+            .unwrap_or_default()
     }
 
     pub fn downward<'a>(&'a self, pod: &'a Pod, pod_ips: &'a [String]) -> Downward<'a> {

@@ -5,6 +5,7 @@
 
 pub mod difference;
 pub mod firewall;
+pub mod node;
 pub mod options;
 pub mod plan;
 #[cfg(test)]

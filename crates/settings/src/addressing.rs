@@ -7,6 +7,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::range::Range;
 use clap::Args;
 use controllers::node_ipam::check_apart;
+use host::ip_family::IpFamily;
+use host::network::NodeRanges;
 
 /// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
 const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
@@ -34,9 +36,45 @@ pub struct AddressingFlags {
 }
 
 impl AddressingFlags {
-    /// `--node-ip`, or the source address of the default route.
+    /// `--node-ip`, or the host's address in each family of the cluster's CIDRs, in their order.
     pub fn node_ips(&self) -> Vec<IpAddr> {
-        if self.node_ip.is_empty() { vec![host::system::primary_address()] } else { self.node_ip.clone() }
+        if !self.node_ip.is_empty() {
+            return self.node_ip.clone();
+        }
+        let given = if self.service_cidr.is_empty() { &self.cluster_cidr } else { &self.service_cidr };
+        let family = |range: &Range| if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
+        // The fallback reports why addresses cannot be listed.
+        let found =
+            given.iter().filter_map(|range| host::links::primary_address(family(range)).ok().flatten());
+        let found: Vec<IpAddr> = found.collect();
+        if found.is_empty() { vec![host::system::primary_address()] } else { found }
+    }
+
+    /// The node's address in the family of the primary Service CIDR, and so of the `kubernetes` Service; else its first.
+    pub fn api_server_ip(&self) -> IpAddr {
+        let (addresses, is_v4) = (self.node_ips(), self.service_cidrs()[0].is_v4());
+        addresses.iter().copied().find(|address| address.is_ipv4() == is_v4).unwrap_or(addresses[0])
+    }
+
+    /// Refuses a server address that cannot be the endpoint of an IPv6 `kubernetes` Service.
+    pub fn check_advertised(&self, address: IpAddr) -> Result<()> {
+        let primary = self.service_cidrs()[0];
+        ensure!(
+            primary.is_v4() || address.is_ipv6(),
+            "--service-cidr: the first CIDR, {primary}, is IPv6, but the server's address {address} is not; give the \
+             host an IPv6 address, set --node-ip or --advertise-address, or put the IPv4 CIDRs first"
+        );
+        Ok(())
+    }
+
+    /// What a node routes locally.
+    pub fn node_ranges(&self) -> NodeRanges {
+        let list = |ranges: Vec<Range>| ranges.iter().map(Range::to_string).collect::<Vec<_>>().join(",");
+        NodeRanges {
+            pods: list(self.cluster_cidrs()),
+            services: list(self.service_cidrs()),
+            local: self.cluster_dns(),
+        }
     }
 
     /// `--cluster-cidr`, or the default for each of the cluster's IP families.
@@ -82,6 +120,20 @@ impl AddressingFlags {
         one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
         one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
         let (pods, services, addresses) = (self.cluster_cidrs(), self.service_cidrs(), self.node_ips());
+        let families = |ranges: &[Range]| ranges.iter().map(Range::family).collect::<Vec<_>>().join(",");
+        ensure!(
+            families(&pods) == families(&services),
+            "--cluster-cidr ({}) and --service-cidr ({}) must have the same IP families, in the same order",
+            families(&pods),
+            families(&services)
+        );
+        for address in &self.cluster_dns {
+            let is_served = services.iter().any(|range| range.is_v4() == address.is_ipv4());
+            ensure!(
+                is_served,
+                "--cluster-dns: the cluster has no Service CIDR in the IP family of {address}"
+            );
+        }
         for pods in &pods {
             services.iter().try_for_each(|services| check_apart(pods, services)).context("--cluster-cidr")?;
         }

@@ -24,12 +24,13 @@ const NAME: &str = "skiff-cluster-settings";
 const COPY: &str = "agent/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
 /// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
-const SHARED: [&[&str]; 7] = [
+const SHARED: [&[&str]; 8] = [
     &["cluster-cidr"],
     &["service-cidr"],
     &["cluster-dns"],
     &["cluster-domain"],
     &["pod-network", "flannel-backend"],
+    &["flannel-ipv6-masq"],
     &["disable-kube-proxy"],
     &[STORAGE_PATH],
 ];
@@ -286,7 +287,7 @@ async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option
 }
 
 /// Returns only if the program cannot be run.
-fn restart() -> anyhow::Error {
+pub fn restart() -> anyhow::Error {
     let mut words = std::env::args_os();
     let program = PathBuf::from(words.next().unwrap_or_default());
     let token: Vec<_> =

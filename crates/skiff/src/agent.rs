@@ -9,13 +9,14 @@ use component::identity::Identity;
 use component::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
-use host::network::NodeRanges;
 use host::nft::NftProgram;
 use join::agent::LocalNode;
 use kube_proxy::plan::Ranges;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
+use pod_network::node::NodeNetwork;
 use settings::cluster::Adoption;
+use settings::recorded::Recorded;
 use settings::registration::Writer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -45,15 +46,15 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let tasks = &base.tasks;
     let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
     lock.create()?;
-    let (pods, services, dns_address) = flags.node.single_stack()?;
-    let held = NodeRanges { pods: pods.clone(), services: services.clone(), local: vec![dns_address] };
-    // Before any component starts, so that no untranslated pod or Service packet leaves the node.
-    host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")?;
+    let (node, held) = (&flags.node, flags.node.addressing.node_ranges());
+    let ranges =
+        Ranges { unmasqueraded: node.backend.unmasqueraded(), ..Ranges::new(&held.pods, &held.services) };
+    let (mode, addresses) = (node.backend.mode(), node.addressing.node_ips());
+    let network =
+        NodeNetwork::prepare(node.name()?, mode, &addresses, held, kubelet::network::BRIDGE).await?;
 
     let mut components: JoinSet<Result<()>> = JoinSet::new();
-    let network = network_config(&flags.node).await?;
-    let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
-    let mut kubelet = kubelet_config(&flags.node, credentials.tls, mtu)?;
+    let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
     let dns = dns::NodeConfig {
         addresses: flags.node.addressing.cluster_dns(),
         domain: flags.node.cluster_domain.clone(),
@@ -76,32 +77,38 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         .network_policy
         .start(&mut components, proxy_context.clone(), flags.node.name()?, marker)
         .await?;
-    let link = network.underlay.link.clone();
+    let link = network.link.clone();
     components.spawn(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let (network_context, own) = (proxy_context.clone(), kubelet_context.client.clone());
-    components
-        .spawn(async move { pod_network::run(network_context, own, network).await.context("pod network") });
+    components.spawn(async move { network.run(network_context, own).await.context("pod network") });
     components.spawn(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
     components.spawn(async move { dns::run(dns_context, dns).await.context("DNS") });
-    let proxy = kube_proxy::Config {
-        node_name: flags.node.name()?,
-        mode: kube_proxy::ProxyMode::default(),
-        ipvs: kube_proxy::ipvs::Settings::default(),
-        ranges: Ranges { pods, services },
-        local_addresses: vec![dns_address],
-        health: Default::default(),
-    };
-    proxy.health.serve(None, &proxy_context);
-    kube_proxy::status::serve_proxy_mode(proxy.mode, &proxy_context);
-    let nft = Arc::new(NftProgram::new(tasks.clone()));
-    components.spawn(async move { kube_proxy::run(proxy_context, proxy, nft).await.context("kube-proxy") });
+    components.spawn(run_proxy(flags.node.clone(), ranges, proxy_context));
 
     let outcome = supervise(components, &shutdown).await;
     tasks.close();
     tasks.wait().await;
     outcome
+}
+
+async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component::Context) -> Result<()> {
+    let nft = Arc::new(NftProgram::new(context.tasks.clone()));
+    if node.disable_kube_proxy {
+        return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
+    }
+    let proxy = kube_proxy::Config {
+        node_name: node.name()?,
+        mode: kube_proxy::ProxyMode::default(),
+        ipvs: kube_proxy::ipvs::Settings::default(),
+        ranges,
+        local_addresses: node.addressing.cluster_dns(),
+        health: Default::default(),
+    };
+    proxy.health.serve(None, &context);
+    kube_proxy::status::serve_proxy_mode(proxy.mode, &context);
+    kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
 }
 
 /// Applies what is known of the cluster's settings before the server is asked, and validates the result.
@@ -150,6 +157,10 @@ async fn credentials(
         adoption.refresh(&joined.client).await?;
         flags.node = adoption.flags()?;
         flags.node.addressing.check()?;
+        if flags.node.address() != node.address {
+            // The cluster's primary IP family has just been learned, and the certificates name the other address.
+            return Err(settings::cluster::restart());
+        }
         if flags.join.token.is_some() {
             installer::secrets::migrate_own_unit().await;
         }
@@ -182,13 +193,6 @@ async fn credentials(
     }))
 }
 
-/// The pod network uses the interface that has the node's address.
-async fn network_config(node: &NodeFlags) -> Result<pod_network::Config> {
-    let address = node.address();
-    let underlay = host::links::underlay(address).await.context("--node-ip")?;
-    Ok(pod_network::Config { node_name: node.name()?, mode: node.pod_network.mode(), underlay })
-}
-
 /// Refuses an invalid kubelet configuration before the node joins and writes its certificates.
 pub fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
     let tls = ServerTls {
@@ -197,10 +201,10 @@ pub fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
         client_ca_file: None,
         clients: Vec::new(),
     };
-    kubelet_config(node, tls, 0).map(drop)
+    kubelet_config(node, tls, None).map(drop)
 }
 
-fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kubelet::config::Config> {
+fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Result<kubelet::config::Config> {
     let address = node.address();
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
     config.node_ips = node.addressing.node_ips();
@@ -210,7 +214,8 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = node.addressing.cluster_dns();
     config.cgroup_root = node.cgroup_root.clone();
-    config.pod_mtu = Some(pod_mtu);
+    config.pod_mtu = pod_mtu;
+    config.external_cni = node.backend.mode().is_none();
     config.pod_logs_dir = Some(POD_LOGS.into());
     node.kubelet.apply(&mut config)?;
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));

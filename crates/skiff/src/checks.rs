@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Parser;
-use pod_network::options::PodNetwork;
+use pod_network::Mode;
 use preflight::{CheckConfigFlags, Node, Setup};
 
 use crate::cli::{self, Command, Flags};
@@ -61,8 +61,8 @@ fn node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
         service_cidrs: if knows_cidrs { flags.addressing.service_cidrs() } else { Vec::new() },
         cluster_domain: flags.cluster_domain.clone(),
         runtime_endpoint: flags.container_runtime_endpoint.clone(),
-        cni_plugins: Some(preflight::CNI_PLUGINS_DIR.into()),
-        vxlan: flags.pod_network != PodNetwork::Direct,
+        cni_plugins: flags.backend.mode().map(|_| preflight::CNI_PLUGINS_DIR.into()),
+        vxlan: flags.backend.mode().is_some_and(|mode| mode != Mode::Direct),
         kube_proxy: !flags.disable_kube_proxy,
         route_protocol: pod_network::plan::PROTOCOL,
     })

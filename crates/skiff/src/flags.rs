@@ -1,16 +1,15 @@
 //! Flags of `skiff server` and `skiff agent`. They have k3s's names where k3s has one.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use api_machinery::duration::parse_setting;
 use clap::Args;
 use datastore::DatastoreFlags;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use kubelet::options::{CloudNodeFlags, CredentialFlags};
-use pod_network::options::PodNetwork;
 use settings::addressing::AddressingFlags;
 use settings::packaged::PackagedFlags;
 use settings::recorded::Recorded;
@@ -112,9 +111,14 @@ pub struct NodeFlags {
     /// Parent cgroup of the pods' cgroups
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
-    /// Pod network backend
-    #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
-    pub pod_network: PodNetwork,
+    #[command(flatten)]
+    pub backend: pod_network::options::BackendFlags,
+    /// Do not run kube-proxy, so that another implementation can handle Services
+    #[arg(long)]
+    pub disable_kube_proxy: bool,
+    /// Directory for the volumes of the local-path StorageClass; defaults to DATA_DIR/storage
+    #[arg(long, value_name = "DIRECTORY")]
+    pub default_local_storage_path: Option<PathBuf>,
     #[command(flatten)]
     pub kubelet: kubelet::options::KubeletArgs,
     #[command(flatten)]
@@ -140,17 +144,6 @@ impl NodeFlags {
     /// The node's primary address.
     pub fn address(&self) -> IpAddr {
         self.addressing.node_ips()[0]
-    }
-
-    /// The pod CIDR, the Service CIDR and the DNS address of an IPv4 cluster.
-    pub fn single_stack(&self) -> Result<(String, String, Ipv4Addr)> {
-        let flags = &self.addressing;
-        match (&flags.cluster_cidrs()[..], &flags.service_cidrs()[..], &flags.cluster_dns()[..]) {
-            ([pods], [services], [IpAddr::V4(dns)]) if services.is_v4() => {
-                Ok((pods.to_string(), services.to_string(), *dns))
-            }
-            _ => bail!("--cluster-cidr, --service-cidr, --cluster-dns: only IPv4 is supported"),
-        }
     }
 }
 

@@ -145,7 +145,8 @@ struct ServerConfig {
 impl ServerConfig {
     fn of(flags: &ServerFlags) -> Result<ServerConfig> {
         flags.node.addressing.check()?;
-        flags.node.single_stack()?;
+        let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
+        flags.node.addressing.check_advertised(advertise_address)?;
         let service_cidr = flags.node.addressing.service_cidrs()[0];
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
@@ -161,7 +162,8 @@ impl ServerConfig {
         let elects = !flags.datastore.datastore_endpoint.is_empty();
         let config = apiserver::Config {
             service_cidr,
-            advertise_address: flags.serving.advertise_address(address),
+            secondary_service_cidr: flags.node.addressing.service_cidrs().get(1).copied(),
+            advertise_address,
             node_ports: flags.serving.service_node_port_range.clone(),
             port: flags.serving.https_listen_port,
             dns_addresses: flags.node.addressing.cluster_dns(),
@@ -178,7 +180,7 @@ impl ServerConfig {
         let names = Names {
             node_name: flags.node.name()?,
             hostname: host::system::machine().context("cannot read the hostname")?.hostname,
-            addresses: vec![address],
+            addresses: flags.node.addressing.node_ips(),
             service_address: service_cidr.nth(1),
             cluster_domain: flags.node.cluster_domain.clone(),
             extra: flags

@@ -1,7 +1,7 @@
 //! Which NetworkPolicies block a pod from a Service. Evaluates the same compiled policies that nodes enforce.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -25,7 +25,7 @@ struct Backend<'a> {
 struct Evaluator<'a> {
     view: &'a NetworkView,
     namespaces: NamespaceLabels,
-    pods: BTreeMap<Ipv4Addr, &'a PolicyPod>,
+    pods: BTreeMap<IpAddr, &'a PolicyPod>,
     dns: PolicyPod,
 }
 
@@ -53,8 +53,12 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
     let evaluator = Evaluator {
         view,
         namespaces: labels.collect(),
-        pods: view.pods.iter().filter_map(|pod| Some((pod.address()?, pod))).collect(),
-        dns: PolicyPod::cluster_dns(Ipv4Addr::UNSPECIFIED),
+        pods: view
+            .pods
+            .iter()
+            .flat_map(|pod| pod.addresses().iter().map(move |address| (*address, pod)))
+            .collect(),
+        dns: PolicyPod::cluster_dns([0_u8; 4]),
     };
     let mut clients: Vec<_> = view.pods.iter().filter(|pod| !is_pod || key(&pod.metadata) == own).collect();
     let mut services: Vec<_> =
@@ -105,7 +109,7 @@ impl Evaluator<'_> {
             .filter(|(_, one)| one.conditions.as_ref().is_none_or(|state| state.ready != Some(false)));
         let ports = ready.flat_map(|(slice, one)| slice.ports.iter().flatten().map(move |port| (one, port)));
         let backends = ports.filter_map(|(endpoint, port)| {
-            let address: Ipv4Addr = endpoint.addresses.first()?.parse().ok()?;
+            let address: IpAddr = endpoint.addresses.first()?.parse().ok()?;
             let pod = self.pods.get(&address).copied();
             // Without the pods of that namespace, selectors cannot be evaluated.
             if pod.is_none()
@@ -124,11 +128,14 @@ impl Evaluator<'_> {
     }
 
     fn blocked(&self, client: &PolicyPod, backends: &[Backend<'_>], direction: Direction) -> Option<Cause> {
-        let from = Endpoint { address: client.address()?, pod: Some(client) };
         let egress_policies = self.isolating(client, Direction::Egress);
         let (mut names, mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut uncertain = false;
-        for backend in backends.iter().filter(|backend| backend.endpoint.address != from.address) {
+        for backend in backends {
+            let to = backend.endpoint.address;
+            let own = client.addresses().iter().find(|own| own.is_ipv4() == to.is_ipv4() && **own != to);
+            let Some(&address) = own else { continue };
+            let from = Endpoint { address, pod: Some(client) };
             let policies =
                 if direction == Direction::Egress { &egress_policies } else { &backend.ingress_policies };
             let connection = Connection { from, to: backend.endpoint, port: backend.port };

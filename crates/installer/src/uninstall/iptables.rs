@@ -1,11 +1,13 @@
-//! Removes the iptables chains that remain when all pods are gone: those of the portmap plugin, and of kube-proxy's
-//! iptables mode.
+//! Removes the iptables chains that remain when all pods are gone: those of the portmap plugin, those of kube-proxy's
+//! iptables mode, and those that let pod traffic through the host's firewall.
 
 use anyhow::{Context as _, Result};
-use host::iptables::removal;
+use host::ip_family::IpFamily;
+use host::iptables::{Iptables, removal};
 use host::process::{Command, LinuxRunner, Runner};
 use serde_json::Value;
 
+const TABLES: [&str; 3] = ["nat", "filter", "mangle"];
 const PREFIXES: [&str; 3] = ["CNI-HOSTPORT-", "KUBE-", "SKIFF-"];
 
 fn ours(chain: &str) -> bool {
@@ -14,20 +16,29 @@ fn ours(chain: &str) -> bool {
 
 /// Removes the chains. Does nothing on a host without iptables.
 pub async fn clean() -> Result<()> {
-    if !["/usr/sbin", "/sbin", "/usr/bin"]
-        .iter()
-        .any(|directory| std::path::Path::new(directory).join("iptables-save").exists())
-    {
+    let mut removed = false;
+    for (family, table) in IpFamily::ALL.into_iter().flat_map(|family| TABLES.map(|table| (family, table))) {
+        if family == IpFamily::V6 && !std::path::Path::new("/proc/sys/net/ipv6").exists() {
+            continue;
+        }
+        for iptables in Iptables::in_use(family, table) {
+            let saved =
+                iptables.save(table).await.with_context(|| format!("cannot list {}", iptables.name()))?;
+            if let Some(script) = removal(&saved, ours) {
+                iptables
+                    .restore(&script)
+                    .await
+                    .with_context(|| format!("cannot remove {} chains", iptables.name()))?;
+                removed = true;
+            }
+        }
+    }
+    if !removed {
         return Ok(());
     }
-    let runner = LinuxRunner;
-    let saved = runner.run(&Command::new("iptables-save")).await.context("cannot list iptables")?;
-    let Some(script) = removal(&String::from_utf8_lossy(&saved.stdout), ours) else { return Ok(()) };
-    let restore = Command::new("iptables-restore").args(["--noflush"]).stdin(script);
-    runner.run(&restore).await.context("cannot remove iptables chains")?;
     // The programs above leave tables without rules behind, also for IPv6.
     for family in ["ip", "ip6"] {
-        for table in ["nat", "filter", "mangle"] {
+        for table in TABLES {
             drop_if_empty(family, table).await?;
         }
     }

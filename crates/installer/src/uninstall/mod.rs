@@ -39,8 +39,8 @@ pub struct UninstallFlags {
     /// The installation's --cgroup-root
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
-    /// CIDR of pod IPs
-    #[arg(long, default_value = "10.42.0.0/16")]
+    /// CIDRs of pod IPs, separated by commas
+    #[arg(long, default_value = "10.42.0.0/16,fd00:42::/56")]
     pub cluster_cidr: String,
     /// Keep the data directory, including images and the store
     #[arg(long)]
@@ -143,16 +143,13 @@ async fn containers(data_dir: &Path) -> Result<()> {
         .context("cannot list pod sandboxes")?
         .items;
     for pod in &pods {
-        let pod_sandbox_id = pod.id.clone();
-        client
-            .stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id })
-            .await
-            .context("cannot stop a pod sandbox")?;
-        let pod_sandbox_id = pod.id.clone();
-        client
-            .remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id })
-            .await
-            .context("cannot remove a pod sandbox")?;
+        match remove_sandbox(&client, &pod.id).await {
+            // Such plugins often need the API server, which is gone. The containers have stopped by then.
+            Err(error) if layout.has_external_cni() => {
+                tracing::warn!("{error:#}; its CNI plugin may leave state")
+            }
+            removed => removed?,
+        }
         logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
     }
     if !pods.is_empty() {
@@ -160,6 +157,13 @@ async fn containers(data_dir: &Path) -> Result<()> {
     }
     containerd.stop(running).await?;
     Ok(())
+}
+
+async fn remove_sandbox(client: &cri::Client, id: &str) -> Result<()> {
+    let stop = StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
+    client.stop_pod_sandbox(stop).await.context("cannot stop a pod sandbox")?;
+    let remove = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
+    client.remove_pod_sandbox(remove).await.map(drop).context("cannot remove a pod sandbox")
 }
 
 async fn cgroups(root: &str, driver: Driver) -> Result<()> {
@@ -174,9 +178,12 @@ async fn network(cluster_cidr: &str) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
     let own = links::all().await?.into_iter().filter(|link| link.name.starts_with(PREFIX));
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
-    match cluster_cidr.parse::<IpNet>() {
-        Ok(pods) => changes.push(Change::DeleteUnreachableRoute(pods.trunc())),
-        Err(_) => tracing::warn!(cluster_cidr, "invalid --cluster-cidr; its route is not removed"),
+    for cidr in cluster_cidr.split(',') {
+        match cidr.trim().parse::<IpNet>() {
+            Ok(IpNet::V6(_)) if !Path::new("/proc/sys/net/ipv6").exists() => {}
+            Ok(pods) => changes.push(Change::DeleteUnreachableRoute(pods.trunc())),
+            Err(_) => tracing::warn!(cidr, "invalid --cluster-cidr; its route is not removed"),
+        }
     }
     links::apply(changes).await?;
     let tables = host::process::run("nft", &["--json", "list", "tables"])

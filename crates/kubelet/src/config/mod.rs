@@ -82,6 +82,8 @@ pub struct Config {
     pub required_programs: Vec<PathBuf>,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
+    /// Skiff's own containerd uses the CNI configuration and plugins in the standard directories, and none is written.
+    pub external_cni: bool,
     /// `clusterDomain`
     pub cluster_domain: String,
     /// The cluster's DNS servers.
@@ -173,6 +175,7 @@ impl Config {
             containerd_additions: Default::default(),
             required_programs: Vec::new(),
             cni_plugins: "/usr/lib/cni".into(),
+            external_cni: false,
             cluster_domain: "cluster.local".to_owned(),
             cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],
             cgroup_root: "/".to_owned(),

@@ -68,7 +68,14 @@ impl Layout {
     /// The data directory of the `host-local` IPAM plugin.
     #[must_use]
     pub fn addresses(&self) -> PathBuf {
-        self.cni_config.with_file_name("addresses").join("skiff")
+        self.directory.with_file_name("cni").join("addresses/skiff")
+    }
+
+    /// Whether its configuration file names the standard CNI directory, as with another pod network.
+    #[must_use]
+    pub fn has_external_cni(&self) -> bool {
+        std::fs::read_to_string(self.config())
+            .is_ok_and(|text| text.contains(crate::network::STANDARD_CONFIG_DIR))
     }
 
     /// The file that identifies its process.

@@ -20,6 +20,8 @@ pub(crate) struct ContainerdManager {
     pub events: EventRecorder,
     pub paths: Paths,
     pub pod_mtu: Option<u32>,
+    /// Another pod network writes the CNI configuration.
+    pub external_cni: bool,
     pub workers: WorkerRegistry,
     /// The node's pod CIDR, once it is known.
     pub range: watch::Receiver<Option<String>>,
@@ -63,7 +65,7 @@ impl ContainerdManager {
     }
 
     fn write_network(&self) {
-        let Some(range) = self.range.borrow().clone() else { return };
+        let Some(range) = self.range.borrow().clone().filter(|_| !self.external_cni) else { return };
         let addresses = self.paths.agent_dir().join("cni/addresses");
         if let Err(error) =
             network::write(&self.containerd.layout().cni_config, &range, self.pod_mtu, &addresses)

@@ -127,6 +127,14 @@ impl Containerd {
         self
     }
 
+    /// Uses the CNI configuration and plugins that another pod network installs.
+    #[must_use]
+    pub fn with_external_cni(mut self) -> Self {
+        self.layout.cni_config = crate::network::STANDARD_CONFIG_DIR.into();
+        self.facts.cni_plugins = crate::network::STANDARD_PLUGINS_DIR.into();
+        self
+    }
+
     /// Adds the user's registry settings and drop-ins.
     #[must_use]
     pub fn with_additions(mut self, additions: ContainerdAdditions) -> Self {

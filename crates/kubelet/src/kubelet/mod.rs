@@ -24,6 +24,7 @@ use crate::containerd::{Containerd, ContainerdError};
 use crate::eviction::{self, Conditions};
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
+use crate::network::host_ports::HostPortRestorer;
 use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
 use crate::paths::POD_RESOURCES_DIR;
@@ -89,6 +90,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
             let (program, plugins) = (config.containerd.clone(), config.cni_plugins.clone());
             let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
             let containerd = containerd.with_additions(config.containerd_additions.clone());
+            let containerd = if config.external_cni { containerd.with_external_cni() } else { containerd };
             (containerd.layout().socket.clone(), Some(containerd.with_cgroups_by(config.cgroup_driver)))
         }
     };
@@ -192,8 +194,19 @@ impl Kubelet {
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         let (paths, pod_mtu, workers) = (self.config.paths(), self.config.pod_mtu, self.workers.clone());
-        let events = self.events.clone();
-        let manager = ContainerdManager { containerd, events, paths, pod_mtu, workers, range, ready };
+        let (events, external_cni) = (self.events.clone(), self.config.external_cni);
+        if !external_cni {
+            let (runtime, plugins) = (self.runtime.clone(), self.config.cni_plugins.clone());
+            let restorer = HostPortRestorer { runtime, plugins, addresses: containerd.layout().addresses() };
+            let (mut imported, tasks) = (imported.clone(), self.context.tasks.clone());
+            self.spawn(async move {
+                if imported.wait_for(|done| *done).await.is_ok() {
+                    restorer.run(tasks).await;
+                }
+            });
+        }
+        let manager =
+            ContainerdManager { containerd, events, paths, pod_mtu, external_cni, workers, range, ready };
         self.spawn(manager.run(self.context.shutdown.clone()));
         imported
     }

@@ -101,7 +101,11 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     if is_host_network(inputs.pod) {
         return inputs.node.addresses.clone();
     }
-    let now = inputs.runtime.active().map(|sandbox| sandbox.ips.clone()).unwrap_or_default();
+    let now = inputs
+        .runtime
+        .active()
+        .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
+        .unwrap_or_default();
     let ending = inputs.memory.ending_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
     if now.is_empty() && ending {
         return old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect();

@@ -32,7 +32,7 @@ pub async fn run(flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<(
         mode: flags.proxy_mode,
         ipvs: flags.ipvs.clone().settings(),
         ranges: ranges(&flags, &context.client).await?,
-        local_addresses: flags.cluster_dns.into_iter().collect(),
+        local_addresses: flags.cluster_dns.into_iter().map(Into::into).collect(),
         health: Default::default(),
     };
     config.health.serve(Some(listener), &context);
@@ -60,7 +60,7 @@ async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges>
         }
         _ => service_range(client).await?,
     };
-    Ok(Ranges { pods, services })
+    Ok(Ranges::new(pods, services))
 }
 
 /// The IPv4 range of the default ServiceCIDR.

@@ -33,7 +33,7 @@ impl NodeNetwork {
         let held = NodeRanges {
             pods: self.cluster_cidr.clone(),
             services: self.service_cluster_ip_range.clone(),
-            local: vec![self.cluster_dns],
+            local: vec![self.cluster_dns.into()],
         };
         host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")
     }

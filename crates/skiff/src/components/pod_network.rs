@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use component::options::BaseContext;
 use kubelet::options::node_name;
+use pod_network::firewall;
 use pod_network::options::PodNetwork;
 use tokio_util::sync::CancellationToken;
 
@@ -45,11 +46,17 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
         node_name: node_name(flags.hostname_override.as_deref())?,
         mode: flags.pod_network.mode(),
         underlay: host::links::underlay(address).await.context("--node-ip")?,
+        secondary: None,
     };
     let mtu = pod_network::pod_mtu(config.mode, &config.underlay);
     tracing::info!(mtu, "the kubelet's --network-plugin-mtu must not exceed this MTU");
     let mut components = tokio::task::JoinSet::new();
     flags.network_policy.start(&mut components, context.clone(), config.node_name.clone(), None).await?;
+    let families = [host::ip_family::IpFamily::of(address)].into();
+    let firewall =
+        firewall::Config { bridge: kubelet::network::BRIDGE, families, services: vec![], dns: vec![] };
+    let firewall = firewall::run(context.clone(), firewall);
+    components.spawn(async move { firewall.await.context("firewall") });
     let network = pod_network::run(context.clone(), own, config);
     components.spawn(async move { network.await.context("pod network") });
     let outcome = supervise(components, &shutdown).await;

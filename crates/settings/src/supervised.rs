@@ -46,7 +46,7 @@ pub fn is_setting(name: &str) -> bool {
 }
 
 /// A hash of everything that an agent reads only at its start. `derived` is what it gets from the machine or the server.
-pub fn fingerprint(program: &Path, arguments: &[OsString], derived: &[String]) -> String {
+pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], derived: &[String]) -> String {
     let mut hash = Fingerprint(Sha256::new());
     let binary =
         program.metadata().ok().map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
@@ -63,6 +63,7 @@ pub fn fingerprint(program: &Path, arguments: &[OsString], derived: &[String]) -
         }
     }
     IMPLICIT_FILES.iter().for_each(|path| hash.add_files(Path::new(path), MAX_DEPTH));
+    hash.add_files(&data_dir.join("agent/etc"), MAX_DEPTH + 1);
     let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     variables.sort();
     for (name, value) in variables {
@@ -85,16 +86,26 @@ impl Fingerprint {
         self.0.update(value.as_ref().as_bytes());
     }
 
-    /// A file that cannot be read counts as missing; the agent reports it if it needs it.
+    /// Adds a regular file and returns its contents. An unreadable one counts as missing; the agent reports it.
+    fn add_file(&mut self, path: &Path) -> Option<Vec<u8>> {
+        if !path.is_file() || ["/dev", "/proc", "/sys"].iter().any(|special| path.starts_with(special)) {
+            return None;
+        }
+        let mut bytes = Vec::new();
+        std::fs::File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+        self.add(path);
+        self.add(OsStr::from_bytes(&bytes));
+        Some(bytes)
+    }
+
+    /// Adds a directory's files, or a file and those that it names, such as the CA in `registries.yaml`.
     fn add_files(&mut self, path: &Path, depth: usize) {
-        if path.is_file() {
-            let mut bytes = Vec::new();
-            if std::fs::File::open(path)
-                .and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes))
-                .is_ok()
-            {
-                self.add(path);
-                self.add(OsStr::from_bytes(&bytes));
+        if let Some(bytes) = self.add_file(path) {
+            let text = str::from_utf8(&bytes).unwrap_or_default();
+            let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+            let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', '=', '[', ']', '}']));
+            for named in words.filter(|word| word.starts_with('/')).take(MAX_ENTRIES) {
+                self.add_file(Path::new(named));
             }
         } else if depth > 0 {
             let entries = std::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
@@ -123,12 +134,23 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(path(name), text).expect("written");
         let config = OsString::from(format!("config={}", path("kubelet.yaml").display()));
         let arguments = [directory.path().into(), config];
-        let current = |address: &str| fingerprint(&path("skiff"), &arguments, &[address.to_owned()]);
+        let current =
+            |address: &str| fingerprint(&path("skiff"), directory.path(), &arguments, &[address.to_owned()]);
         let first = current("a");
         write("state", "1");
         assert_eq!(current("a"), first);
-        let mut seen = vec![first, current("b"), fingerprint(&path("skiff"), &[], &["a".to_owned()])];
-        for (name, text) in [("kubelet.yaml", "1"), ("kubelet.yaml", "2"), ("skiff", "1"), ("skiff", "22")] {
+        let mut seen =
+            vec![first, current("b"), fingerprint(&path("skiff"), directory.path(), &[], &["a".to_owned()])];
+        let named = format!("resolvConf: {}", path("resolv.conf").display());
+        std::fs::create_dir_all(path("agent/etc")).expect("created");
+        for (name, text) in [
+            ("kubelet.yaml", "1"),
+            ("kubelet.yaml", named.as_str()),
+            ("resolv.conf", "1"),
+            ("agent/etc/a.toml", "1"),
+            ("skiff", "1"),
+            ("skiff", "22"),
+        ] {
             write(name, text);
             assert!(!seen.contains(&current("a")), "{name}: {text}");
             seen.push(current("a"));

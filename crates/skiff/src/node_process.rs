@@ -32,7 +32,7 @@ impl AgentContext {
         let node = format!("{} {:?}", flags.node.name()?, flags.node.addressing.node_ips());
         let drop_ins = kubelet::options::RegistryFlags::drop_in_digest(&flags.node.data_dir);
         let derived = [node, drop_ins, self.log_level.clone(), self.connection.clone()];
-        Ok(supervised::fingerprint(&program_file()?, &flags.to_arguments(), &derived))
+        Ok(supervised::fingerprint(&program_file()?, &flags.node.data_dir, &flags.to_arguments(), &derived))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api_machinery::range::Range;
+use host::resolv_conf::ResolvConf;
 
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, VXLAN_DEVICE};
@@ -38,8 +39,8 @@ pub async fn check(node: &Node) -> Vec<Finding> {
         }
         Err(error) => return vec![Finding::unknown(error.to_string())],
     }
-    let resolver = read("/etc/resolv.conf") + &read("/run/systemd/resolve/resolv.conf");
-    let servers = resolver.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    let resolver = read("/etc/resolv.conf") + "\n" + &read("/run/systemd/resolve/resolv.conf");
+    let servers = ResolvConf::parse(&resolver).name_servers.into_iter().map(|server| server.address);
     overlaps(node, &routes, &servers.collect::<Vec<_>>())
 }
 

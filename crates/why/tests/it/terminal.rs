@@ -9,13 +9,14 @@ fn every_field_is_escaped_in_text_and_json() {
     let text = || "é\u{1b}[2J\u{7}\r\u{8}\u{7f}\u{9b}\u{202e}\nforged".to_owned();
     let mut cause = Cause::default();
     (cause.objects, cause.what, cause.fix) = (vec![text()], text(), Some(text()));
+    cause.because = vec![cause.clone()];
     let explanation = Explanation {
         api_version: text(),
         kind: text(),
         namespace: text(),
         name: text(),
         state: text(),
-        causes: vec![Cause { because: vec![cause.clone()], ..cause }],
+        causes: vec![cause],
         unseen: vec![text()],
     };
     let object = explanation.to_object("default");

@@ -32,9 +32,15 @@ fn what_keeps_a_node_from_running_pods_is_reported_until_it_is_fixed() {
     until(30, "the port is taken", || cluster.try_inside("ss -Hltn 'sport = :10250' | grep -q .").is_ok());
     each_problem_has_a_remedy(&cluster, &programs);
 
-    cluster.start_skiff_with(&format!("PATH={}", programs.display()), "server.log", &cluster.server_arguments());
+    cluster.start_skiff_with(
+        &format!("PATH={}", programs.display()),
+        "server.log",
+        &cluster.server_arguments(),
+    );
     let log = || std::fs::read_to_string(cluster.state().join("server.log")).expect("a log");
-    until(60, "the agent's error is in the server's log", || log().contains("agent: the kubelet cannot listen"));
+    until(60, "the agent's error is in the server's log", || {
+        log().contains("agent: the kubelet cannot listen")
+    });
     assert!(log().contains("runc is not in PATH"), "{}", log());
     cluster.kill_nine(&format!("^{listener}"));
 
@@ -44,8 +50,12 @@ fn what_keeps_a_node_from_running_pods_is_reported_until_it_is_fixed() {
     cluster.inside(&format!("ln -s $(command -v runc) {}", programs.display()));
     cluster.kubectl("wait --for=condition=Ready node/skiff-node --timeout=60s");
 
-    let report = cluster.inside(&format!("{} check-config {}", binary().display(), cluster.server_arguments()));
-    assert!(report.contains("10250/tcp for the kubelet is held by the Skiff of this data directory"), "{report}");
+    let report =
+        cluster.inside(&format!("{} check-config {}", binary().display(), cluster.server_arguments()));
+    assert!(
+        report.contains("10250/tcp for the kubelet is held by the Skiff of this data directory"),
+        "{report}"
+    );
 }
 
 fn each_problem_has_a_remedy(cluster: &Cluster, programs: &Path) {
@@ -55,8 +65,14 @@ fn each_problem_has_a_remedy(cluster: &Cluster, programs: &Path) {
     );
     let config = cluster.state().join("config.yaml");
     std::fs::write(&config, "node-name: my_laptop\n").expect("written");
-    let check = format!("{} check-config --config {} -d {}", binary().display(), config.display(), cluster.data().display());
-    let report = cluster.try_inside(&format!("PATH={} {check}", programs.display())).expect_err("checks fail");
+    let check = format!(
+        "{} check-config --config {} -d {}",
+        binary().display(),
+        config.display(),
+        cluster.data().display()
+    );
+    let report =
+        cluster.try_inside(&format!("PATH={} {check}", programs.display())).expect_err("checks fail");
     let lines: Vec<&str> = report.lines().map(str::trim).collect();
     for problem in [
         "runc is not in PATH",
@@ -89,7 +105,9 @@ fn why_follows_the_context(cluster: &Cluster) {
         cluster.kubeconfig().display(),
         own.display()
     ));
-    let why = |arguments: &str| cluster.try_inside(&format!("{environment} {} why {arguments}", binary().display()));
+    let why = |arguments: &str| {
+        cluster.try_inside(&format!("{environment} {} why {arguments}", binary().display()))
+    };
     let pod = why("pod waits").expect("an explanation");
     assert!(pod.contains("its StorageClass absent does not exist"), "{pod}");
     let all = why("-A").expect("explanations");

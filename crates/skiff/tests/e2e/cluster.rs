@@ -75,10 +75,14 @@ pub struct Cluster {
 impl Cluster {
     /// A directory for a cluster. `None`, with a notice, if this machine cannot run one and the test is not required.
     pub fn place(name: &str) -> Option<Cluster> {
+        Cluster::at(repository().join("out/clusters").join(name))
+    }
+
+    fn at(root: PathBuf) -> Option<Cluster> {
         if !can_run_clusters() {
             return None;
         }
-        let cluster = Cluster { root: repository().join("out/clusters").join(name) };
+        let cluster = Cluster { root };
         cluster.skiff("delete").expect("nothing is left of an earlier run");
         Some(cluster)
     }
@@ -350,6 +354,34 @@ fn nothing_is_left_of_a_cluster() {
     cluster.skiff("delete").expect("deleted");
     assert_gone(&cluster, &namespaces);
     assert_eq!(traces(&cluster), before);
+}
+
+/// Each node mounts its own /tmp. An open handle keeps a killed node's network namespace, and so its link on the switch,
+/// as a busy kernel does for a moment.
+#[test]
+fn a_cluster_under_tmp_comes_back_when_all_nodes_are_killed_and_started_at_once() {
+    let root = tempfile::tempdir_in("/tmp").expect("a directory");
+    let Some(cluster) = Cluster::at(root.path().to_owned()) else { return };
+    cluster.skiff("create --nodes 2").expect("created");
+    let open = |process: &PathBuf| std::fs::File::open(process.join("ns/net")).expect("a namespace");
+    let _lingering: Vec<_> = processes(&cluster).1.iter().map(open).collect();
+    cluster.skiff("kill").expect("killed");
+    std::thread::scope(|scope| {
+        for words in ["start", "start node-2", "start"] {
+            let cluster = &cluster;
+            scope.spawn(move || cluster.skiff(words).expect("started"));
+        }
+    });
+    assert_eq!(
+        processes(&cluster).1.len(),
+        5,
+        "one switch, and an init process and its parent for each node"
+    );
+    for node in ["node-1", "node-2"] {
+        let health = format!("get --raw /api/v1/nodes/{node}/proxy/healthz");
+        until(120, "the kubelet responds", || cluster.kubectl(&health).is_ok());
+    }
+    cluster.must("wait --for=condition=Ready node --all --timeout=120s");
 }
 
 /// Starts creating a cluster and signals it once a file exists, which must stop it. Like Ctrl-C, INT goes to the

@@ -5,6 +5,7 @@ mod adopted;
 mod api;
 mod applications;
 mod bootstrap;
+mod checks;
 mod clients;
 mod cloud;
 mod cluster;

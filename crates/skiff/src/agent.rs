@@ -209,7 +209,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
     config.node_ips = node.addressing.node_ips();
     config.required_programs.extend((!node.disable_kube_proxy).then(|| "nft".into()));
-    config.default_pod = apiserver::default_pod;
+    (config.default_pod, config.validate_pod) = (apiserver::default_pod, apiserver::validate_pod);
     config.runtime_endpoint = node.container_runtime_endpoint.clone();
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = node.addressing.cluster_dns();

@@ -116,6 +116,8 @@ pub struct Config {
     pub pod_mtu: Option<u32>,
     /// Gives a static pod the API server's defaults. The kubelet does not know them itself.
     pub default_pod: fn(&mut serde_json::Value),
+    /// Validates a static pod as the API server would.
+    pub validate_pod: fn(serde_json::Value) -> Result<(), String>,
     /// What containers wait for once their sandbox has an address.
     pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
     /// A cloud controller manager initializes the node and sets its addresses. Until then the node is tainted.
@@ -192,6 +194,7 @@ impl Config {
             pod_cidr: None,
             pod_mtu: None,
             default_pod: |_| {},
+            validate_pod: |_| Ok(()),
             network_gate: None,
             external_cloud: false,
             provider_id: None,

@@ -203,6 +203,9 @@ impl PodWorker {
         if self.device_updates.is_some() {
             deps.devices.set_health_status(uid(&pod), &mut status);
         }
+        if let Some(eviction) = evicted.as_ref().filter(|_| runtime.has_running_containers()) {
+            eviction.delay_failure(&self.pod, &mut status);
+        }
         deps.dra.delay_terminal_phase(&self.pod, &mut status);
         self.report_crash_loops(&status);
         if !self.gone && !self.memory.deleted {

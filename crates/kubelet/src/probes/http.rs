@@ -20,6 +20,8 @@ use super::{Outcome, join, words};
 const MAX_BODY_BYTES: usize = 10 << 10;
 /// Requests for one probe, including those for redirects.
 const MAX_REQUESTS: usize = 10;
+/// Go's error for a server that does not speak TLS.
+const NOT_TLS: &str = "http: server gave HTTP response to HTTPS client";
 
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTarget {
@@ -147,9 +149,22 @@ pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
     }
 }
 
-/// Sends a hook's request and returns the response's status, whatever it is.
-pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<u16, String> {
-    get(target, limit).await.map(|response| response.status)
+/// Sends a hook's request; any status counts as success. As upstream, an HTTPS request to a plain HTTP server is repeated
+/// without TLS and without its `Authorization` header. Returns the note about that for an event.
+pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option<String>, String> {
+    let began = tokio::time::Instant::now();
+    let error = match get(target, limit).await {
+        Ok(_) => return Ok(None),
+        Err(error) if target.tls && error.ends_with(NOT_TLS) => error,
+        Err(error) => return Err(error),
+    };
+    let mut plain = HttpTarget { tls: false, ..target.clone() };
+    plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+    get(&plain, limit.saturating_sub(began.elapsed())).await.map_err(|_| error)?;
+    let address = join(&target.host, target.port);
+    Ok(Some(format!(
+        "request to HTTPS lifecycle hook {address} got HTTP response, retry with HTTP succeeded"
+    )))
 }
 
 async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, String> {
@@ -185,7 +200,14 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
     let config = component::connect::any_certificate().map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(Arc::new(config));
-    let stream = connector.connect(name, stream).await.map_err(|error| error.to_string())?;
+    let stream = connector.connect(name, stream).await.map_err(|error| {
+        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+                NOT_TLS.to_owned()
+            }
+            _ => error.to_string(),
+        }
+    })?;
     exchange(stream, target).await
 }
 
@@ -260,6 +282,36 @@ mod tests {
             let response = format!("HTTP/1.1 {head}\r\nContent-Length: 4\r\n\r\nbody");
             stream.write_all(response.as_bytes()).await.expect("sent");
         }
+    }
+
+    #[tokio::test]
+    async fn an_https_hook_falls_back_to_http_without_its_credentials() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let server = async {
+            let (mut handshake, _) = listener.accept().await.expect("a connection");
+            handshake.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("sent");
+            let ((mut stream, _), mut request) = (listener.accept().await.expect("a retry"), Vec::new());
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.expect("a request"));
+            }
+            stream.write_all(b"HTTP/1.1 500 Failed\r\nContent-Length: 0\r\n\r\n").await.expect("sent");
+            String::from_utf8(request).expect("text")
+        };
+        let headers = [("Authorization", "secret"), ("X-Kept", "kept")];
+        let headers = headers.map(|(name, value)| serde_json::json!({"name": name, "value": value}));
+        let get = serde_json::json!({"scheme": "HTTPS", "port": port, "httpHeaders": headers});
+        let target = HttpTarget::of(
+            &serde_json::from_value(get).expect("an action"),
+            "127.0.0.1",
+            port,
+            "kube-lifecycle",
+        );
+        let hook =
+            async { reach(&target, Duration::from_secs(600)).await.expect("reached").expect("a note") };
+        let (request, note) = tokio::join!(server, hook);
+        assert!(note.ends_with("retry with HTTP succeeded"), "{note}");
+        assert!(request.contains("kept") && !request.contains("secret"), "{request}");
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use crate::probes::{HttpTarget, port_number, reach};
 use crate::runtime::Runtime;
 
-/// Runs one hook to its end. The caller bounds its time.
+/// Runs one hook to its end. The caller bounds its time. Returns the note of a `LifecycleHTTPFallback` event, if one is due.
 pub(crate) async fn run(
     runtime: &dyn Runtime,
     container: &Container,
@@ -16,14 +16,14 @@ pub(crate) async fn run(
     pod_ip: &str,
     hook: &LifecycleHandler,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<Option<String>, String> {
     if let Some(exec) = &hook.exec {
         let cmd = exec.command.clone().unwrap_or_default();
         let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
         let request = ExecSyncRequest { container_id: container_id.to_owned(), cmd: cmd.clone(), timeout };
         let response = runtime.exec(request).await.map_err(|error| error.to_string())?;
         if response.exit_code == 0 {
-            return Ok(());
+            return Ok(None);
         }
         let said = String::from_utf8_lossy(&response.stderr).into_owned();
         return Err(format!("command '{}' exited with {}: {said}", cmd.join(" "), response.exit_code));
@@ -31,12 +31,11 @@ pub(crate) async fn run(
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
-        // Any HTTP status counts as success.
-        return reach(&target, limit).await.map(drop);
+        return reach(&target, limit).await;
     }
     if let Some(pause) = &hook.sleep {
         let wanted = Duration::from_secs(u64::try_from(pause.seconds).unwrap_or(0));
         tokio::time::sleep(wanted.min(limit)).await;
     }
-    Ok(())
+    Ok(None)
 }

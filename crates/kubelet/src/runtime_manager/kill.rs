@@ -48,7 +48,10 @@ impl RuntimeManager {
         };
         let run = hooks::run(self.runtime.as_ref(), &container, &kill.id, pod_ip, hook, kill.grace);
         match tokio::time::timeout(kill.grace, run).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(None)) => {}
+            Ok(Ok(Some(note))) => {
+                self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note)
+            }
             Ok(Err(detail)) => {
                 tracing::warn!(container = kill.name, detail, "preStop hook failed");
                 let note = "PreStopHook failed";

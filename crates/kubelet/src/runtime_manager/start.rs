@@ -154,6 +154,9 @@ impl RuntimeManager {
         let pod_ip = start.pod_ips.first().map(String::as_str).unwrap_or_default();
         let result =
             hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, Duration::from_secs(600)).await;
+        if let Ok(Some(note)) = &result {
+            self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note);
+        }
         let Err(detail) = result else { return Ok(()) };
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";

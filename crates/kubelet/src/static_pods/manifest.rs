@@ -1,6 +1,6 @@
 //! Parses static pod manifests.
 //!
-//! A pod gets the API server's defaults but not its validation. References to other API objects are rejected.
+//! A pod gets the API server's defaults and validation. References to other API objects are rejected.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -112,6 +112,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
     }
     fill(&mut pod, node);
     check(&pod)?;
+    (config.validate_pod)(serde_json::json!(pod))?;
     Ok(pod)
 }
 
@@ -203,6 +204,12 @@ mod tests {
             let error = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect_err(to);
             assert!(error.contains(detail), "{to}: {error}");
         }
+    }
+
+    #[test]
+    fn the_completed_pod_is_validated() {
+        let config = Config { validate_pod: |pod| Err(pod["metadata"]["name"].to_string()), ..config("n1") };
+        assert_eq!(parse(WEB.as_bytes(), &config, Timestamp::UNIX_EPOCH), Err("\"web-n1\"".to_owned()));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::lifecycle::REJECTED;
@@ -26,6 +26,15 @@ impl Eviction {
     pub fn rejection(reason: &str, message: &str) -> Self {
         let message = format!("{REJECTED}{message}");
         Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), disruption_target: false }
+    }
+
+    /// Keeps the reported phase of an evicted pod whose containers still run: once it is Failed, the scheduler reuses its
+    /// resources and controllers replace it. A node shutdown is reported at once, since it may not be possible later.
+    pub fn delay_failure(&self, reported: &Pod, status: &mut PodStatus) {
+        if self.reason == EVICTED {
+            let old = reported.status.clone().unwrap_or_default();
+            (status.phase, status.reason, status.message) = (old.phase, old.reason, old.message);
+        }
     }
 
     /// The pod with phase Failed and this reason, from which `lifecycle` derives its termination.

@@ -30,9 +30,9 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     outcome
 }
 
-/// Adds what other crates provide: API defaulting of static pods, and the NetworkPolicy gate.
+/// Adds what other crates provide: API defaulting and validation of static pods, and the NetworkPolicy gate.
 fn wired(mut config: kubelet::Config) -> kubelet::Config {
-    config.default_pod = apiserver::default_pod;
+    (config.default_pod, config.validate_pod) = (apiserver::default_pod, apiserver::validate_pod);
     config.network_gate = Some(standalone_gate());
     config
 }

@@ -49,3 +49,14 @@ async fn new_pods_are_rejected_under_node_pressure() {
     assert!(node.runtime.calls("start").is_empty() && node.runtime.calls("sandbox").is_empty());
     assert_eq!(node.events("Evicted"), ["The node had condition: [DiskPressure]. "]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_pod_is_failed_only_once_its_containers_have_stopped() {
+    let node = Node::new();
+    node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
+    let path = node.pod(json!({}), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    assert!(node.workers.evict("u", eviction(20)));
+    let status = node.status(&path, "failed", |status| status["phase"] == "Failed").await;
+    assert!(status.pointer("/containerStatuses/0/state/terminated").is_some(), "{status}");
+}

@@ -6,9 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use component::informer::{Change, Informer};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pod_rules::node_services::is_on_node_addresses;
 use tokio::sync::Notify;
 
+use crate::node_services::OwnAddresses;
 use crate::plan::ServiceName;
+use crate::proxier::ProxyMode;
 
 /// The current state of a Service whose object or EndpointSlices changed.
 pub struct Changed {
@@ -30,6 +33,7 @@ pub struct ChangeTracker {
 #[derive(Default)]
 struct Known {
     zone: Option<String>,
+    addresses: OwnAddresses,
     services: BTreeMap<ServiceName, Arc<Service>>,
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
     changed: BTreeSet<ServiceName>,
@@ -57,6 +61,26 @@ impl ChangeTracker {
                 this.changed.notify_one();
             }
         });
+    }
+
+    /// Follows the addresses of this proxy's node, on which `servicelb` load balancers are served.
+    pub fn follow_addresses(&self, own_node: &Informer<Node>, mode: ProxyMode) {
+        let this = self.clone();
+        own_node.on_change(move |change| {
+            let addresses = change.new.map(|node| OwnAddresses::of(node, mode)).unwrap_or_default();
+            let known = &mut *this.known();
+            if known.addresses != addresses {
+                known.addresses = addresses;
+                let affected = known.services.iter().filter(|(_, service)| is_on_node_addresses(service));
+                known.changed.extend(affected.map(|(name, _)| name.clone()));
+                this.changed.notify_one();
+            }
+        });
+    }
+
+    /// The node's addresses. Read them after [`Self::take`], like the zone.
+    pub fn addresses(&self) -> OwnAddresses {
+        self.known().addresses.clone()
     }
 
     /// The node's zone. Read it after [`Self::take`], so that it is at least as new as the changes.

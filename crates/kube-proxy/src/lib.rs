@@ -12,6 +12,7 @@ mod http;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
+pub mod node_services;
 pub mod options;
 pub mod plan;
 pub mod proxier;
@@ -21,6 +22,7 @@ pub mod status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use component::Api;
 use component::Context;
@@ -28,7 +30,7 @@ use component::informer::{Informer, Selection};
 use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use retry::Backoff;
 use tokio::sync::mpsc;
@@ -86,6 +88,8 @@ pub fn served_ranges(ranges: &Ranges, mode: ProxyMode) -> Result<Vec<Ranges>, Er
     }
 }
 
+/// How long the first sync waits for the Node if a Service needs its addresses.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
@@ -125,6 +129,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
     let fields = Some(format!("metadata.name={}", config.node_name));
     let own_node = start(&context, Selection { fields, ..Selection::default() });
     inputs.follow_zone(&own_node);
+    inputs.follow_addresses(&own_node, config.mode);
     let status = config.health.clone();
     own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
@@ -148,10 +153,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
         clock: context.clock.clone(),
     };
     let mut retry = proxy.reconcile(&inputs).await;
-    let synced = async {
-        services.synced().await;
-        slices.synced().await;
-    };
+    let synced = synced(&services, &slices, &own_node);
     tokio::pin!(synced);
     loop {
         tokio::select! {
@@ -166,6 +168,23 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
             () = until(retry) => proxy.invalidate(),
         }
         retry = proxy.reconcile(&inputs).await;
+    }
+}
+
+/// Returns when the first sync can start. Without the Node's addresses, it would remove the rules of `servicelb`.
+async fn synced(
+    services: &Informer<Service>,
+    slices: &Informer<EndpointSlice>,
+    own_node: &Informer<core::Node>,
+) {
+    services.synced().await;
+    slices.synced().await;
+    if services.list().iter().any(|service| pod_rules::node_services::is_on_node_addresses(service))
+        && tokio::time::timeout(NODE_TIMEOUT, own_node.synced()).await.is_err()
+    {
+        tracing::warn!(
+            "the Node is not known yet; load balancers on its addresses are not served until it is"
+        );
     }
 }
 
@@ -258,12 +277,13 @@ impl Proxy {
     fn take(&mut self, inputs: &ChangeTracker) {
         let services = inputs.take();
         self.node.zone = inputs.zone();
+        let own = inputs.addresses();
         let mut checks = BTreeMap::new();
         for stack in &mut self.stacks {
             self.node.family = stack.family;
             for changed in &services {
                 let part = match &changed.service {
-                    Some(service) => plan::plan(service, &changed.slices, &self.node),
+                    Some(service) => node_services::plan(service, &changed.slices, &self.node, &own),
                     None => ServicePlan::default(),
                 };
                 plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, part));

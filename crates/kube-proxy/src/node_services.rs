@@ -1,0 +1,137 @@
+//! Plans the Services that involve the node's own addresses: `servicelb` load balancers, and another DNS server at the
+//! cluster DNS address.
+
+use std::net::{IpAddr, UdpSocket};
+use std::ops::Deref;
+
+use k8s_openapi::api::core::v1::{self as core, LoadBalancerIngress, LoadBalancerStatus, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pod_rules::node_services::{has_serving_endpoint, is_granted, is_on_node_addresses};
+
+use crate::plan::{self, Frontend, FrontendType, Node, ServicePlan};
+use crate::proxier::ProxyMode;
+
+/// The addresses of this proxy's Node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnAddresses {
+    /// Its internal and external IPs.
+    all: Vec<IpAddr>,
+    /// Those that get rules.
+    served: Vec<IpAddr>,
+}
+
+impl OwnAddresses {
+    /// IPVS mode would assign an address that the node does not have, such as an external IP behind NAT, to a link,
+    /// and reject the node's connections to its other ports. Traffic for it arrives at the internal IP anyway.
+    pub fn of(node: &core::Node, mode: ProxyMode) -> Self {
+        let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        let listed = listed.filter(|one| ["InternalIP", "ExternalIP"].contains(&one.type_.as_str()));
+        let all: Vec<IpAddr> = listed.filter_map(|one| one.address.parse().ok()).collect();
+        let served =
+            all.iter().copied().filter(|address| mode != ProxyMode::Ipvs || is_local(*address)).collect();
+        Self { all, served }
+    }
+}
+
+/// Sends nothing. With `ip_nonlocal_bind`, only the `connect` fails for a foreign address.
+fn is_local(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
+}
+
+/// [`plan::plan`], with two exceptions:
+///
+/// - A `servicelb` Service is served on this node's addresses only, and only on the ports that it was granted. Other
+///   nodes' addresses get no rules, so they keep working in IPVS mode.
+/// - The Service with the cluster DNS address gets rules once it has a serving endpoint.
+pub fn plan(
+    service: &Service,
+    slices: &[impl Deref<Target = EndpointSlice>],
+    node: &Node,
+    own: &OwnAddresses,
+) -> ServicePlan {
+    let mut addresses =
+        service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip));
+    let is_replacement = addresses
+        .any(|text| text.parse::<IpAddr>().is_ok_and(|address| node.answered.contains(&address)))
+        && slices.iter().any(|slice| slice.address_type == node.family.name() && has_serving_endpoint(slice));
+    let without_dns = is_replacement.then(|| Node { answered: Vec::new(), ..node.clone() });
+    let node = without_dns.as_ref().unwrap_or(node);
+    if !is_on_node_addresses(service) {
+        return plan::plan(service, slices, node);
+    }
+    let entry =
+        |address: &IpAddr| LoadBalancerIngress { ip: Some(address.to_string()), ..Default::default() };
+    let mut here = service.clone();
+    here.status.get_or_insert_default().load_balancer =
+        Some(LoadBalancerStatus { ingress: Some(own.served.iter().map(entry).collect()) });
+    let mut planned = plan::plan(&here, slices, node);
+    for port in planned.ports.values_mut() {
+        port.frontends.retain(|frontend, access| match (frontend, access.reach) {
+            (Frontend::Address(_, protocol, number), FrontendType::LoadBalancer) => {
+                is_granted(service, &own.all, &protocol.name().to_ascii_uppercase(), i32::from(*number))
+            }
+            _ => true,
+        });
+    }
+    planned
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn frontends(service: Value, is_ready: bool, mode: ProxyMode) -> Vec<String> {
+        let addresses = json!([
+            {"type": "InternalIP", "address": "127.0.0.1"}, {"type": "ExternalIP", "address": "203.0.113.1"},
+        ]);
+        let own = OwnAddresses::of(&from_value(json!({"status": {"addresses": addresses}})).unwrap(), mode);
+        let endpoints = json!([{"addresses": ["10.42.0.7"], "conditions": {"ready": is_ready}}]);
+        let slice: EndpointSlice =
+            from_value(json!({"addressType": "IPv4", "endpoints": endpoints})).unwrap();
+        let node = Node { answered: vec![IpAddr::from([10, 43, 0, 10])], ..Node::default() };
+        let planned = plan(&from_value(service).unwrap(), &[&slice], &node, &own);
+        planned.ports.values().flat_map(|port| port.frontends.keys()).map(ToString::to_string).collect()
+    }
+
+    fn on_nodes(addresses: &[&str]) -> Value {
+        let entry = |address: &&str| json!({"ip": address, "ports": [{"port": 80, "protocol": "TCP"}]});
+        let condition = json!({
+            "type": "skiff.dev/ServiceLB", "status": "True", "reason": "Assigned", "message": "",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        });
+        json!({
+            "metadata": {"name": "web", "namespace": "shop"},
+            "spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "a", "port": 80}, {"name": "b", "port": 6443}]},
+            "status": {
+                "conditions": [condition],
+                "loadBalancer": {"ingress": addresses.iter().map(entry).collect::<Vec<_>>()},
+            },
+        })
+    }
+
+    #[test]
+    fn servicelb_gets_its_granted_ports_on_the_own_addresses_only() {
+        let (both, other) = (["203.0.113.1", "203.0.113.2"], ["203.0.113.2"]);
+        for (listed, mode, expected) in [
+            (&both[..], ProxyMode::Nftables, &["127.0.0.1:80/tcp", "203.0.113.1:80/tcp"][..]),
+            (&both[..], ProxyMode::Ipvs, &["127.0.0.1:80/tcp"][..]),
+            (&other[..], ProxyMode::Nftables, &[][..]),
+        ] {
+            let mut found = frontends(on_nodes(listed), true, mode);
+            found.retain(|frontend| !frontend.starts_with("10.43.0.9:"));
+            assert_eq!(found, expected, "{listed:?} {mode:?}");
+        }
+    }
+
+    #[test]
+    fn the_dns_address_gets_rules_once_its_service_has_a_ready_endpoint() {
+        let service = json!({
+            "metadata": {"name": "coredns", "namespace": "kube-system"},
+            "spec": {"clusterIP": "10.43.0.10", "ports": [{"port": 53, "protocol": "UDP"}]},
+        });
+        assert_eq!(frontends(service.clone(), false, ProxyMode::Nftables), [""; 0]);
+        assert_eq!(frontends(service, true, ProxyMode::Nftables), ["10.43.0.10:53/udp"]);
+    }
+}

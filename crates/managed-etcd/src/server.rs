@@ -54,13 +54,12 @@ fn situation(flags: &HaFlags, has_external_etcd: bool, files: &Files) -> Result<
 }
 
 impl HighAvailability {
-    /// Decides how to start, and contacts the server to join. Writes nothing. `None` if shutdown comes first.
-    pub async fn prepare(
-        flags: &HaFlags,
-        datastore: &DatastoreFlags,
-        data_dir: &Path,
-        base: BaseContext,
-    ) -> Result<Option<HighAvailability>> {
+    /// Validates the flags against the data directory, as [`Self::prepare`] does, without contacting a server.
+    pub fn validate(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<()> {
+        Self::decide(flags, datastore, data_dir).map(drop)
+    }
+
+    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<Start> {
         refuse_url_credentials(&flags.server).context("--server")?;
         let (files, token) = (Files::new(data_dir), flags.server_token()?);
         let start = plan::start(situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?);
@@ -76,6 +75,19 @@ impl HighAvailability {
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
         );
+        Ok(start)
+    }
+
+    /// Decides how to start, and contacts the server to join. Writes nothing. `None` if shutdown comes first.
+    pub async fn prepare(
+        flags: &HaFlags,
+        datastore: &DatastoreFlags,
+        data_dir: &Path,
+        base: BaseContext,
+    ) -> Result<Option<HighAvailability>> {
+        let start = Self::decide(flags, datastore, data_dir)?;
+        let (files, token, is_managed) =
+            (Files::new(data_dir), flags.server_token()?, start != Start::Unmanaged);
         let mut this = HighAvailability {
             program: if is_managed { process::program().await? } else { PathBuf::new() },
             learned: files.record()?.map(|record| record.learned).unwrap_or_default(),

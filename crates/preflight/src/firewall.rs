@@ -128,11 +128,14 @@ fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
     }
     let pods = setup.node.iter().flat_map(|node| &node.pod_cidrs).map(ToString::to_string);
     let mut pods = pods.filter(|cidr| !words.contains(&cidr.as_str()) && !words.contains(&BRIDGE));
-    if let Some(cidr) = pods.next().filter(|_| firewall.drops_input || firewall.drops_forwarded) {
+    let drops = firewall.drops_input || firewall.drops_forwarded;
+    if let Some(cidr) = pods.next().filter(|_| drops)
+        && let Some(remedy) = admit_pods(&firewall.manager, &cidr)
+    {
         let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
         findings.push(Finding::warning(
             format!("{name} has no rule for the pods ({cidr}), so they may not reach {target}"),
-            format!("Admit them: {}", admit_pods(firewall, &cidr)),
+            format!("Admit them: {remedy}"),
         ));
     }
     findings
@@ -155,18 +158,18 @@ fn open_port(manager: &Manager, port: &Port) -> String {
     }
 }
 
-fn admit_pods(firewall: &Firewall, cidr: &str) -> String {
-    let (program, family) = if cidr.contains(':') { ("ip6tables", "ip6") } else { ("iptables", "ip") };
-    match firewall.manager {
-        Manager::Ufw => format!("ufw allow from {cidr}"),
-        Manager::Firewalld => {
-            format!("firewall-cmd --permanent --zone=trusted --add-source={cidr}; firewall-cmd --reload")
-        }
-        Manager::Iptables => format!("{program} -I INPUT -s {cidr} -j ACCEPT"),
-        Manager::Nftables(_) => format!(
+/// `None` for iptables, to which Skiff adds its own rules.
+fn admit_pods(manager: &Manager, cidr: &str) -> Option<String> {
+    let family = if cidr.contains(':') { "ip6" } else { "ip" };
+    match manager {
+        Manager::Ufw | Manager::Iptables => None,
+        Manager::Firewalld => Some(format!(
+            "firewall-cmd --permanent --zone=trusted --add-source={cidr}; firewall-cmd --reload"
+        )),
+        Manager::Nftables(_) => Some(format!(
             "add \"{family} saddr {cidr} accept\" to its input and forward chains, and \"{family} daddr {cidr} accept\" \
              to its forward chain"
-        ),
+        )),
     }
 }
 
@@ -177,7 +180,7 @@ mod tests {
     use super::*;
     use crate::setup::Node;
 
-    fn findings(saved: &str) -> Vec<String> {
+    fn findings(firewall: &Firewall) -> Vec<String> {
         let node = Node {
             addresses: vec![[192, 0, 2, 1].into()],
             pod_cidrs: vec!["10.42.0.0/16".parse().expect("a CIDR")],
@@ -186,20 +189,28 @@ mod tests {
         };
         let setup =
             Setup { api_server: Some(([0, 0, 0, 0], 6443).into()), node: Some(node), ..Setup::default() };
-        blocked(&parse_iptables(saved), &setup).iter().map(ToString::to_string).collect()
+        blocked(firewall, &setup).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn warnings_end_when_the_remedy_is_applied() {
-        assert!(findings(":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n").is_empty());
-        assert_eq!(findings(":INPUT ACCEPT [0:0]\n-A INPUT -j REJECT --reject-with x\n").len(), 2);
+        let iptables = |saved: &str| findings(&parse_iptables(saved));
+        assert!(iptables(":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n").is_empty());
+        assert_eq!(iptables(":INPUT ACCEPT [0:0]\n-A INPUT -j REJECT --reject-with x\n").len(), 1);
         let ufw =
             ":INPUT DROP [0:0]\n:ufw-user-input - [0:0]\n-A ufw-user-input -p tcp --dport 6443 -j ACCEPT\n";
-        let found = findings(ufw);
-        assert!(found[0].contains("no rule for 10250/tcp."), "{found:?}");
-        assert!(found[1].ends_with("ufw allow from 10.42.0.0/16"), "{found:?}");
-        let open = format!("{ufw}-A x --dports 22,10000:11000 -j ACCEPT\n-A x -s 10.42.0.0/16 -j ACCEPT\n");
-        assert!(findings(&open).is_empty());
+        let found = iptables(ufw);
+        assert!(
+            found[0].ends_with("admit them: ufw allow from NETWORK to any port 10250 proto tcp"),
+            "{found:?}"
+        );
+        assert!(iptables(&format!("{ufw}-A x --dports 22,10000:11000 -j ACCEPT\n")).is_empty());
+        let native = |rules: &str| {
+            let manager = Manager::Nftables("inet filter".into());
+            findings(&Firewall { manager, drops_input: false, drops_forwarded: true, rules: rules.into() })
+        };
+        assert!(native("")[0].contains("ip saddr 10.42.0.0/16 accept"));
+        assert!(native("ip saddr 10.42.0.0/16 accept").is_empty());
     }
 
     #[test]

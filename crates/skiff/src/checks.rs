@@ -12,16 +12,23 @@ use crate::{agent, server};
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     let line = cli::stock_command_line(flags.command_line().into_iter());
     line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    let (settings, setup) = match Flags::parse_from(line.words).command {
-        Command::Server(flags) => (server::validate(&flags), flags.setup()?),
+    let (settings, setup, node) = match Flags::parse_from(line.words).command {
+        Command::Server(flags) => {
+            let ha =
+                managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
+            (ha.and_then(|()| server::validate(&flags)), flags.setup()?, flags.node)
+        }
         Command::Agent(mut flags) => {
             let knows_cidrs = agent::validate(&mut flags);
             let setup = flags.setup(matches!(knows_cidrs, Ok(true)))?;
-            (knows_cidrs.map(drop), setup)
+            (knows_cidrs.map(drop), setup, flags.node)
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
-    preflight::check_config(&setup, settings).await
+    let external = node.container_runtime_endpoint.is_some();
+    let images =
+        if setup.node.is_some() { node.registries.check(&node.data_dir, external).await } else { Ok(()) };
+    preflight::check_config(&setup, settings.and(images)).await
 }
 
 impl ServerFlags {
@@ -35,7 +42,7 @@ impl ServerFlags {
             etcd,
             etcd_address,
             node,
-            ..Setup::default()
+            join: self.ha.server.clone(),
         })
     }
 }

@@ -133,6 +133,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
         mode: ProxyMode::Nftables,
         ipvs: kube_proxy::ipvs::Settings::default(),
         health: Default::default(),
+        conntrack: Default::default(),
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();

@@ -161,12 +161,6 @@ pub fn parse_cidr(text: &str) -> Option<IpNet> {
     IpNet::new(address.parse().ok()?, length.parse().ok()?).ok()
 }
 
-/// Keeps half-closed TCP connections tracked for an hour, as upstream's kube-proxy does. With the kernel's minute, a late
-/// response to a client that has closed its side loses its NAT. The conntrack module must be loaded.
-pub fn extend_close_wait_timeout() -> Result<(), SysctlError> {
-    set_sysctl(("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"))
-}
-
 /// Sets a sysctl, given by its path below `/proc/sys`.
 pub(crate) fn set_sysctl((name, value): (&str, &'static str)) -> Result<(), SysctlError> {
     std::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {

@@ -27,6 +27,13 @@ pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
     Ok(())
 }
 
+/// Removes the rules of every mode.
+pub async fn all() -> Result<(), ApplyError> {
+    others(ProxyMode::Nftables).await?;
+    others(ProxyMode::Iptables).await?;
+    unused_families(&[]).await
+}
+
 /// Removes the table of a family that the cluster no longer has.
 pub async fn unused_families(used: &[IpFamily]) -> Result<(), ApplyError> {
     let nft = NftProgram::new(TaskTracker::new());

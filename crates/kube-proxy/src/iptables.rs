@@ -59,7 +59,7 @@ impl Iptables {
     fn shared(&self, shared: Shared) -> ((Table, String), Vec<String>) {
         let (table, name) = shared.chain();
         let rules = self.parts.values().filter_map(|part| part.shared.get(&shared)).flatten();
-        let rules = rules.cloned().chain(shared.last().map(str::to_owned)).collect();
+        let rules = rules.cloned().chain(shared.last(&self.ranges)).collect();
         ((table, name.to_owned()), rules)
     }
 

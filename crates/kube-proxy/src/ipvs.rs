@@ -123,7 +123,14 @@ impl Ipvs {
 
     /// Applies the additions for some frontends, and returns the pending deletions.
     async fn advance(&mut self, frontends: &BTreeSet<Frontend>) -> Result<PendingRemovals, ApplyError> {
-        let own = &self.addresses.own;
+        let networks = self.ranges.node_port_networks();
+        let serves_node_ports = |address: &Ipv4Addr| {
+            networks
+                .as_ref()
+                .is_none_or(|all| all.iter().any(|network| network.contains(&std::net::IpAddr::V4(*address))))
+        };
+        let own: &BTreeSet<Ipv4Addr> =
+            &self.addresses.own.iter().copied().filter(serves_node_ports).collect();
         let services = table::services(frontends, own);
         let losing = services.iter().filter(|service| {
             let held = self.services.get(*service);
@@ -139,7 +146,7 @@ impl Ipvs {
         }
         let (mut come, mut gone) = (Vec::new(), PendingRemovals::default());
         for service in services.into_iter().filter(|service| self.ours(service)) {
-            let want = self.table.wanted(&service, &self.addresses.own);
+            let want = self.table.wanted(&service, own);
             let changes = table::difference(service, self.services.get(&service), want);
             if want.is_some() { come.extend(changes) } else { gone.services.extend(changes) }
         }

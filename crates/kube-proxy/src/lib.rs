@@ -18,6 +18,7 @@ pub mod plan;
 pub mod proxier;
 pub mod rules;
 pub mod status;
+pub mod tuning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -58,6 +59,23 @@ pub struct Config {
     pub ipvs: ipvs::Settings,
     /// Receives the outcome of each sync, for the health server.
     pub health: status::ProxyHealth,
+    /// Connection tracking parameters.
+    pub conntrack: tuning::ConntrackSettings,
+}
+
+impl Config {
+    /// The default configuration.
+    pub fn new(node_name: String, ranges: Ranges, local_addresses: Vec<IpAddr>) -> Self {
+        Self {
+            node_name,
+            ranges,
+            local_addresses,
+            mode: ProxyMode::default(),
+            ipvs: ipvs::Settings::default(),
+            health: status::ProxyHealth::default(),
+            conntrack: tuning::ConntrackSettings::default(),
+        }
+    }
 }
 
 /// A fatal error. A failed sync is retried instead.
@@ -146,6 +164,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
         node,
         backoff: SYNC_BACKOFF,
         synced: false,
+        conntrack: config.conntrack,
         conntrack_checked: false,
         others: Some(config.mode),
         health,
@@ -225,6 +244,7 @@ struct Proxy {
     backoff: Backoff,
     /// The informers have synced.
     synced: bool,
+    conntrack: tuning::ConntrackSettings,
     /// Conntrack entries from before startup have been checked.
     conntrack_checked: bool,
     /// The current mode, until the rules of other modes are removed.
@@ -297,11 +317,9 @@ impl Proxy {
         self.health.serve(&checks);
     }
 
-    /// Sets the conntrack timeout, and finds UDP entries that became stale while kube-proxy was down.
+    /// Sets the conntrack parameters, and finds UDP entries that became stale while kube-proxy was down.
     async fn prepare_conntrack(&mut self) {
-        if let Err(error) = host::network::extend_close_wait_timeout() {
-            tracing::warn!(%error, "failed to set the conntrack CLOSE_WAIT timeout");
-        }
+        self.conntrack.apply();
         for stack in &mut self.stacks {
             match conntrack::list(stack.family).await {
                 Ok(flows) => stack.stale.extend(conntrack::left_over(&flows, &stack.plan)),

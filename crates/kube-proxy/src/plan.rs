@@ -27,9 +27,20 @@ pub struct Ranges {
     pub services: String,
     /// The families whose traffic keeps its pod address when it leaves the pod network.
     pub unmasqueraded: Vec<IpFamily>,
+    /// `nodePortAddresses`, without overlaps. If empty, node ports are served on all addresses but loopback.
+    pub node_port_addresses: Vec<IpNet>,
+    /// `masqueradeAll`: traffic to cluster IPs is masqueraded even if it comes from a pod.
+    pub masquerade_all: bool,
 }
 
 impl Ranges {
+    /// The networks of this family that node ports are restricted to; `None` if they are not restricted.
+    pub(crate) fn node_port_networks(&self) -> Option<Vec<IpNet>> {
+        let all = &self.node_port_addresses;
+        let own = all.iter().copied().filter(|network| IpFamily::of(network.addr()) == self.family());
+        (!all.is_empty()).then(|| own.collect())
+    }
+
     /// The ranges of a cluster with Skiff's pod network.
     pub fn new(pods: impl Into<String>, services: impl Into<String>) -> Self {
         Self { pods: pods.into(), services: services.into(), ..Self::default() }

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use crate::http::{self, Response, text_response};
 use crate::proxier::ProxyMode;
 
-const HEALTHZ_PORT: u16 = 10256;
-const STATUS_PORT: u16 = 10249;
+pub(crate) const HEALTHZ_PORT: u16 = 10256;
+pub(crate) const STATUS_PORT: u16 = 10249;
 /// How long a sync may be pending or failing before kube-proxy is unhealthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The taint with which the cluster autoscaler marks a node for deletion.
@@ -96,14 +96,17 @@ impl ProxyHealth {
     }
 }
 
-/// Serves `/proxyMode` on loopback, at the port of upstream's metrics server.
-pub fn serve_proxy_mode(mode: ProxyMode, context: &Context) {
+/// Serves `/proxyMode` in place of upstream's metrics server.
+pub(crate) fn serve_proxy_mode(
+    listener: impl Future<Output = TcpListener> + Send + 'static,
+    mode: ProxyMode,
+    context: &Context,
+) {
     let name = match mode {
         ProxyMode::Nftables => "nftables",
         ProxyMode::Iptables => "iptables",
         ProxyMode::Ipvs => "ipvs",
     };
-    let listener = http::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, STATUS_PORT)));
     http::serve(listener, &context.tasks, &context.shutdown, move |path| match path {
         "/proxyMode" => text_response(StatusCode::OK, name),
         "/healthz" => text_response(StatusCode::OK, "ok"),

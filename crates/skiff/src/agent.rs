@@ -36,7 +36,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     // The kubelet listens only after the join. Report a port conflict before any CSR is created.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
-    check_kubelet_flags(&flags.node)?;
+    check_component_args(&flags.node)?;
     flags
         .node
         .registries
@@ -98,16 +98,8 @@ async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component
     if node.disable_kube_proxy {
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
-    let proxy = kube_proxy::Config {
-        node_name: node.name()?,
-        mode: kube_proxy::ProxyMode::default(),
-        ipvs: kube_proxy::ipvs::Settings::default(),
-        ranges,
-        local_addresses: node.addressing.cluster_dns(),
-        health: Default::default(),
-    };
-    proxy.health.serve(None, &context);
-    kube_proxy::status::serve_proxy_mode(proxy.mode, &context);
+    let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
+    node.kube_proxy.settings()?.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
     kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
 }
 
@@ -128,7 +120,7 @@ fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
 /// Validates the flags as a start does, and completes them. Returns whether the cluster's CIDRs are known.
 pub fn validate(flags: &mut AgentFlags) -> Result<bool> {
     let adoption = preflight_settings(flags)?;
-    check_kubelet_flags(&flags.node).map(|()| adoption.knows_cidrs())
+    check_component_args(&flags.node).map(|()| adoption.knows_cidrs())
 }
 
 /// The clients and the serving certificate of the agent's components.
@@ -193,8 +185,13 @@ async fn credentials(
     }))
 }
 
-/// Refuses an invalid kubelet configuration before the node joins and writes its certificates.
-pub fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
+/// Refuses an invalid configuration of the kubelet or kube-proxy before the node joins and writes its certificates.
+pub fn check_component_args(node: &NodeFlags) -> Result<()> {
+    let held = node.addressing.node_ranges();
+    kube_proxy::served_ranges(&Ranges::new(held.pods, held.services), node.kube_proxy.settings()?.mode)?;
+    if node.disable_kube_proxy && !node.kube_proxy.kube_proxy_arg.is_empty() {
+        tracing::warn!("--kube-proxy-arg has no effect with --disable-kube-proxy");
+    }
     let tls = ServerTls {
         identity: Arc::default(),
         client_ca: Vec::new(),

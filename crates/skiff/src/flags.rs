@@ -122,6 +122,8 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub kubelet: kubelet::options::KubeletArgs,
     #[command(flatten)]
+    pub kube_proxy: kube_proxy::options::KubeProxyArgs,
+    #[command(flatten)]
     pub registration: settings::registration::RegistrationFlags,
     #[command(flatten)]
     pub cloud: CloudNodeFlags,

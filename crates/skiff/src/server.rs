@@ -151,9 +151,11 @@ impl ServerConfig {
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
         if !flags.disable_agent {
-            crate::agent::check_kubelet_flags(&flags.node)?;
-        } else if !flags.node.kubelet.kubelet_arg.is_empty() {
-            tracing::warn!("--kubelet-arg has no effect with --disable-agent");
+            crate::agent::check_component_args(&flags.node)?;
+        } else if !flags.node.kubelet.kubelet_arg.is_empty()
+            || !flags.node.kube_proxy.kube_proxy_arg.is_empty()
+        {
+            tracing::warn!("--kube-proxy-arg or --kubelet-arg has no effect with --disable-agent");
         }
         if flags.serving.is_local_only() && !flags.disable_agent {
             tracing::warn!("--bind-address: pods and other nodes cannot reach a loopback address");

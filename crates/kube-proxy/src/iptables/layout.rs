@@ -56,12 +56,21 @@ impl Shared {
         }
     }
 
-    /// The rule that must come last in the chain.
-    pub fn last(self) -> Option<&'static str> {
-        (self == Self::Services).then_some(
-            "-m comment --comment \"kubernetes service nodeports; NOTE: this must be the last rule in this chain\" \
-             -m addrtype --dst-type LOCAL ! -d 127.0.0.0/8 -j KUBE-NODEPORTS",
-        )
+    /// The rules that must come last in the chain.
+    pub fn last(self, ranges: &Ranges) -> Vec<String> {
+        const COMMENT: &str = "kubernetes service nodeports; NOTE: this must be the last rule in this chain";
+        let jump = |to: &str| {
+            format!("-m comment --comment \"{COMMENT}\" -m addrtype --dst-type LOCAL {to} -j KUBE-NODEPORTS")
+        };
+        match ranges.node_port_networks() {
+            _ if self != Self::Services => Vec::new(),
+            None => vec![jump("! -d 127.0.0.0/8")],
+            Some(networks) => {
+                let jumps = networks.iter().map(|network| jump(&format!("-d {network}")));
+                // A rule can match only one destination.
+                std::iter::once("-d 127.0.0.0/8 -j RETURN".to_owned()).chain(jumps).collect()
+            }
+        }
     }
 }
 
@@ -230,13 +239,14 @@ impl Builder<'_> {
     }
 
     /// Masquerades ClusterIP traffic that is not from a pod, so that replies return through this node.
-    fn masquerade_outside(&self, Ranges { pods, .. }: &Ranges) -> Vec<String> {
+    fn masquerade_outside(&self, Ranges { pods, masquerade_all, .. }: &Ranges) -> Vec<String> {
+        let clients = if *masquerade_all { String::new() } else { format!("! -s {pods} ") };
         let cluster =
             self.plan.frontends.iter().filter(|(_, access)| access.reach == FrontendType::ClusterIp);
         cluster
             .map(|(frontend, _)| {
                 let comment = self.comment("cluster IP");
-                format!("{comment} {} ! -s {pods} -j KUBE-MARK-MASQ", to(*frontend))
+                format!("{comment} {} {clients}-j KUBE-MARK-MASQ", to(*frontend))
             })
             .collect()
     }

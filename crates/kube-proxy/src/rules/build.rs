@@ -287,24 +287,40 @@ pub(super) fn assemble<'a>(
 pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
     let (ip, loopback) = (ranges.family().nft(), ranges.family().select("127.0.0.0/8", "::1"));
     let key = Family::Service.key(ranges.family()).1;
+    let networks = ranges.node_port_networks();
+    let allowed = networks.as_ref().map_or_else(String::new, |networks| {
+        format!(
+            "{ip} daddr {{ {} }} ",
+            networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        )
+    });
     let find = |family: Family, who: &str| {
         let to = match family {
             Family::Service | Family::ServiceLocal => String::new(),
-            Family::Node | Family::NodeLocal => format!("fib daddr type local {ip} daddr != {loopback} "),
+            Family::Node | Family::NodeLocal => {
+                format!("fib daddr type local {ip} daddr != {loopback} {allowed}")
+            }
         };
         format!("{who}{to}{} vmap @{}", family.key(ranges.family()).1, MapName::Frontends(family))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
     let outside = format!("{ip} saddr != {pods} fib saddr type != local ");
-    let own = vec![restricted.clone(), find(Family::Service, ""), find(Family::Node, "")];
-    let incoming = vec![
-        restricted,
-        find(Family::ServiceLocal, &outside),
-        find(Family::Service, ""),
-        find(Family::NodeLocal, &outside),
-        find(Family::Node, ""),
-    ];
+    let mut own = vec![restricted.clone(), find(Family::Service, "")];
+    let mut incoming = vec![restricted, find(Family::ServiceLocal, &outside), find(Family::Service, "")];
+    if networks.is_none_or(|networks| !networks.is_empty()) {
+        own.push(find(Family::Node, ""));
+        incoming.extend([find(Family::NodeLocal, &outside), find(Family::Node, "")]);
+    }
     (incoming, own)
+}
+
+/// Matches the clients of cluster IPs that are masqueraded.
+pub(super) fn masqueraded_clients(ranges: &Ranges) -> String {
+    if ranges.masquerade_all {
+        String::new()
+    } else {
+        format!("{} saddr != {} ", ranges.family().nft(), ranges.pods)
+    }
 }
 
 /// Masquerades pod egress, unless that is turned off.
@@ -329,7 +345,7 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 5] {
     let through_service = format!("ct status dnat ct original {ip} daddr {services}");
     let mut masquerade = vec![
         // A pod could not reply through the Service to a node's address, or to its own.
-        format!("{through_service} {ip} saddr != {pods} masquerade"),
+        format!("{through_service} {}masquerade", masqueraded_clients(ranges)),
         format!("ct status dnat {ip} saddr . {ip} daddr @{} masquerade", MapName::Hairpin),
         // Replies to a client outside must come back through the node that translated.
         format!("ct status dnat ct mark and {MARK} == {MARK} {ip} saddr != {pods} masquerade"),

@@ -72,7 +72,10 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let (incoming, own) = build::lookups(ranges);
     let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
-        format!("ct original ip daddr {services} ip daddr != {services} ip saddr != {pods} masquerade"),
+        format!(
+            "ct original ip daddr {services} ip daddr != {services} {}masquerade",
+            build::masqueraded_clients(ranges)
+        ),
         format!("ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
         format!("ct mark and {MARK} == {MARK} ip saddr != {pods} masquerade"),
     ];

@@ -103,14 +103,18 @@ struct World {
 
 impl World {
     fn new(kind: ProxyMode) -> Self {
+        Self::with(kind, ranges())
+    }
+
+    fn with(kind: ProxyMode, ranges: Ranges) -> Self {
         let nft = Arc::new(NftProgram::new(TaskTracker::new()));
         let mode: Box<dyn Proxier> = match kind {
-            ProxyMode::Nftables => Box::new(Nftables::new(nft.clone(), &ranges())),
-            ProxyMode::Iptables => Box::new(Iptables::new(nft.clone(), ranges())),
+            ProxyMode::Nftables => Box::new(Nftables::new(nft.clone(), &ranges)),
+            ProxyMode::Iptables => Box::new(Iptables::new(nft.clone(), ranges)),
             ProxyMode::Ipvs => {
                 let kernel = Arc::new(Kernel::new(TaskTracker::new()));
                 let settings = Settings::default();
-                Box::new(Ipvs::new(kernel, nft.clone(), TaskTracker::new(), ranges(), settings))
+                Box::new(Ipvs::new(kernel, nft.clone(), TaskTracker::new(), ranges, settings))
             }
         };
         Self { kind, nft, mode, plan: Plan::default() }

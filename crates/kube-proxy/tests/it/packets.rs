@@ -169,3 +169,24 @@ fn a_rejected_change_triggers_a_full_sync() {
         assert!(ask(at(9)).await.is_ok());
     });
 }
+
+every_mode!(node_ports_are_served_only_on_node_port_addresses);
+async fn node_ports_are_served_only_on_node_port_addresses(mut world: World) {
+    backends(1).await;
+    for address in ["192.0.2.1/32", "198.51.100.1/32"] {
+        process::run("ip", &["address", "add", address, "dev", "pods"]).await.unwrap();
+    }
+    let web = plan([crate::port(Frontend::NodePort(Protocol::Tcp, 30080), service(9, 1).cluster)]);
+    let served = async || {
+        let at = |address: [u8; 4]| ask((address, 30080).into());
+        [at([192, 0, 2, 1]).await.is_ok(), at([198, 51, 100, 1]).await.is_ok()]
+    };
+    world.apply(&web).await;
+    assert_eq!(served().await, [true, true]);
+    for (cidr, expected) in [("192.0.2.0/24", [true, false]), ("2001:db8::/32", [false, false])] {
+        let node_port_addresses = vec![cidr.parse().unwrap()];
+        let ranges = kube_proxy::plan::Ranges { node_port_addresses, masquerade_all: true, ..ranges() };
+        World::with(world.kind, ranges).apply(&web).await;
+        assert_eq!(served().await, expected, "{cidr}");
+    }
+}

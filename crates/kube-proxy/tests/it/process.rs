@@ -106,6 +106,7 @@ pub fn surroundings(
         mode,
         ipvs: Settings::default(),
         health: Default::default(),
+        conntrack: Default::default(),
     };
     (context, config)
 }

@@ -31,6 +31,7 @@ mod machine;
 mod mixed;
 mod neighbour;
 mod network_policy;
+mod node_args;
 mod node_services;
 mod operators;
 mod outages;

@@ -1,0 +1,270 @@
+//! The flags of `skiff kube-proxy` and of `--kube-proxy-arg`, and how a configuration file overrides them.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::duration::parse_setting;
+use clap::Args;
+use component::options::{ConfigFile, extend_log_filter};
+use field_support::flags::Program;
+
+use super::config_file::{Conntrack, KubeProxyConfiguration, NodePortAddress, network, socket_address};
+use super::settings::{Listen, ProxySettings};
+use crate::plan::Network;
+use crate::status::{HEALTHZ_PORT, STATUS_PORT};
+use crate::{ProxyMode, ipvs, tuning};
+
+/// Upstream's kube-proxy, and its flags that have no effect here.
+pub static PROGRAM: Program =
+    Program { name: "kube-proxy", table: include_str!("flags.txt"), log_targets: &["kube_proxy"] };
+
+/// Flags of `skiff kube-proxy`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = PROGRAM.help())]
+pub struct KubeProxyFlags {
+    /// Kubeconfig for the API server
+    #[arg(long, required_unless_present_any = ["config", "cleanup"])]
+    pub kubeconfig: Option<PathBuf>,
+    /// Node name; defaults to the hostname
+    #[arg(long)]
+    pub hostname_override: Option<String>,
+    /// CIDR of pod IPs; for dual-stack one of each family, separated by a comma
+    #[arg(long)]
+    pub cluster_cidr: Option<String>,
+    /// CIDR of Service cluster IPs, whose untranslated packets are kept from leaving the node; by default it is read
+    /// from the API and routes are not changed
+    #[arg(long, requires = "cluster_dns")]
+    pub service_cluster_ip_range: Option<String>,
+    /// IP address of the cluster DNS, which each node serves locally
+    #[arg(long, requires = "service_cluster_ip_range")]
+    pub cluster_dns: Option<Ipv4Addr>,
+    /// OOM score adjustment of the process, from -1000 to 1000
+    #[arg(long)]
+    oom_score_adj: Option<i32>,
+    /// Remove the rules of all proxy modes, and exit
+    #[arg(long)]
+    pub cleanup: bool,
+    #[command(flatten)]
+    shared: SharedFlags,
+}
+
+impl KubeProxyFlags {
+    /// Overrides the flags with the file of `--config`, and returns the settings.
+    pub fn merge(&mut self) -> Result<ProxySettings> {
+        let file = self.shared.file()?;
+        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let kubeconfig =
+            file.client_connection.kubeconfig.clone().filter(|path| !path.as_os_str().is_empty());
+        self.kubeconfig = pick("kubeconfig", &self.kubeconfig, &kubeconfig);
+        // A DaemonSet's pods share the file, and differ in this flag.
+        self.hostname_override =
+            self.hostname_override.as_ref().and_then(non_empty).or(non_empty(&file.hostname_override));
+        self.cluster_cidr = pick("cluster-cidr", &self.cluster_cidr, &non_empty(&file.cluster_cidr));
+        let oom_score_adj = pick("oom-score-adj", &self.oom_score_adj, &file.oom_score_adj);
+        if oom_score_adj.is_some_and(|score| !(-1000..=1000).contains(&score)) {
+            bail!("--oom-score-adj, oomScoreAdj: must be between -1000 and 1000");
+        }
+        let mut settings = ProxySettings { oom_score_adj, ..self.shared.settings(&file)? };
+        if settings.healthz == Listen::Loopback {
+            settings.healthz = Listen::On(SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT)));
+        }
+        Ok(settings)
+    }
+}
+
+/// kube-proxy's arguments in `skiff server` and `skiff agent`.
+#[derive(Args, Clone, Debug, Default)]
+pub struct KubeProxyArgs {
+    /// Pass a flag to kube-proxy, such as proxy-mode=ipvs or config=FILE; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_proxy_arg: Vec<String>,
+}
+
+impl KubeProxyArgs {
+    /// The settings of the agent's kube-proxy. Fields that the agent sets itself are refused.
+    pub fn settings(&self) -> Result<ProxySettings> {
+        let read = || -> Result<ProxySettings> {
+            let (flags, warnings) =
+                PROGRAM.parse_args::<SharedFlags>(&self.kube_proxy_arg).map_err(anyhow::Error::msg)?;
+            warnings.iter().for_each(|warning| tracing::warn!("--kube-proxy-arg: {warning}"));
+            extend_log_filter(&PROGRAM.log_directives(&self.kube_proxy_arg));
+            let file = flags.file()?;
+            let has_kubeconfig =
+                file.client_connection.kubeconfig.as_ref().is_some_and(|path| !path.as_os_str().is_empty());
+            for (field, is_set, remedy) in [
+                ("clientConnection.kubeconfig", has_kubeconfig, "--server and --token"),
+                ("hostnameOverride", !file.hostname_override.is_empty(), "--node-name"),
+                ("clusterCIDR", !file.cluster_cidr.is_empty(), "--cluster-cidr"),
+                ("oomScoreAdj", file.oom_score_adj.is_some(), "--kubelet-arg oom-score-adj=SCORE"),
+            ] {
+                if is_set {
+                    bail!("{field}: only supported by a standalone kube-proxy: use {remedy}");
+                }
+            }
+            flags.settings(&file)
+        };
+        read().context("--kube-proxy-arg")
+    }
+}
+
+/// The flags that do not concern the node's identity, addresses or credentials.
+#[derive(Args, Clone, Debug)]
+struct SharedFlags {
+    /// KubeProxyConfiguration file; it overrides flags, except --hostname-override
+    #[arg(long)]
+    config: Option<PathBuf>,
+    /// Proxy mode: nftables (the default), iptables or ipvs
+    #[arg(long)]
+    proxy_mode: Option<ProxyMode>,
+    /// Address and port of the HTTP health check server, or empty for none; defaults to 0.0.0.0:10256
+    #[arg(long, value_parser = |text: &str| listen(text, HEALTHZ_PORT))]
+    healthz_bind_address: Option<Listen>,
+    /// Address and port that serve /proxyMode, or empty for none; defaults to 127.0.0.1:10249. There are no metrics
+    #[arg(long, value_parser = |text: &str| listen(text, STATUS_PORT))]
+    metrics_bind_address: Option<Listen>,
+    /// Exit if --metrics-bind-address is in use, instead of retrying
+    #[arg(long)]
+    bind_address_hard_fail: Option<bool>,
+    /// Masquerade traffic to cluster IPs even if it comes from a pod
+    #[arg(long)]
+    masquerade_all: Option<bool>,
+    /// CIDRs of the node's addresses that serve node ports, or `primary`; by default all but loopback
+    #[arg(long, value_delimiter = ',', value_parser = |text: &str| NodePortAddress::try_from(text.to_owned()))]
+    nodeport_addresses: Option<Vec<NodePortAddress>>,
+    /// IPVS scheduler (rr, lc, sh, ...); defaults to rr
+    #[arg(long)]
+    ipvs_scheduler: Option<String>,
+    /// In IPVS mode, answer ARP only on the interface that has the address
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ipvs_strict_arp: Option<bool>,
+    /// Interval between full resyncs of the IPVS virtual servers; defaults to 30s
+    #[arg(long, value_parser = parse_setting)]
+    ipvs_sync_period: Option<Duration>,
+    /// CIDRs whose IPVS virtual servers are not cleaned up
+    #[arg(long, value_delimiter = ',', value_parser = network)]
+    ipvs_exclude_cidrs: Option<Vec<Network>>,
+    /// Tracked connections per CPU; without this flag and --conntrack-min, or with 0, the kernel's limit stays
+    #[arg(long)]
+    conntrack_max_per_core: Option<u32>,
+    /// Lower bound of the limit on tracked connections
+    #[arg(long)]
+    conntrack_min: Option<u32>,
+    /// Do not treat TCP packets outside the window as invalid
+    #[arg(long)]
+    conntrack_tcp_be_liberal: Option<bool>,
+    /// Idle timeout of established TCP connections; by default the kernel's
+    #[arg(long, value_parser = parse_setting)]
+    conntrack_tcp_timeout_established: Option<Duration>,
+    /// Timeout of TCP connections in CLOSE_WAIT, or 0 for the kernel's; defaults to 1h
+    #[arg(long, value_parser = parse_setting)]
+    conntrack_tcp_timeout_close_wait: Option<Duration>,
+    /// Idle timeout of UDP flows without a reply; by default the kernel's
+    #[arg(long, value_parser = parse_setting)]
+    conntrack_udp_timeout: Option<Duration>,
+    /// Idle timeout of UDP flows with traffic in both directions; by default the kernel's
+    #[arg(long, value_parser = parse_setting)]
+    conntrack_udp_timeout_stream: Option<Duration>,
+}
+
+impl SharedFlags {
+    /// Reads the file of `--config`, and applies its `logging.verbosity`.
+    fn file(&self) -> Result<KubeProxyConfiguration> {
+        let file = self.config.as_deref().map(KubeProxyConfiguration::read).transpose()?.unwrap_or_default();
+        extend_log_filter(&PROGRAM.log_directives(&[format!("v={}", file.logging.verbosity)]));
+        Ok(file)
+    }
+
+    fn settings(&self, file: &KubeProxyConfiguration) -> Result<ProxySettings> {
+        let mode = pick("proxy-mode", &self.proxy_mode, &file.mode).unwrap_or_default();
+        // An empty mode is iptables upstream, so such a file has its setting in that section.
+        let masquerade_all = match file.mode {
+            Some(ProxyMode::Nftables) => file.nftables.masquerade_all,
+            Some(_) => file.iptables.masquerade_all,
+            None => file.iptables.masquerade_all.max(file.nftables.masquerade_all),
+        };
+        let node_port_addresses =
+            pick("nodeport-addresses", &self.nodeport_addresses, &file.node_port_addresses)
+                .unwrap_or_default();
+        if node_port_addresses.len() > 1 && node_port_addresses.contains(&NodePortAddress::Primary) {
+            bail!("--nodeport-addresses, nodePortAddresses: \"primary\" cannot be combined with CIDRs");
+        }
+        let listen = |name, flag, field: Option<SocketAddr>| {
+            pick(name, flag, &field.map(Listen::On)).unwrap_or(Listen::Loopback)
+        };
+        Ok(ProxySettings {
+            mode,
+            healthz: listen("healthz-bind-address", &self.healthz_bind_address, file.healthz_bind_address),
+            metrics: listen("metrics-bind-address", &self.metrics_bind_address, file.metrics_bind_address),
+            hard_fail: pick(
+                "bind-address-hard-fail",
+                &self.bind_address_hard_fail,
+                &file.bind_address_hard_fail,
+            )
+            .unwrap_or_default(),
+            masquerade_all: pick("masquerade-all", &self.masquerade_all, &masquerade_all).unwrap_or_default(),
+            node_port_addresses,
+            ipvs: self.ipvs(file),
+            conntrack: self.conntrack(&file.conntrack),
+            oom_score_adj: None,
+        })
+    }
+
+    /// As upstream, an empty scheduler and a period of zero select the defaults.
+    fn ipvs(&self, KubeProxyConfiguration { ipvs: file, .. }: &KubeProxyConfiguration) -> ipvs::Settings {
+        let default = ipvs::Settings::default();
+        let scheduler = pick("ipvs-scheduler", &self.ipvs_scheduler, &file.scheduler);
+        let period = pick("ipvs-sync-period", &self.ipvs_sync_period, &file.sync_period);
+        ipvs::Settings {
+            scheduler: scheduler.filter(|name| !name.is_empty()).unwrap_or(default.scheduler),
+            sync_period: period.filter(|period| !period.is_zero()).unwrap_or(default.sync_period),
+            strict_arp: pick("ipvs-strict-arp", &self.ipvs_strict_arp, &file.strict_arp).unwrap_or_default(),
+            exclude: pick("ipvs-exclude-cidrs", &self.ipvs_exclude_cidrs, &file.exclude_cidrs)
+                .unwrap_or_default(),
+        }
+    }
+
+    fn conntrack(&self, file: &Conntrack) -> tuning::ConntrackSettings {
+        let timeout = |name, flag, field| pick::<Duration>(name, flag, field).unwrap_or_default();
+        let close_wait = pick(
+            "conntrack-tcp-timeout-close-wait",
+            &self.conntrack_tcp_timeout_close_wait,
+            &file.tcp_close_wait_timeout,
+        );
+        tuning::ConntrackSettings {
+            max_per_core: pick("conntrack-max-per-core", &self.conntrack_max_per_core, &file.max_per_core),
+            min: pick("conntrack-min", &self.conntrack_min, &file.min),
+            tcp_be_liberal: pick(
+                "conntrack-tcp-be-liberal",
+                &self.conntrack_tcp_be_liberal,
+                &file.tcp_be_liberal,
+            )
+            .unwrap_or_default(),
+            tcp_established: timeout(
+                "conntrack-tcp-timeout-established",
+                &self.conntrack_tcp_timeout_established,
+                &file.tcp_established_timeout,
+            ),
+            tcp_close_wait: close_wait.unwrap_or(tuning::ConntrackSettings::default().tcp_close_wait),
+            udp: timeout("conntrack-udp-timeout", &self.conntrack_udp_timeout, &file.udp_timeout),
+            udp_stream: timeout(
+                "conntrack-udp-timeout-stream",
+                &self.conntrack_udp_timeout_stream,
+                &file.udp_stream_timeout,
+            ),
+        }
+    }
+}
+
+/// The file's value, or else the flag's. Warns if that overrides the flag.
+fn pick<T: Clone + PartialEq>(name: &str, flag: &Option<T>, field: &Option<T>) -> Option<T> {
+    if flag.is_some() && field.is_some() && flag != field {
+        tracing::warn!("--{name} has no effect: the file of --config overrides it");
+    }
+    field.as_ref().or(flag.as_ref()).cloned()
+}
+
+fn listen(text: &str, default_port: u16) -> Result<Listen, String> {
+    if text.is_empty() { Ok(Listen::Disabled) } else { socket_address(text, default_port).map(Listen::On) }
+}

@@ -1,0 +1,118 @@
+//! The merged flags and file of kube-proxy, and how they take effect.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use anyhow::{Context as _, Result};
+use component::{Api, Context};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+use retry::Backoff;
+use tokio::net::TcpListener;
+
+use super::config_file::NodePortAddress;
+use crate::status::{self, STATUS_PORT};
+use crate::tuning::ConntrackSettings;
+use crate::{Config, ProxyMode, ipvs};
+
+const NODE_BACKOFF: Backoff = Backoff::from_millis(250, 10_000);
+
+/// Where an HTTP server listens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Listen {
+    /// On its default port of 127.0.0.1, as soon as that is free.
+    Loopback,
+    On(SocketAddr),
+    Disabled,
+}
+
+/// What the flags and the file set, beside the node's identity and the cluster's CIDRs.
+#[derive(Clone, Debug)]
+pub struct ProxySettings {
+    /// The proxy mode.
+    pub mode: ProxyMode,
+    pub(super) healthz: Listen,
+    pub(super) metrics: Listen,
+    pub(super) hard_fail: bool,
+    pub(super) masquerade_all: bool,
+    pub(super) node_port_addresses: Vec<NodePortAddress>,
+    pub(super) ipvs: ipvs::Settings,
+    pub(super) conntrack: ConntrackSettings,
+    pub(super) oom_score_adj: Option<i32>,
+}
+
+impl ProxySettings {
+    /// Completes `config`, and starts the HTTP servers. If `node_ips` is empty and node ports are restricted to the primary
+    /// addresses, it waits until the Node has some.
+    pub async fn start(self, config: &mut Config, node_ips: &[IpAddr], context: &Context) -> Result<()> {
+        if let Some(Err(error)) = self.oom_score_adj.map(host::tunables::set_oom_score_adj) {
+            tracing::warn!(%error, "failed to apply oomScoreAdj");
+        }
+        match self.healthz {
+            Listen::Loopback => config.health.serve(None, context),
+            Listen::On(address) => {
+                config.health.serve(Some(bind("--healthz-bind-address", address).await?), context)
+            }
+            Listen::Disabled => {}
+        }
+        let metrics = match self.metrics {
+            Listen::Loopback => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, STATUS_PORT))),
+            Listen::On(address) => Some(address),
+            Listen::Disabled => None,
+        };
+        match metrics {
+            Some(address) if self.hard_fail => {
+                let listener = bind("--metrics-bind-address", address).await?;
+                status::serve_proxy_mode(std::future::ready(listener), self.mode, context);
+            }
+            Some(address) => status::serve_proxy_mode(crate::http::bind(address), self.mode, context),
+            None => {}
+        }
+        let mut networks = Vec::new();
+        for entry in &self.node_port_addresses {
+            match entry {
+                NodePortAddress::Cidr(network) => networks.push(*network),
+                NodePortAddress::Primary if node_ips.is_empty() => {
+                    let waiting =
+                        context.shutdown.run_until_cancelled(primary_addresses(context, &config.node_name));
+                    let addresses =
+                        waiting.await.context("stopped while waiting for the Node's addresses")?;
+                    networks.extend(addresses.into_iter().map(IpNet::from));
+                }
+                NodePortAddress::Primary => networks.extend(node_ips.iter().copied().map(IpNet::from)),
+            }
+        }
+        config.ranges.node_port_addresses = IpNet::aggregate(&networks);
+        config.ranges.masquerade_all = self.masquerade_all;
+        (config.mode, config.ipvs, config.conntrack) = (self.mode, self.ipvs, self.conntrack);
+        Ok(())
+    }
+}
+
+async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener> {
+    TcpListener::bind(address).await.with_context(|| format!("{flag}: cannot listen on {address}"))
+}
+
+/// The Node's first address of each family, internal ones before external ones. Never empty.
+async fn primary_addresses(context: &Context, name: &str) -> Vec<IpAddr> {
+    let (api, mut backoff) = (Api::<Node>::all(context.client.clone()), NODE_BACKOFF);
+    loop {
+        match api.get(name).await {
+            Ok(node) => {
+                let all = node.status.and_then(|status| status.addresses).unwrap_or_default();
+                let of_type = |kind: &'static str| all.iter().filter(move |address| address.type_ == kind);
+                let ordered = of_type("InternalIP").chain(of_type("ExternalIP"));
+                let ordered: Vec<IpAddr> =
+                    ordered.filter_map(|address| address.address.parse().ok()).collect();
+                let first = |ipv4: bool| ordered.iter().copied().find(|address| address.is_ipv4() == ipv4);
+                if !ordered.is_empty() {
+                    return [true, false].into_iter().filter_map(first).collect();
+                }
+                tracing::warn!(node = name, "nodePortAddresses: the Node has no address yet; retrying");
+            }
+            Err(error) => {
+                tracing::warn!(%error, node = name, "nodePortAddresses: failed to get the Node; retrying")
+            }
+        }
+        backoff.wait().await;
+    }
+}

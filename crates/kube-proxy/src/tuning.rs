@@ -1,0 +1,95 @@
+//! The kernel's connection tracking parameters that kube-proxy's configuration sets.
+
+use std::time::Duration;
+
+use host::tunables::{ensure_sysctl, sysctl};
+
+/// Upstream's defaults, of which one applies if only the other is set.
+const DEFAULT_MAX_PER_CORE: u32 = 32_768;
+const DEFAULT_MIN: u32 = 131_072;
+
+/// The `conntrack` section. A timeout of zero leaves the kernel's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConntrackSettings {
+    /// `maxPerCore`. With zero, or without both this and `min`, the kernel's limit stays.
+    pub max_per_core: Option<u32>,
+    /// `min`
+    pub min: Option<u32>,
+    /// `tcpBeLiberal`
+    pub tcp_be_liberal: bool,
+    /// `tcpEstablishedTimeout`
+    pub tcp_established: Duration,
+    /// `tcpCloseWaitTimeout`. With the kernel's minute, a late response to a client that has closed its side loses its NAT.
+    pub tcp_close_wait: Duration,
+    /// `udpTimeout`
+    pub udp: Duration,
+    /// `udpStreamTimeout`
+    pub udp_stream: Duration,
+}
+
+impl Default for ConntrackSettings {
+    fn default() -> Self {
+        Self {
+            max_per_core: None,
+            min: None,
+            tcp_be_liberal: false,
+            tcp_established: Duration::ZERO,
+            tcp_close_wait: Duration::from_hours(1),
+            udp: Duration::ZERO,
+            udp_stream: Duration::ZERO,
+        }
+    }
+}
+
+impl ConntrackSettings {
+    /// Sets the parameters, and logs those that the kernel refuses. The conntrack module must be loaded.
+    pub(crate) fn apply(&self) {
+        let cpus = std::thread::available_parallelism().map_or(1, |count| count.get());
+        for (name, value) in self.parameters(i64::try_from(cpus).unwrap_or(1)) {
+            let path = format!("net/netfilter/nf_conntrack_{name}");
+            // The hash table only grows.
+            if name == "buckets" && sysctl(&path).is_ok_and(|buckets| buckets >= value) {
+                continue;
+            }
+            if let Err(error) = ensure_sysctl(&path, value) {
+                tracing::warn!(%error, "failed to apply a conntrack setting");
+            }
+        }
+    }
+
+    fn parameters(&self, cpus: i64) -> Vec<(&'static str, i64)> {
+        let max = match (self.max_per_core, self.min) {
+            (None, None) | (Some(0), _) => 0,
+            (per_core, min) => (i64::from(per_core.unwrap_or(DEFAULT_MAX_PER_CORE)) * cpus)
+                .max(min.unwrap_or(DEFAULT_MIN).into()),
+        };
+        let seconds = |time: Duration| i64::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
+        let all = [
+            ("max", max),
+            ("buckets", max / 4),
+            ("tcp_be_liberal", self.tcp_be_liberal.into()),
+            ("tcp_timeout_established", seconds(self.tcp_established)),
+            ("tcp_timeout_close_wait", seconds(self.tcp_close_wait)),
+            ("udp_timeout", seconds(self.udp)),
+            ("udp_timeout_stream", seconds(self.udp_stream)),
+        ];
+        all.into_iter().filter(|(_, value)| *value > 0).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_given_parameters_are_set() {
+        assert_eq!(ConntrackSettings::default().parameters(8), [("tcp_timeout_close_wait", 3600)]);
+        let limit = |max_per_core, min| {
+            ConntrackSettings { max_per_core, min, tcp_close_wait: Duration::ZERO, ..Default::default() }
+                .parameters(8)
+        };
+        assert_eq!(limit(None, Some(1)), [("max", 262_144), ("buckets", 65_536)]);
+        assert_eq!(limit(Some(1), None), [("max", 131_072), ("buckets", 32_768)]);
+        assert_eq!(limit(Some(0), Some(1)), []);
+    }
+}

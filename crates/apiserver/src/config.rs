@@ -45,6 +45,10 @@ pub struct Config {
     pub kubelet_address_types: Vec<String>,
     /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
+    /// A watch without `timeoutSeconds` lasts between this many seconds and twice as long.
+    pub min_watch_seconds: u64,
+    /// The settings of the listener.
+    pub serving: Serving,
     /// The `gitVersion` of `/version`.
     pub git_version: String,
     /// The compaction interval. Revisions that were superseded before the previous compaction are dropped.
@@ -67,6 +71,21 @@ pub struct Config {
     pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
+}
+
+/// The settings of the listener.
+#[derive(Clone, Debug, Default)]
+pub struct Serving {
+    /// The TLS versions and cipher suites.
+    pub tls: transport::tls::TlsOptions,
+    /// Whether HTTP/2 is disabled.
+    pub only_http1: bool,
+    /// Overrides the limit on concurrent requests of an HTTP/2 connection.
+    pub max_streams: Option<u32>,
+    /// The `Strict-Transport-Security` header of all responses.
+    pub strict_transport_security: Option<http::HeaderValue>,
+    /// How long the server keeps serving at shutdown, after it has stopped being ready.
+    pub shutdown_delay: Duration,
 }
 
 /// The client authentication settings that are published for aggregated API servers.
@@ -95,6 +114,8 @@ impl Default for Config {
             loopback_kubelets: false,
             kubelet_address_types: ["InternalIP", "ExternalIP"].map(str::to_owned).into(),
             request_timeout: Duration::from_secs(60),
+            min_watch_seconds: 1800,
+            serving: Serving::default(),
             git_version: api_machinery::VERSION.to_owned(),
             compact_every: Duration::from_secs(300),
             event_ttl: Duration::from_secs(3600),

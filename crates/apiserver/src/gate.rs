@@ -9,6 +9,7 @@ use api_machinery::status::ApiError;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
+pub use crate::admission::settings::AdmissionSettings;
 use crate::admission::{Admission, certificates};
 pub use crate::authn::Methods;
 use crate::authn::legacy_token::UsedSecrets;
@@ -41,7 +42,12 @@ pub struct ClusterGate {
 
 impl ClusterGate {
     /// Reads objects through `lookup`.
-    pub fn new(config: GateConfig, lookup: Arc<dyn Lookup>, methods: Methods) -> ClusterGate {
+    pub fn new(
+        config: GateConfig,
+        lookup: Arc<dyn Lookup>,
+        methods: Methods,
+        settings: Arc<AdmissionSettings>,
+    ) -> ClusterGate {
         let GateConfig { clock, entropy, tokens, limits } = config;
         let authenticator = Authenticator {
             lookup: lookup.clone(),
@@ -53,7 +59,7 @@ impl ClusterGate {
         let authorizer = Arc::new(Authorizer::new(lookup.clone()));
         ClusterGate {
             authenticator,
-            admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock },
+            admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings },
             authorizer,
             flow: FlowControl::new(limits),
         }
@@ -67,7 +73,16 @@ pub fn cluster_gate(config: GateConfig) -> impl FnOnce(Arc<dyn Lookup>) -> Arc<d
 
 /// Like [`cluster_gate`], with a choice of authentication methods.
 pub fn gate(config: GateConfig, methods: Methods) -> impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> {
-    move |lookup| Arc::new(ClusterGate::new(config, lookup, methods))
+    gate_with(config, methods, Arc::default())
+}
+
+/// Like [`gate`], with a choice of admission plugins.
+pub fn gate_with(
+    config: GateConfig,
+    methods: Methods,
+    admission: Arc<AdmissionSettings>,
+) -> impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> {
+    move |lookup| Arc::new(ClusterGate::new(config, lookup, methods, admission))
 }
 
 /// The scheduler, as a client in this process.
@@ -116,6 +131,10 @@ impl Gate for ClusterGate {
 
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError> {
         self.authorizer.decide(user, info).await
+    }
+
+    fn runs_plugin(&self, name: &str) -> bool {
+        self.admission.settings.runs(name)
     }
 
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {

@@ -27,10 +27,11 @@ use tokio_util::task::TaskTracker;
 use transport::accept::{ConnectionLimit, ConnectionPermit};
 use transport::cork::Corked;
 
+use crate::config::Serving;
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
-use crate::tls::Tls;
+use crate::tls::{Tls, TlsError};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for the headers of an HTTP/1 request, which is also the idle timeout of such a connection.
@@ -67,11 +68,25 @@ pub async fn listen_reloading(
 ) {
     let limit = ConnectionLimit::new(server.config().max_connections);
     let mut connections = JoinSet::new();
-    while let Some((stream, address, permit)) = shutdown.run_until_cancelled(limit.accept(&listener)).await {
+    let (mut stopping, shutdown) = (pin!(delay(&server, shutdown)), CancellationToken::new());
+    let mut restricted = None;
+    loop {
+        let (stream, address, permit) = tokio::select! {
+            biased;
+            () = &mut stopping => break,
+            accepted = limit.accept(&listener) => accepted,
+        };
         while connections.try_join_next().is_some() {}
+        let tls = match restrict(&server.config().serving, tls(), &mut restricted) {
+            Ok(tls) => tls,
+            Err(error) => {
+                tracing::error!(%error, "failed to apply the TLS settings");
+                continue;
+            }
+        };
         let connection = Connection {
             server: server.clone(),
-            tls: tls(),
+            tls,
             address,
             streams: server.tasks().clone(),
             shutdown: shutdown.clone(),
@@ -79,6 +94,7 @@ pub async fn listen_reloading(
         };
         connections.spawn(connection.serve(stream));
     }
+    shutdown.cancel();
     drop(listener);
     server.end_watches();
     let drained =
@@ -90,6 +106,28 @@ pub async fn listen_reloading(
         );
         connections.shutdown().await;
     }
+}
+
+/// Returns when the listener has to close.
+async fn delay(server: &ApiServer, shutdown: CancellationToken) {
+    shutdown.cancelled().await;
+    let delay = server.config().serving.shutdown_delay;
+    if !delay.is_zero() {
+        server.stop_being_ready();
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Applies the TLS settings to the current certificates. `last` keeps the result, and so its sessions, until they change.
+fn restrict(serving: &Serving, current: Tls, last: &mut Option<(Tls, Tls)>) -> Result<Tls, TlsError> {
+    if let Some((_, result)) =
+        last.as_ref().filter(|(source, _)| Arc::ptr_eq(&source.config, &current.config))
+    {
+        return Ok(result.clone());
+    }
+    let result = current.restricted(&serving.tls, serving.only_http1)?;
+    *last = Some((current, result.clone()));
+    Ok(result)
 }
 
 struct Connection {
@@ -138,7 +176,7 @@ impl Connection {
         let mut builder = http2::Builder::new(TaskExecutor(self.streams.clone()));
         builder
             .timer(TokioTimer::new())
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(self.server.config().serving.max_streams.unwrap_or(MAX_STREAMS))
             .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
             .max_local_error_reset_streams(MAX_ERROR_RESETS)
             .max_header_list_size(MAX_HEADER_BYTES)
@@ -177,7 +215,14 @@ impl Service<Request<Incoming>> for Handler {
         parts.extensions.extend(self.peer.clone());
         let body = body.map_err(Into::into).boxed_unsync();
         let answer = self.server.handle(Request::from_parts(parts, body));
-        Box::pin(async move { Ok(answer.await.map(ResponseBody)) })
+        let directives = self.server.config().serving.strict_transport_security.clone();
+        Box::pin(async move {
+            let mut response = answer.await.map(ResponseBody);
+            if let Some(directives) = directives {
+                response.headers_mut().insert(http::header::STRICT_TRANSPORT_SECURITY, directives);
+            }
+            Ok(response)
+        })
     }
 }
 

@@ -142,6 +142,11 @@ impl ApiServer {
         self.handler.call(user, request).await
     }
 
+    /// Fails `/readyz` from now on, and keeps serving.
+    pub(crate) fn stop_being_ready(&self) {
+        self.handler.lifecycle.set_ready(false);
+    }
+
     /// Stops being ready and closes all watches, so that clients move to another server. Other requests continue.
     pub fn end_watches(&self) {
         self.handler.lifecycle.set_ready(false);
@@ -229,6 +234,7 @@ fn registry(
         allocator,
         gate,
         quota_locks: Default::default(),
+        min_watch_seconds: config.min_watch_seconds,
         clock,
         entropy,
     }

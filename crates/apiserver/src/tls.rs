@@ -15,6 +15,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
+use transport::tls::TlsOptions;
 
 use crate::authn::front_proxy::{FrontProxy, RequestHeader};
 use crate::authn::{ClientCertificate, PeerCertificate};
@@ -80,6 +81,17 @@ impl Tls {
             return Err(TlsError::EveryClientAProxy);
         }
         Ok(Tls { proxies: Some((verifier(&authorities)?, rules)), ..self })
+    }
+
+    /// The same certificates with other protocol versions and cipher suites.
+    pub(crate) fn restricted(&self, options: &TlsOptions, only_http1: bool) -> Result<Tls, TlsError> {
+        let mut config = options
+            .builder()?
+            .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(self.clients.clone())))
+            .with_cert_resolver(self.config.cert_resolver.clone());
+        config.alpn_protocols.clone_from(&self.config.alpn_protocols);
+        config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
+        Ok(Tls { config: Arc::new(config), ..self.clone() })
     }
 
     /// Verifies the client's certificates after the handshake, and returns what they prove as request extensions.

@@ -252,6 +252,11 @@ pub trait Gate: Send + Sync {
     /// Waits for a permit, or fails with 429 and Retry-After. Watches release theirs once they stream.
     async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError>;
 
+    /// Whether an admission plugin runs that is not part of the gate: quotas, webhooks and policies.
+    fn runs_plugin(&self, _name: &str) -> bool {
+        true
+    }
+
     /// Whether `user` may do this.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError>;
 

@@ -6,9 +6,9 @@ use super::{is, list_mut};
 use crate::types::{AdmissionRequest, Operation};
 
 const KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
-const SECONDS: i64 = 300;
 
-pub fn admit(request: &mut AdmissionRequest<'_>) {
+/// `seconds` are those for each of the keys.
+pub fn admit(seconds: [i64; 2], request: &mut AdmissionRequest<'_>) {
     if !is(request, "pods", "") || !matches!(request.operation, Operation::Create | Operation::Update) {
         return;
     }
@@ -17,14 +17,17 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
         return;
     }
     let existing = spec.get("tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
-    let missing: Vec<&str> =
-        KEYS.into_iter().filter(|key| !existing.iter().any(|t| tolerates(t, key))).collect();
+    let missing: Vec<(&str, i64)> = KEYS
+        .into_iter()
+        .zip(seconds)
+        .filter(|(key, _)| !existing.iter().any(|t| tolerates(t, key)))
+        .collect();
     if missing.is_empty() {
         return;
     }
     let Some(tolerations) = list_mut(spec, "tolerations") else { return };
     tolerations.extend(missing.into_iter().map(
-        |key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": SECONDS}),
+        |(key, seconds)| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}),
     ));
 }
 
@@ -62,7 +65,7 @@ mod tests {
             let pod = json!({"spec": spec});
             let pods = resource("", "Pod", "pods", Scope::Namespaced);
             let mut write = Write::new(Operation::Create, pods, "a", Some(pod), None);
-            admit(&mut write.request());
+            admit([300; 2], &mut write.request());
             assert_eq!(write.object.expect("still there")["spec"]["tolerations"], want);
         }
     }

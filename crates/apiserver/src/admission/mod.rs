@@ -2,19 +2,26 @@
 //!
 //! Plugins read other objects through `Lookup` and modify only the object being admitted.
 
+mod always_pull_images;
 pub mod certificates;
 mod claim_resize;
 mod default_ingress_class;
 mod default_storage_class;
 mod default_toleration_seconds;
+mod deny_external_ips;
 mod devices;
+mod event_rate_limit;
 mod limit_ranger;
 mod namespace_lifecycle;
 mod node_restriction;
+mod pod_node_selector;
 mod pod_security;
 mod priority;
 mod runtime_class;
 mod service_account;
+pub mod settings;
+#[cfg(test)]
+mod settings_tests;
 mod storage_object_in_use;
 mod taint_nodes_by_condition;
 mod token_audience;
@@ -29,10 +36,11 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
+use self::settings::AdmissionSettings;
 use crate::authz::Authorizer;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-/// Upstream's names of the plugins that run on every write, here or in another stage.
+/// Upstream's names of the plugins that run unless they are disabled, here or in another stage.
 pub const PLUGINS: [&str; 23] = [
     "CertificateApproval",
     "CertificateSigning",
@@ -66,37 +74,93 @@ pub struct Admission {
     /// For the names of token volumes.
     pub entropy: Entropy,
     pub clock: Clock,
+    pub settings: Arc<AdmissionSettings>,
 }
 
 impl Admission {
     /// Mutating admission, and what is decided before anything is validated.
     pub async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
-        let lookup = &*self.lookup;
-        namespace_lifecycle::admit(lookup, request).await?;
-        limit_ranger::admit(lookup, request).await?;
-        service_account::admit(lookup, &self.entropy, request).await?;
-        node_restriction::admit(lookup, &self.authorizer, request).await?;
-        taint_nodes_by_condition::admit(request);
-        priority::admit(lookup, request).await?;
-        default_toleration_seconds::admit(request);
-        topology_labels::admit(lookup, request).await?;
-        default_storage_class::admit(lookup, request).await?;
-        storage_object_in_use::admit(request);
-        runtime_class::admit(lookup, request).await?;
+        let (lookup, settings) = (&*self.lookup, &*self.settings);
+        if settings.runs("NamespaceLifecycle") {
+            namespace_lifecycle::admit(lookup, request).await?;
+        }
+        if settings.runs("LimitRanger") {
+            limit_ranger::admit(lookup, request).await?;
+        }
+        if settings.runs("ServiceAccount") {
+            service_account::admit(lookup, &self.entropy, request).await?;
+        }
+        if settings.runs("NodeRestriction") {
+            node_restriction::admit(lookup, &self.authorizer, request).await?;
+        }
+        if settings.runs("TaintNodesByCondition") {
+            taint_nodes_by_condition::admit(request);
+        }
+        if settings.runs("AlwaysPullImages") {
+            always_pull_images::admit(request);
+        }
+        if settings.runs("PodNodeSelector") {
+            pod_node_selector::admit(lookup, &settings.node_selectors, request).await?;
+        }
+        if settings.runs("Priority") {
+            priority::admit(lookup, request).await?;
+        }
+        if settings.runs("DefaultTolerationSeconds") {
+            default_toleration_seconds::admit(settings.toleration_seconds, request);
+        }
+        if settings.runs("PodTopologyLabels") {
+            topology_labels::admit(lookup, request).await?;
+        }
+        if settings.runs("DefaultStorageClass") {
+            default_storage_class::admit(lookup, request).await?;
+        }
+        if settings.runs("StorageObjectInUseProtection") {
+            storage_object_in_use::admit(request);
+        }
+        if settings.runs("RuntimeClass") {
+            runtime_class::admit(lookup, request).await?;
+        }
         certificates::admit(&self.clock, request);
-        default_ingress_class::admit(lookup, request).await?;
+        if settings.runs("DefaultIngressClass") {
+            default_ingress_class::admit(lookup, request).await?;
+        }
         devices::admit(&self.clock, request);
         Ok(Vec::new())
     }
 
     pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
-        let lookup = &*self.lookup;
-        limit_ranger::check(lookup, request).await?;
-        service_account::check(lookup, request).await?;
-        let warnings = pod_security::check(lookup, request).await?;
-        priority::check(lookup, request).await?;
-        claim_resize::check(lookup, request).await?;
-        runtime_class::check(lookup, request).await?;
+        let (lookup, settings) = (&*self.lookup, &*self.settings);
+        if settings.runs("LimitRanger") {
+            limit_ranger::check(lookup, request).await?;
+        }
+        if settings.runs("ServiceAccount") {
+            service_account::check(lookup, request).await?;
+        }
+        if settings.runs("AlwaysPullImages") {
+            always_pull_images::check(request)?;
+        }
+        let mut warnings = Vec::new();
+        if settings.runs("PodSecurity") {
+            warnings = pod_security::check(lookup, &settings.pod_security, request).await?;
+        }
+        if settings.runs("PodNodeSelector") {
+            pod_node_selector::check(lookup, &settings.node_selectors, request).await?;
+        }
+        if settings.runs("EventRateLimit") {
+            event_rate_limit::check(&settings.event_limits, self.clock.now(), request)?;
+        }
+        if settings.runs("DenyServiceExternalIPs") {
+            deny_external_ips::check(request)?;
+        }
+        if settings.runs("Priority") {
+            priority::check(lookup, request).await?;
+        }
+        if settings.runs("PersistentVolumeClaimResize") {
+            claim_resize::check(lookup, request).await?;
+        }
+        if settings.runs("RuntimeClass") {
+            runtime_class::check(lookup, request).await?;
+        }
         devices::check(lookup, request).await?;
         Ok(warnings)
     }
@@ -172,7 +236,13 @@ mod tests {
     async fn said(objects: &[(&str, &str, Value)], validating: bool) -> String {
         let lookup = Objects::of(objects);
         let authorizer = Arc::new(Authorizer::new(lookup.clone()));
-        let admission = Admission { lookup, authorizer, entropy: Entropy::seeded(1), clock: Clock::system() };
+        let admission = Admission {
+            lookup,
+            authorizer,
+            entropy: Entropy::seeded(1),
+            clock: Clock::system(),
+            settings: Arc::default(),
+        };
         let kind = resource("", "Pod", "pods", Scope::Namespaced);
         let mut write = Write::new(Operation::Create, kind, "a", Some(pod()), None);
         let answer = match validating {

@@ -1,33 +1,39 @@
 //! Flags of `skiff kube-apiserver`, their validation, and the files that they name.
 
+mod settings;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
-use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
+use field_support::flags::Program;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+pub use self::settings::ApiserverSettings;
+use self::settings::read_keys;
+use crate::RequestHeader;
 use crate::config::Authentication;
 use crate::gate::Methods;
 use crate::kubelets::TlsKubelets;
-use crate::limits::Limits;
 use crate::tls::Tls;
 use crate::tokens::Tokens;
-use crate::{ADMISSION_PLUGINS, RequestHeader};
 
-/// More requests than a server can hold in flight.
-const UNLIMITED_REQUESTS: usize = 1 << 24;
+/// The program, and its stock flags that are not honoured.
+pub static PROGRAM: Program = Program {
+    name: "kube-apiserver",
+    table: include_str!("flags.txt"),
+    log_targets: &["apiserver", "datastore", "store"],
+};
 
 /// Flags of `skiff kube-apiserver`.
 #[derive(Args, Clone, Debug)]
+#[command(after_help = PROGRAM.help())]
 pub struct KubeApiserverFlags {
     /// Directory of the embedded store, for one server at a time. With --etcd-servers it holds only the Secret
     /// encryption keys, which all servers must share; without it Secrets in etcd are not encrypted
@@ -51,9 +57,6 @@ pub struct KubeApiserverFlags {
     /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
     #[arg(long)]
     pub stale_reads_without_quorum: bool,
-    /// How long to keep Events after their last update; 0s keeps them forever
-    #[arg(long, default_value = "1h0m0s", value_parser = parse_setting)]
-    pub event_ttl: Duration,
     /// IP address that the API server listens on
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
     pub bind_address: IpAddr,
@@ -78,18 +81,9 @@ pub struct KubeApiserverFlags {
     /// Port range of NodePort Services
     #[arg(long, default_value = "30000-32767", value_parser = ports)]
     pub service_node_port_range: RangeInclusive<u16>,
-    /// Issuer and default audience of service account tokens
-    #[arg(long)]
-    pub service_account_issuer: String,
     /// Private key file for signing service account tokens: RSA of at least 2048 bits, or ECDSA P-256 or P-384
     #[arg(long)]
     pub service_account_signing_key_file: PathBuf,
-    /// File with further public or private keys for verifying service account tokens; can be repeated
-    #[arg(long)]
-    pub service_account_key_file: Vec<PathBuf>,
-    /// Allow anonymous requests for health and version
-    #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
-    pub anonymous_auth: bool,
     /// Allow authentication with bootstrap tokens
     #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub enable_bootstrap_token_auth: bool,
@@ -102,10 +96,6 @@ pub struct KubeApiserverFlags {
     /// CA file for verifying kubelet serving certificates; without it they are not verified
     #[arg(long)]
     pub kubelet_certificate_authority: Option<PathBuf>,
-    /// Node address types to use for connections to kubelets, in order of preference; names are not resolved
-    #[arg(long, value_delimiter = ',', default_value = "Hostname,InternalDNS,InternalIP,ExternalDNS,ExternalIP",
-        value_parser = ["Hostname", "InternalDNS", "InternalIP", "ExternalDNS", "ExternalIP"])]
-    pub kubelet_preferred_address_types: Vec<String>,
     /// CA bundle for verifying front proxies; without it request header authentication is disabled
     #[arg(long)]
     pub requestheader_client_ca_file: Option<PathBuf>,
@@ -130,21 +120,9 @@ pub struct KubeApiserverFlags {
     /// Private key file for --proxy-client-cert-file
     #[arg(long, requires = "proxy_client_cert_file")]
     pub proxy_client_key_file: Option<PathBuf>,
-    /// Authorizers to use, in order; only Node,RBAC is supported
-    #[arg(long, default_value = "Node,RBAC", value_parser = ["Node,RBAC"])]
-    pub authorization_mode: String,
-    /// Admission plugins that must be available; all supported plugins always run
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(ADMISSION_PLUGINS))]
-    pub enable_admission_plugins: Vec<String>,
-    /// Allow privileged containers; always true, so use Pod Security admission to forbid them
-    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
-    pub allow_privileged: String,
-    /// Maximum number of concurrent read-only requests; 0 for no limit
-    #[arg(long, default_value_t = 400)]
-    pub max_requests_inflight: usize,
-    /// Maximum number of concurrent mutating requests; 0 for no limit
-    #[arg(long, default_value_t = 200)]
-    pub max_mutating_requests_inflight: usize,
+    /// The flags that `skiff server` takes too.
+    #[command(flatten)]
+    pub settings: ApiserverSettings,
 }
 
 /// `30000-32767`
@@ -195,7 +173,7 @@ impl KubeApiserverFlags {
     /// The server's configuration. `default_address` is advertised unless a flag overrides it.
     pub fn config(&self, default_address: IpAddr) -> Result<crate::Config> {
         let (service_cidr, secondary_service_cidr) = service_ranges(&self.service_cluster_ip_range)?;
-        Ok(crate::Config {
+        self.settings.apply(crate::Config {
             service_cidr,
             secondary_service_cidr,
             node_ports: self.service_node_port_range.clone(),
@@ -205,9 +183,6 @@ impl KubeApiserverFlags {
             dns_addresses: Vec::new(),
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
-            event_ttl: if self.event_ttl.is_zero() { Duration::MAX } else { self.event_ttl },
-            kubelet_address_types: self.kubelet_preferred_address_types.clone(),
-
             authentication: Authentication {
                 client_ca: read_text("--client-ca-file", &self.client_ca_file)?,
                 request_header: self.request_header()?,
@@ -259,34 +234,18 @@ impl KubeApiserverFlags {
     pub fn tokens(&self, entropy: &Entropy) -> Result<Tokens> {
         let flag = "--service-account-signing-key-file";
         let pem = read_keys(flag, &self.service_account_signing_key_file)?;
-        let mut tokens =
-            Tokens::from_pem(&pem, &self.service_account_issuer, entropy.clone()).context(flag)?;
-        for path in &self.service_account_key_file {
-            let flag = "--service-account-key-file";
-            let trusted = tokens.trust(&read_keys(flag, path)?);
-            trusted.with_context(|| format!("{flag}: {}", path.display()))?;
-        }
-        Ok(tokens)
+        let options = self.settings.token_options()?;
+        let tokens = Tokens::from_pem(&pem, &options.issuers[0], entropy.clone());
+        tokens.and_then(|tokens| tokens.with_options(&options)).context(flag)
     }
 
     /// The optional authentication methods that are enabled.
     pub fn methods(&self) -> Methods {
-        Methods { anonymous: self.anonymous_auth, bootstrap_tokens: self.enable_bootstrap_token_auth }
-    }
-
-    /// The inflight limits.
-    pub fn limits(&self) -> Limits {
-        let limit = |count| if count == 0 { UNLIMITED_REQUESTS } else { count };
-        Limits {
-            readonly: limit(self.max_requests_inflight),
-            mutating: limit(self.max_mutating_requests_inflight),
-            ..Limits::default()
+        Methods {
+            anonymous: self.settings.anonymous_auth,
+            bootstrap_tokens: self.enable_bootstrap_token_auth,
         }
     }
-}
-
-fn read_keys(flag: &str, path: &Path) -> Result<String> {
-    pki::to_pkcs8(&read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
 }
 
 fn read(flag: &str, path: &Path) -> Result<Vec<u8>> {
@@ -299,8 +258,11 @@ fn read_text(flag: &str, path: &Path) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use clap::Parser;
 
+    use super::settings::UNLIMITED_REQUESTS;
     use super::*;
 
     #[derive(Parser)]
@@ -325,12 +287,12 @@ mod tests {
                      NodeRestriction,PodSecurity --kubelet-preferred-address-types=InternalIP";
         let flags = parse(usual).expect("flags");
         assert!(flags.methods().bootstrap_tokens);
-        assert_eq!(flags.kubelet_preferred_address_types, ["InternalIP"]);
+        assert_eq!(flags.settings.kubelet_preferred_address_types, ["InternalIP"]);
         for (more, words) in [
             ("", "--data-dir"),
             ("--data-dir /g --allow-privileged=false", "[possible values: true]"),
             (
-                "--data-dir /g --enable-admission-plugins AlwaysPullImages",
+                "--data-dir /g --enable-admission-plugins ImagePolicyWebhook",
                 "[possible values: CertificateApproval",
             ),
             ("--data-dir /g --kubelet-preferred-address-types Name", "[possible values: Hostname"),
@@ -362,7 +324,10 @@ mod tests {
     fn zero_turns_a_limit_off() {
         let line = format!("{REQUIRED} --data-dir /g --max-requests-inflight 0 --event-ttl 0s");
         let mut flags = Only::parse_from(line.split_whitespace()).flags;
-        assert_eq!((flags.limits().readonly, flags.limits().mutating), (UNLIMITED_REQUESTS, 200));
+        assert_eq!(
+            (flags.settings.limits().readonly, flags.settings.limits().mutating),
+            (UNLIMITED_REQUESTS, 200)
+        );
         flags.client_ca_file = "/dev/null".into();
 
         assert_eq!(flags.config(Ipv4Addr::LOCALHOST.into()).expect("valid").event_ttl, Duration::MAX);

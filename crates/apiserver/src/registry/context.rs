@@ -30,6 +30,8 @@ pub struct Registry {
     /// For reviews, tokens, and the second authorization that some writes need.
     pub gate: Arc<dyn Gate>,
     pub quota_locks: QuotaLocks,
+    /// A watch without `timeoutSeconds` lasts between this and twice as long.
+    pub min_watch_seconds: u64,
     pub clock: Clock,
     pub entropy: Entropy,
 }

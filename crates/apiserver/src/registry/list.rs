@@ -20,8 +20,6 @@ use crate::watch::{Cached, Freshness, ResourceCache, Selection, Start, WatchPlan
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;
-/// A watch without `timeoutSeconds` lasts between this and twice as long.
-const DEFAULT_WATCH_SECONDS: u64 = 1800;
 const MAX_WATCH_SECONDS: u64 = 24 * 3600;
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. \
@@ -217,7 +215,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Answer, A
     let seconds = match options.timeout_seconds {
         Some(seconds) if seconds > 0 => seconds.min(MAX_WATCH_SECONDS),
         // Spread out, so that watches that began together do not come back together.
-        _ => DEFAULT_WATCH_SECONDS + registry.entropy.below(DEFAULT_WATCH_SECONDS),
+        _ => registry.min_watch_seconds + registry.entropy.below(registry.min_watch_seconds),
     };
     let plan = WatchPlan {
         cache: cache(registry, call)?,

@@ -32,7 +32,7 @@ pub async fn request(
         );
         return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", meta::name(account), why));
     }
-    let seconds = seconds(request)?;
+    let seconds = tokens.lifetime(seconds(request)?);
     let audiences = audiences(request)?;
     let audiences = if audiences.is_empty() { tokens.audiences().to_vec() } else { audiences };
     let kubernetes = bound(lookup, account, request).await?;

@@ -75,9 +75,9 @@ struct Legacy {
 
 impl Claims {
     /// Parses claims from this issuer, or legacy claims, which are valid for `audiences` and do not expire.
-    pub(super) fn read(json: &[u8], issuer: &str, audiences: &[String]) -> Option<Claims> {
+    pub(super) fn read(json: &[u8], issuers: &[String], audiences: &[String]) -> Option<Claims> {
         let Issued { iss } = serde_json::from_slice(json).ok()?;
-        if iss == issuer {
+        if issuers.contains(&iss) {
             return serde_json::from_slice(json).ok();
         }
         if iss != LEGACY_ISSUER {

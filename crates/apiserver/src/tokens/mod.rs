@@ -91,13 +91,31 @@ impl SignatureCache {
     }
 }
 
+/// The settings of service account tokens, besides the signing key.
+#[derive(Clone, Default)]
+pub struct TokenOptions {
+    /// The issuer of new tokens, then others that are accepted. Empty keeps the current one.
+    pub issuers: Vec<String>,
+    /// The audiences of this server. Empty for the issuers.
+    pub audiences: Vec<String>,
+    /// PEM files with further keys that verify tokens.
+    pub keys: Vec<String>,
+    /// Overrides the URL of the key set in the discovery document.
+    pub jwks_uri: Option<String>,
+    /// The maximum lifetime of a requested token.
+    pub max_seconds: Option<i64>,
+}
+
 /// Signs and verifies service account tokens.
 pub struct Tokens {
     key: SigningKey,
     /// Our own key first, then the previous and foreign ones.
     verifiers: Vec<Verifier>,
     signed: Mutex<SignatureCache>,
-    issuer: String,
+    /// Never empty. The first issues tokens.
+    issuers: Vec<String>,
+    jwks_uri: Option<String>,
+    max_seconds: Option<i64>,
     audiences: Vec<String>,
     random: SystemRandom,
     entropy: Entropy,
@@ -111,7 +129,9 @@ impl Tokens {
             key,
             verifiers: vec![own],
             signed: Mutex::default(),
-            issuer: issuer.to_owned(),
+            issuers: vec![issuer.to_owned()],
+            jwks_uri: None,
+            max_seconds: None,
             audiences: vec![issuer.to_owned()],
             random: SystemRandom::new(),
             entropy,
@@ -135,6 +155,30 @@ impl Tokens {
         Ok(())
     }
 
+    /// Checks that [`Tokens::trust`] would accept a PEM file.
+    pub fn check_keys(pem: &str) -> Result<(), TokenError> {
+        Verifier::all(pem).map(drop).map_err(TokenError::Key)
+    }
+
+    /// Applies the settings.
+    pub fn with_options(mut self, options: &TokenOptions) -> Result<Tokens, TokenError> {
+        options.keys.iter().try_for_each(|pem| self.trust(pem))?;
+        if !options.issuers.is_empty() {
+            self.issuers.clone_from(&options.issuers);
+        }
+        self.audiences.clone_from(if options.audiences.is_empty() {
+            &self.issuers
+        } else {
+            &options.audiences
+        });
+        Ok(Tokens { jwks_uri: options.jwks_uri.clone(), max_seconds: options.max_seconds, ..self })
+    }
+
+    /// The lifetime of a token that is requested for `seconds`.
+    pub fn lifetime(&self, seconds: i64) -> i64 {
+        seconds.min(self.max_seconds.unwrap_or(i64::MAX))
+    }
+
     /// With a random key that is lost with the process, for tests and simulations.
     pub fn ephemeral(issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
@@ -149,7 +193,7 @@ impl Tokens {
 
     /// The issuer.
     pub fn issuer(&self) -> &str {
-        &self.issuer
+        &self.issuers[0]
     }
 
     /// The audiences of this server.
@@ -159,7 +203,7 @@ impl Tokens {
 
     /// A token with these claims; issuer and id are filled in.
     pub fn sign(&self, mut claims: Claims) -> Result<String, TokenError> {
-        claims.iss.clone_from(&self.issuer);
+        claims.iss.clone_from(&self.issuers[0]);
         claims.jti = self.entropy.uuid();
         let header = json!({"alg": self.own().algorithm, "kid": self.own().kid});
         let claims = serde_json::to_string(&claims).map_err(|_| TokenError::Signing)?;
@@ -220,7 +264,7 @@ impl Tokens {
         if !named.map_or_else(|| self.verifiers.iter().any(by), by) {
             return None;
         }
-        Claims::read(&URL_SAFE_NO_PAD.decode(claims).ok()?, &self.issuer, &self.audiences)
+        Claims::read(&URL_SAFE_NO_PAD.decode(claims).ok()?, &self.issuers, &self.audiences)
     }
 
     /// The public keys as a JWKS document.
@@ -237,8 +281,8 @@ impl Tokens {
     pub fn openid_configuration(&self) -> Value {
         let algorithms: BTreeSet<&str> = self.verifiers.iter().map(|key| key.algorithm).collect();
         json!({
-            "issuer": self.issuer,
-            "jwks_uri": format!("{}/openid/v1/jwks", self.issuer),
+            "issuer": self.issuer(),
+            "jwks_uri": self.jwks_uri.clone().unwrap_or_else(|| format!("{}/openid/v1/jwks", self.issuer())),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
             "id_token_signing_alg_values_supported": algorithms,

@@ -51,10 +51,14 @@ impl DynamicAdmission {
             |plural| Compiled::new(&cache, [plural], |[all]: [Vec<Arc<Value>>; 1]| hook::compile(all));
         let policies = |plurals| Compiled::new(&cache, plurals, bound::compile);
         DynamicAdmission {
-            mutating: webhooks("mutatingwebhookconfigurations"),
-            validating: webhooks("validatingwebhookconfigurations"),
-            mutations: policies(["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"]),
-            policies: policies(["validatingadmissionpolicies", "validatingadmissionpolicybindings"]),
+            mutating: webhooks("mutatingwebhookconfigurations")
+                .only_if(gate.runs_plugin("MutatingAdmissionWebhook")),
+            validating: webhooks("validatingwebhookconfigurations")
+                .only_if(gate.runs_plugin("ValidatingAdmissionWebhook")),
+            mutations: policies(["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"])
+                .only_if(gate.runs_plugin("MutatingAdmissionPolicy")),
+            policies: policies(["validatingadmissionpolicies", "validatingadmissionpolicybindings"])
+                .only_if(gate.runs_plugin("ValidatingAdmissionPolicy")),
             cache,
             converter,
             gate,

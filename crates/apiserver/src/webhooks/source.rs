@@ -28,6 +28,11 @@ impl<T, const N: usize> Compiled<T, N> {
         Compiled { caches, compile, result: RwLock::new(([0; N], Arc::default())) }
     }
 
+    /// Without `enabled` the result is always empty.
+    pub fn only_if(self, enabled: bool) -> Self {
+        if enabled { self } else { Compiled { caches: std::array::from_fn(|_| None), ..self } }
+    }
+
     /// The current result; `None` if it is empty.
     pub fn current(&self) -> Result<Option<Arc<[T]>>, ApiError> {
         // Read before the lists, so that a concurrent change causes another compilation.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Args, Command, FromArgMatches};
+pub use syntax::boolean;
 use table::{FlagClass, FlagEntry};
 
 /// The flags that every program honours without a field in its struct.

@@ -20,7 +20,7 @@ pub(super) fn split(word: &OsStr) -> Option<(String, Option<OsString>)> {
 }
 
 /// Parses a boolean in any of Go's spellings.
-pub(super) fn boolean(text: &str) -> Result<bool, String> {
+pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),

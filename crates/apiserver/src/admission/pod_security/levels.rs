@@ -27,6 +27,27 @@ pub(super) struct Standard {
     pub(super) minor: u32,
 }
 
+impl Default for Standard {
+    fn default() -> Standard {
+        Standard { level: Level::Privileged, minor: LATEST }
+    }
+}
+
+impl Standard {
+    /// Parses a level and a version of the configuration file. The error continues the name of the mode.
+    pub(super) fn parse(level: &str, version: &str) -> Result<Standard, &'static str> {
+        let mut standard = Standard::default();
+        if !level.is_empty() {
+            let known = LEVELS.iter().find(|(name, _)| *name == level);
+            standard.level = known.ok_or(": must be one of privileged, baseline, restricted")?.1;
+        }
+        if !version.is_empty() {
+            standard.minor = minor(version).ok_or("-version: must be \"latest\" or \"v1.x\"")?;
+        }
+        Ok(standard)
+    }
+}
+
 impl fmt::Display for Standard {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = LEVELS.iter().find(|(_, level)| *level == self.level).map_or("", |(name, _)| *name);
@@ -37,7 +58,7 @@ impl fmt::Display for Standard {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) enforce: Standard,
     pub(super) audit: Standard,
@@ -47,12 +68,11 @@ pub(super) struct Policy {
 impl Policy {
     /// Parses a namespace's labels. An invalid `enforce` label means the strictest level; other invalid labels mean
     /// none.
-    pub(super) fn of(namespace: &Value) -> (Policy, Errors) {
+    pub(super) fn of(namespace: &Value, defaults: &Policy) -> (Policy, Errors) {
         let mut errors = Errors::new();
-        let mut read = |mode: &str, otherwise: Level| {
+        let mut read = |mode: &str, mut standard: Standard, otherwise: Level| {
             let level = format!("pod-security.kubernetes.io/{mode}");
             let version = format!("{level}-version");
-            let mut standard = Standard { level: Level::Privileged, minor: LATEST };
             if let Some(said) = meta::label(namespace, &level) {
                 let known = LEVELS.iter().find(|(name, _)| *name == said).map(|(_, level)| *level);
                 if known.is_none() {
@@ -69,9 +89,9 @@ impl Policy {
             }
             standard
         };
-        let enforce = read("enforce", Level::Restricted);
-        let audit = read("audit", Level::Privileged);
-        let warn = read("warn", Level::Privileged);
+        let enforce = read("enforce", defaults.enforce, Level::Restricted);
+        let audit = read("audit", defaults.audit, Level::Privileged);
+        let warn = read("warn", defaults.warn, Level::Privileged);
         (Policy { enforce, audit, warn }, errors)
     }
 }

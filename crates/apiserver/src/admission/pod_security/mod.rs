@@ -1,10 +1,10 @@
 //! PodSecurity: enforces the Pod Security Standards that namespace labels select.
 //!
 //! Violations of the `enforce` level are rejected and those of `warn` produce warnings, also for workload templates.
-//! Tightening a namespace warns about its existing pods. Not supported: exemptions and defaults other than
-//! `privileged`, which upstream reads from a file. Audit violations are traced.
+//! Tightening a namespace warns about its existing pods. Audit violations are traced.
 
 mod baseline;
+pub mod configuration;
 mod levels;
 mod restricted;
 mod violation;
@@ -16,6 +16,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
+use self::configuration::PodSecuritySettings;
 use self::levels::{Level, Policy, Standard};
 use self::violation::Violation;
 use super::{forbidden, is};
@@ -39,39 +40,49 @@ const TEMPLATES: [(&str, &str, &str); 8] = [
 const MAX_CHECKED_PODS: usize = 3000;
 
 /// Rejects the request, or returns warnings.
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+pub async fn check(
+    lookup: &dyn Lookup,
+    settings: &PodSecuritySettings,
+    request: &AdmissionRequest<'_>,
+) -> Result<Vec<String>, ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(Vec::new()) };
     let resource = request.resource;
     if !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(Vec::new());
     }
     if is(request, "namespaces", "") {
-        return namespace(lookup, request, object).await;
+        return namespace(lookup, settings, request, object).await;
     }
     if resource.group.is_empty() && resource.plural == "pods" {
         let subresource = request.info.subresource.as_str();
         let same =
             request.operation == Operation::Update && request.old.is_some_and(|old| !matters(object, old));
-        if IGNORED.contains(&subresource) || same {
+        if IGNORED.contains(&subresource) || same || settings.exempts(request, object) {
             return Ok(Vec::new());
         }
-        return pod(&policy(lookup, request).await?, request, object);
+        return pod(&policy(lookup, settings, request).await?, request, object);
     }
     let place =
         TEMPLATES.iter().find(|(group, plural, _)| resource.group == *group && resource.plural == *plural);
     let template = place.and_then(|(_, _, pointer)| meta::at(object, pointer));
     match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
-        Some(template) => Ok(told(&policy(lookup, request).await?, request, template)),
-        None => Ok(Vec::new()),
+        Some(template) if !settings.exempts(request, template) => {
+            Ok(told(&policy(lookup, settings, request).await?, request, template))
+        }
+        _ => Ok(Vec::new()),
     }
 }
 
-async fn policy(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<Policy, ApiError> {
+async fn policy(
+    lookup: &dyn Lookup,
+    settings: &PodSecuritySettings,
+    request: &AdmissionRequest<'_>,
+) -> Result<Policy, ApiError> {
     let name = &request.info.namespace;
     let namespace = lookup.get("", "namespaces", "", name).await?;
     let namespace =
         namespace.ok_or_else(|| ApiError::internal(format_args!("failed to lookup namespace {name}")))?;
-    Ok(Policy::of(&namespace).0)
+    Ok(Policy::of(&namespace, &settings.defaults).0)
 }
 
 fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<Vec<String>, ApiError> {
@@ -142,11 +153,12 @@ fn matters(new: &Value, old: &Value) -> bool {
 /// Validates new labels, and warns about existing pods that violate a stricter level.
 async fn namespace(
     lookup: &dyn Lookup,
+    settings: &PodSecuritySettings,
     request: &AdmissionRequest<'_>,
     namespace: &Value,
 ) -> Result<Vec<String>, ApiError> {
-    let (new, errors) = Policy::of(namespace);
-    let before = request.old.map(Policy::of);
+    let (new, errors) = Policy::of(namespace, &settings.defaults);
+    let before = request.old.map(|old| Policy::of(old, &settings.defaults));
     let shown = |errors: &Errors| errors.iter().map(ToString::to_string).collect::<Vec<String>>();
     let known = before.as_ref().map(|(_, errors)| shown(errors)).unwrap_or_default();
     if !errors.is_empty() && shown(&errors) != known {
@@ -159,7 +171,13 @@ async fn namespace(
         return Ok(Vec::new());
     }
     let name = meta::name(namespace);
-    let pods = lookup.list("", "pods", Some(name)).await?;
+    if settings.exempts_namespace(name) {
+        return Ok(vec![format!(
+            "namespace {name:?} is exempt from Pod Security, and the policy will be ignored"
+        )]);
+    }
+    let mut pods = lookup.list("", "pods", Some(name)).await?;
+    pods.retain(|pod| !settings.exempts_runtime(pod));
     Ok(existing(name, &new, &pods.iter().map(|pod| &**pod).collect::<Vec<_>>()))
 }
 

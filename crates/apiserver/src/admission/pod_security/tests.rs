@@ -335,7 +335,9 @@ fn kind(group: &'static str, kind: &'static str, plural: &'static str) -> api_ma
 
 async fn outcome(namespace: Value, write: &mut Write) -> Result<Vec<String>, String> {
     let lookup: Arc<Objects> = Objects::of(&[("", "namespaces", namespace)]);
-    check(&*lookup, &write.request()).await.map_err(|error| error.message().to_owned())
+    check(&*lookup, &PodSecuritySettings::default(), &write.request())
+        .await
+        .map_err(|error| error.message().to_owned())
 }
 
 #[tokio::test]
@@ -402,17 +404,26 @@ async fn labels_of_namespaces() {
         (namespace(&[("warn", "restricted")]), namespace(&[]), vec![]),
     ];
     for (new, old, want) in table {
-        let found = check(&*lookup, &update(new.clone(), old).request()).await.expect("admitted");
+        let found = check(&*lookup, &PodSecuritySettings::default(), &update(new.clone(), old).request())
+            .await
+            .expect("admitted");
         assert_eq!(found, want, "{new}");
     }
     let wrong = namespace(&[("enforce", "strict"), ("warn-version", "v1.01")]);
-    let error = check(&*lookup, &update(wrong.clone(), namespace(&[])).request()).await.expect_err("refused");
+    let error =
+        check(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), namespace(&[])).request())
+            .await
+            .expect_err("refused");
     let message = "Namespace \"a\" is invalid: [metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \
         \"strict\": must be one of privileged, baseline, restricted, metadata.labels[pod-security.kubernetes.io/warn-version]: \
         Invalid value: \"v1.01\": must be \"latest\" or \"v1.x\"]";
     assert_eq!(error.message(), message);
     // An existing violation does not block unrelated updates.
-    assert!(check(&*lookup, &update(wrong.clone(), wrong.clone()).request()).await.is_ok());
+    assert!(
+        check(&*lookup, &PodSecuritySettings::default(), &update(wrong.clone(), wrong.clone()).request())
+            .await
+            .is_ok()
+    );
     let mut made = Write::new(Operation::Create, kind(), "", Some(wrong), None);
-    assert!(check(&*lookup, &made.request()).await.is_err());
+    assert!(check(&*lookup, &PodSecuritySettings::default(), &made.request()).await.is_err());
 }

@@ -79,7 +79,7 @@ pub async fn charge<'a>(
     let Some(kind) = kind(admission, object) else { return nothing };
     let Some(cache) = registry.cache.by_name("", "resourcequotas") else { return nothing };
     let found = cache.list(&Selection::all(&call.namespace));
-    if found.is_empty() {
+    if found.is_empty() || !registry.gate.runs_plugin("ResourceQuota") {
         return nothing;
     }
     let now = registry.clock.now();

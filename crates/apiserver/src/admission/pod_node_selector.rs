@@ -1,0 +1,86 @@
+//! PodNodeSelector: adds its namespace's node selector to a new pod, and rejects selectors that the namespace does not allow.
+
+use std::collections::BTreeMap;
+
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use serde_json::{Map, Value};
+
+use super::{forbidden, is};
+use crate::references::spec;
+use crate::types::{AdmissionRequest, Lookup, Operation};
+
+const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
+/// The key of the configuration for namespaces without the annotation. Other keys are namespaces, with the labels allowed there.
+const CLUSTER_DEFAULT: &str = "clusterDefaultNodeSelector";
+
+/// `podNodeSelectorPluginConfig`, parsed.
+pub type NodeSelectors = BTreeMap<String, Map<String, Value>>;
+
+/// Parses `a=b,c=d`.
+pub fn parse(selector: &str) -> Result<Map<String, Value>, String> {
+    let label = |item: &str| {
+        let (key, value) = item.split_once('=').map(|(key, value)| (key.trim(), value.trim()))?;
+        let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        (!key.is_empty() && is_plain(key) && is_plain(value)).then(|| (key.to_owned(), value.into()))
+    };
+    let labels: Option<_> = selector.trim().split_terminator(',').map(label).collect();
+    labels.ok_or_else(|| format!("invalid node selector {selector:?}: expected key=value,key=value"))
+}
+
+pub async fn admit(
+    lookup: &dyn Lookup,
+    selectors: &NodeSelectors,
+    request: &mut AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
+    let Some(merged) = merged(lookup, selectors, request).await? else { return Ok(()) };
+    let spec = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")?.as_object_mut());
+    if let Some(spec) = spec.filter(|_| !merged.is_empty()) {
+        spec.insert("nodeSelector".to_owned(), merged.into());
+    }
+    Ok(())
+}
+
+pub async fn check(
+    lookup: &dyn Lookup,
+    selectors: &NodeSelectors,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
+    let Some(merged) = merged(lookup, selectors, request).await? else { return Ok(()) };
+    let allowed = selectors.get(&request.info.namespace).filter(|allowed| !allowed.is_empty());
+    if allowed.is_some_and(|allowed| merged.iter().any(|(key, value)| allowed.get(key) != Some(value))) {
+        return Err(forbidden(
+            request,
+            "pod node label selector labels conflict with its namespace whitelist",
+        ));
+    }
+    Ok(())
+}
+
+/// The selectors of a new pod and of its namespace together; `None` for other requests.
+async fn merged(
+    lookup: &dyn Lookup,
+    selectors: &NodeSelectors,
+    request: &AdmissionRequest<'_>,
+) -> Result<Option<Map<String, Value>>, ApiError> {
+    let is_new = request.operation == Operation::Create && is(request, "pods", "");
+    let Some(pod) = request.object.as_deref().filter(|_| is_new) else { return Ok(None) };
+    let name = &request.info.namespace;
+    let namespace = lookup.get("", "namespaces", "", name).await?;
+    let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
+    let mut merged = match meta::annotation(&namespace, ANNOTATION) {
+        Some(selector) => {
+            parse(selector).map_err(|why| forbidden(request, format_args!("{ANNOTATION}: {why}")))?
+        }
+        None => selectors.get(CLUSTER_DEFAULT).cloned().unwrap_or_default(),
+    };
+    for (key, value) in spec(pod)["nodeSelector"].as_object().into_iter().flatten() {
+        if merged.insert(key.clone(), value.clone()).is_some_and(|required| required != *value) {
+            return Err(forbidden(
+                request,
+                "pod node label selector conflicts with its namespace node label selector",
+            ));
+        }
+    }
+    Ok(Some(merged))
+}

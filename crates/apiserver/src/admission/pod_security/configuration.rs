@@ -1,0 +1,70 @@
+//! The cluster's Pod Security defaults and exemptions, from a `PodSecurityConfiguration`.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::levels::{Policy, Standard};
+use crate::references::text;
+use crate::types::AdmissionRequest;
+
+/// The section `defaults`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Defaults {
+    enforce: String,
+    enforce_version: String,
+    audit: String,
+    audit_version: String,
+    warn: String,
+    warn_version: String,
+}
+
+/// The section `exemptions`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct Exemptions {
+    usernames: Option<Vec<String>>,
+    runtime_classes: Option<Vec<String>>,
+    namespaces: Option<Vec<String>>,
+}
+
+/// The validated configuration. By default everything is allowed, and nothing is exempt.
+#[derive(Debug, Default)]
+pub struct PodSecuritySettings {
+    pub(super) defaults: Policy,
+    exemptions: Exemptions,
+}
+
+impl PodSecuritySettings {
+    pub fn new(defaults: &Defaults, exemptions: Exemptions) -> Result<Self, String> {
+        let standard = |mode, level, version| {
+            Standard::parse(level, version).map_err(|why| format!("defaults.{mode}{why}"))
+        };
+        let defaults = Policy {
+            enforce: standard("enforce", &defaults.enforce, &defaults.enforce_version)?,
+            audit: standard("audit", &defaults.audit, &defaults.audit_version)?,
+            warn: standard("warn", &defaults.warn, &defaults.warn_version)?,
+        };
+        Ok(Self { defaults, exemptions })
+    }
+
+    pub(super) fn exempts_namespace(&self, name: &str) -> bool {
+        lists(self.exemptions.namespaces.as_deref(), name)
+    }
+
+    pub(super) fn exempts_runtime(&self, pod: &Value) -> bool {
+        lists(self.exemptions.runtime_classes.as_deref(), text(pod, "/spec/runtimeClassName"))
+    }
+
+    /// Whether a request about a pod or pod template is exempt.
+    pub(super) fn exempts(&self, request: &AdmissionRequest<'_>, pod: &Value) -> bool {
+        self.exempts_namespace(&request.info.namespace)
+            || lists(self.exemptions.usernames.as_deref(), &request.user.name)
+            || self.exempts_runtime(pod)
+    }
+}
+
+/// An empty entry exempts nothing: it would match every pod without a RuntimeClass.
+fn lists(names: Option<&[String]>, name: &str) -> bool {
+    !name.is_empty() && names.unwrap_or_default().iter().any(|listed| listed == name)
+}

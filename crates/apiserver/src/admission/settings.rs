@@ -1,0 +1,225 @@
+//! Which admission plugins run, and their configuration from `--admission-control-config-file`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api_machinery::decode::yaml;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::PLUGINS;
+use super::event_rate_limit::EventLimit;
+use super::pod_node_selector::{self, NodeSelectors};
+use super::pod_security::configuration::{Defaults, Exemptions, PodSecuritySettings};
+
+/// The plugins that run only if they are enabled.
+pub const OPTIONAL_PLUGINS: [&str; 4] =
+    ["AlwaysPullImages", "DenyServiceExternalIPs", "EventRateLimit", "PodNodeSelector"];
+
+/// Upstream's other plugins, which can only be disabled.
+pub const ABSENT_PLUGINS: [&str; 10] = [
+    "AlwaysAdmit",
+    "AlwaysDeny",
+    "ExtendedResourceToleration",
+    "ImagePolicyWebhook",
+    "LimitPodHardAntiAffinityTopology",
+    "NamespaceAutoProvision",
+    "NamespaceExists",
+    "NodeDeclaredFeatureValidator",
+    "OwnerReferencesPermissionEnforcement",
+    "PodTolerationRestriction",
+];
+
+/// The plugins that share one check. It protects the cluster's CA, so they cannot be disabled.
+const MANDATORY_PLUGINS: [&str; 4] = [
+    "CertificateApproval",
+    "CertificateSigning",
+    "CertificateSubjectRestriction",
+    "ClusterTrustBundleAttest",
+];
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The settings of the admission plugins. The default runs those that are not optional.
+#[derive(Debug)]
+pub struct AdmissionSettings {
+    /// The plugins that are switched from their default: optional ones that run, and others that do not.
+    switched: BTreeSet<String>,
+    /// `tolerationSeconds` for not-ready and for unreachable nodes.
+    pub toleration_seconds: [i64; 2],
+    pub(super) pod_security: PodSecuritySettings,
+    pub(super) event_limits: Vec<EventLimit>,
+    pub(super) node_selectors: NodeSelectors,
+}
+
+impl Default for AdmissionSettings {
+    fn default() -> Self {
+        Self {
+            switched: BTreeSet::new(),
+            toleration_seconds: [300; 2],
+            pod_security: PodSecuritySettings::default(),
+            event_limits: Vec::new(),
+            node_selectors: NodeSelectors::new(),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct AdmissionConfiguration {
+    api_version: String,
+    kind: String,
+    plugins: Option<Vec<PluginEntry>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PluginEntry {
+    name: String,
+    path: Option<PathBuf>,
+    configuration: Option<PluginConfiguration>,
+}
+
+/// The fields of all plugins, so that one pass over the text reports errors with their lines.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct PluginConfiguration {
+    api_version: String,
+    kind: String,
+    defaults: Option<Defaults>,
+    exemptions: Option<Exemptions>,
+    limits: Option<Vec<EventLimit>>,
+    pod_node_selector_plugin_config: Option<BTreeMap<String, Option<String>>>,
+}
+
+impl AdmissionSettings {
+    /// Applies the lists of plugins to enable and disable, and reads the configuration file.
+    pub fn new(enable: &[String], disable: &[String], file: Option<&Path>) -> Result<Self> {
+        for name in disable {
+            let flag = "--disable-admission-plugins";
+            let is_known =
+                PLUGINS.iter().chain(&OPTIONAL_PLUGINS).chain(&ABSENT_PLUGINS).any(|known| known == name);
+            ensure!(is_known, "{flag}: unknown admission plugin {name:?}");
+            ensure!(!enable.contains(name), "{flag}: {name} is also in --enable-admission-plugins");
+            ensure!(
+                !MANDATORY_PLUGINS.contains(&name.as_str()),
+                "{flag}: {name} protects the signers and always runs"
+            );
+        }
+        let enabled = enable.iter().filter(|name| OPTIONAL_PLUGINS.contains(&name.as_str()));
+        let disabled = disable.iter().filter(|name| PLUGINS.contains(&name.as_str()));
+        let mut settings = Self { switched: enabled.chain(disabled).cloned().collect(), ..Self::default() };
+        if let Some(path) = file {
+            settings
+                .read(path)
+                .with_context(|| format!("--admission-control-config-file: {}", path.display()))?;
+        }
+        if settings.runs("EventRateLimit") && settings.event_limits.is_empty() {
+            bail!("the EventRateLimit admission plugin needs limits in --admission-control-config-file");
+        }
+        Ok(settings)
+    }
+
+    /// Whether a plugin runs.
+    pub fn runs(&self, plugin: &str) -> bool {
+        self.switched.contains(plugin) == OPTIONAL_PLUGINS.contains(&plugin)
+    }
+
+    fn read(&mut self, path: &Path) -> Result<()> {
+        let text = read_text(path)?;
+        let untyped: Value = yaml::from_str(&text)?;
+        let mut seen = BTreeSet::new();
+        for (index, entry) in untyped["plugins"].as_array().into_iter().flatten().enumerate() {
+            let name = entry["name"].as_str().unwrap_or_default();
+            ensure!(
+                ["PodSecurity", "EventRateLimit", "PodNodeSelector"].contains(&name),
+                "plugins[{index}].name: {name:?} cannot be configured; PodSecurity, EventRateLimit and PodNodeSelector can"
+            );
+            ensure!(seen.insert(name), "plugins[{index}].name: {name} is configured twice");
+        }
+        let file: AdmissionConfiguration = yaml::from_str(&text)?;
+        let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
+        ensure!(
+            versions.contains(&file.api_version.as_str()) && file.kind == "AdmissionConfiguration",
+            "expected apiVersion {} and kind AdmissionConfiguration",
+            versions[0]
+        );
+        for (index, PluginEntry { name, path: other, configuration }) in
+            file.plugins.into_iter().flatten().enumerate()
+        {
+            if !self.runs(&name) {
+                tracing::warn!(
+                    "the configuration of the {name} admission plugin has no effect: it is not enabled"
+                );
+            }
+            let other = other.filter(|other| !other.as_os_str().is_empty());
+            let configured = match (configuration, other) {
+                (Some(_), Some(_)) => Err(anyhow!("set either path or configuration")),
+                (Some(configuration), None) => self.configure(&name, configuration),
+                (None, Some(other)) => {
+                    let other = path.with_file_name("").join(other);
+                    self.configure_from(&name, &other).with_context(|| other.display().to_string())
+                }
+                (None, None) => Ok(()),
+            };
+            configured.with_context(|| format!("plugins[{index}] ({name})"))?;
+        }
+        Ok(())
+    }
+
+    fn configure_from(&mut self, plugin: &str, path: &Path) -> Result<()> {
+        let text = read_text(path)?;
+        // kubespray writes a file with only a comment for a plugin that keeps its defaults.
+        if text.lines().map(str::trim).all(|line| line.is_empty() || line == "---" || line.starts_with('#')) {
+            return Ok(());
+        }
+        self.configure(plugin, yaml::from_str(&text)?)
+    }
+
+    fn configure(&mut self, plugin: &str, mut file: PluginConfiguration) -> Result<()> {
+        let expect = |group: &str, kind: &str| {
+            let is_right = file.api_version.split_once('/').is_some_and(|(found, _)| found == group)
+                && file.kind == kind;
+            is_right.then_some(()).with_context(|| format!("expected kind {kind} of the API group {group}"))
+        };
+        match plugin {
+            "PodSecurity" => {
+                expect("pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
+                let (defaults, exemptions) = (file.defaults.take(), file.exemptions.take());
+                let settings =
+                    PodSecuritySettings::new(&defaults.unwrap_or_default(), exemptions.unwrap_or_default());
+                self.pod_security = settings.map_err(anyhow::Error::msg)?;
+            }
+            "EventRateLimit" => {
+                expect("eventratelimit.admission.k8s.io", "Configuration")?;
+                self.event_limits = file.limits.take().unwrap_or_default();
+            }
+            _ => {
+                for (key, selector) in file.pod_node_selector_plugin_config.take().into_iter().flatten() {
+                    let parsed = pod_node_selector::parse(&selector.unwrap_or_default());
+                    let parsed = parsed.map_err(|why| anyhow!("podNodeSelectorPluginConfig.{key}: {why}"))?;
+                    self.node_selectors.insert(key, parsed);
+                }
+            }
+        }
+        let left = [
+            ("defaults", file.defaults.is_some()),
+            ("exemptions", file.exemptions.is_some()),
+            ("limits", file.limits.is_some()),
+            ("podNodeSelectorPluginConfig", file.pod_node_selector_plugin_config.is_some()),
+        ];
+        left.iter()
+            .find(|(_, is_set)| *is_set)
+            .map_or(Ok(()), |(field, _)| bail!("{field}: not a field of this plugin"))
+    }
+}
+
+fn read_text(path: &Path) -> Result<String> {
+    use std::io::Read as _;
+    let mut bytes = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    ensure!(read.context("cannot read the file")? as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
+    Ok(yaml::text(&bytes)?.into_owned())
+}

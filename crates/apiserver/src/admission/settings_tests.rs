@@ -1,0 +1,157 @@
+//! Tests of the optional plugins, of disabling plugins, and of the configuration file.
+
+use api_machinery::resource::Scope;
+use serde_json::json;
+
+use super::testing::{Objects, Write, resource};
+use super::*;
+use crate::types::UserInfo;
+
+const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AdmissionConfiguration\nplugins:\n";
+const POD_SECURITY: &str = "- name: PodSecurity\n  configuration:\n    apiVersion: pod-security.admission.config.k8s.io/v1\n    \
+    kind: PodSecurityConfiguration\n";
+
+/// `other` is the content of `other.yaml`, beside the configuration file.
+fn admission(enable: &str, disable: &str, plugins: &str, other: &str) -> Result<Admission, String> {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("admission.yaml");
+    std::fs::write(&path, format!("{HEAD}{plugins}")).expect("written");
+    std::fs::write(directory.path().join("other.yaml"), other).expect("written");
+    let names = |list: &str| list.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    let settings =
+        AdmissionSettings::new(&names(enable), &names(&format!("ServiceAccount {disable}")), Some(&path));
+    let namespace = |metadata| ("", "namespaces", json!({"metadata": metadata}));
+    let lookup = Objects::of(&[
+        namespace(json!({"name": "a"})),
+        namespace(json!({"name": "exempt"})),
+        namespace(json!({"name": "open", "labels": {"pod-security.kubernetes.io/enforce": "privileged"},
+            "annotations": {"scheduler.alpha.kubernetes.io/node-selector": "pool=open"}})),
+    ]);
+    Ok(Admission {
+        authorizer: Arc::new(Authorizer::new(lookup.clone())),
+        lookup,
+        entropy: Entropy::seeded(1),
+        clock: Clock::system(),
+        settings: settings.map_err(|error| format!("{error:#}"))?.into(),
+    })
+}
+
+fn write(plural: &'static str, namespace: &str, spec: Value, old: Option<Value>) -> Write {
+    let object = |spec| json!({"metadata": {"name": "x"}, "spec": spec});
+    let operation = if old.is_some() { Operation::Update } else { Operation::Create };
+    Write::new(
+        operation,
+        resource("", "Kind", plural, Scope::Namespaced),
+        namespace,
+        Some(object(spec)),
+        old.map(object),
+    )
+}
+
+/// The admitted spec, or the message of the rejection.
+async fn run(admission: &Admission, mut write: Write) -> Result<Value, String> {
+    admission.admit(&mut write.request()).await.map_err(|error| error.message().to_owned())?;
+    admission.check(&write.request()).await.map_err(|error| error.message().to_owned())?;
+    Ok(write.object.expect("an object")["spec"].take())
+}
+
+#[tokio::test]
+async fn pod_security_has_defaults_and_exemptions() {
+    let file = format!(
+        "{POD_SECURITY}    defaults: {{enforce: baseline}}\n    exemptions: {{namespaces: [exempt], usernames: [root], runtimeClasses: ['']}}"
+    );
+    let strict = admission("", "", &file, "").expect("valid");
+    let pod = |namespace| write("pods", namespace, json!({"hostPID": true}), None);
+    assert!(
+        run(&strict, pod("a"))
+            .await
+            .expect_err("rejected")
+            .contains("violates PodSecurity \"baseline:latest\"")
+    );
+    for allowed in [pod("open"), pod("exempt"), pod("a").by(UserInfo::new("root", &[]))] {
+        run(&strict, allowed).await.expect("allowed");
+    }
+    run(&admission("", "PodSecurity", &file, "").expect("valid"), pod("a")).await.expect("disabled");
+}
+
+#[tokio::test]
+async fn new_images_are_always_pulled() {
+    let admission = admission("AlwaysPullImages", "", "", "").expect("valid");
+    let spec = json!({"containers": [{"name": "c", "image": "i", "imagePullPolicy": "Never"}],
+        "volumes": [{"name": "v", "image": {"reference": "r"}}, {"name": "w", "emptyDir": {}}]});
+    let admitted = run(&admission, write("pods", "a", spec.clone(), None)).await.expect("admitted");
+    assert_eq!(admitted["containers"][0]["imagePullPolicy"], "Always");
+    assert_eq!(
+        (&admitted["volumes"][0]["image"]["pullPolicy"], &admitted["volumes"][1]),
+        (&json!("Always"), &spec["volumes"][1])
+    );
+    let updated =
+        run(&admission, write("pods", "a", spec.clone(), Some(spec.clone()))).await.expect("admitted");
+    assert_eq!(updated["containers"], spec["containers"], "the policy of an existing pod is immutable");
+    let reverted =
+        admission.check(&write("pods", "a", spec, None).request()).await.expect_err("a webhook reset it");
+    assert!(reverted.message().contains("spec.containers[0].imagePullPolicy: Unsupported value: \"Never\""));
+}
+
+#[tokio::test]
+async fn services_keep_but_do_not_gain_external_ips() {
+    let admission = admission("DenyServiceExternalIPs", "", "", "").expect("valid");
+    let spec = |addresses: &[&str]| json!({"externalIPs": addresses});
+    let change =
+        |new, old: Option<&[&str]>| run(&admission, write("services", "a", spec(new), old.map(spec)));
+    change(&["192.0.2.1"], Some(&["192.0.2.1", "192.0.2.2"])).await.expect("a subset");
+    change(&["192.0.2.1"], Some(&["192.0.2.2"])).await.expect_err("a new address");
+    assert!(change(&["192.0.2.1"], None).await.expect_err("new").contains("external IPs is denied"));
+}
+
+#[tokio::test]
+async fn namespaces_select_nodes() {
+    let other =
+        "podNodeSelectorPluginConfig: {clusterDefaultNodeSelector: pool=usual, a: 'pool=usual, disk=ssd'}";
+    let admission = admission("PodNodeSelector", "", "- {name: PodNodeSelector, path: other.yaml}", other)
+        .expect("valid");
+    let pod = |namespace, selector| {
+        run(&admission, write("pods", namespace, json!({"nodeSelector": selector}), None))
+    };
+    assert_eq!(pod("open", json!({})).await.expect("admitted")["nodeSelector"], json!({"pool": "open"}));
+    let merged = pod("a", json!({"disk": "ssd"})).await.expect("admitted");
+    assert_eq!(merged["nodeSelector"], json!({"disk": "ssd", "pool": "usual"}));
+    assert!(
+        pod("open", json!({"pool": "x"}))
+            .await
+            .expect_err("conflict")
+            .contains("namespace node label selector")
+    );
+    assert!(pod("a", json!({"gpu": "x"})).await.expect_err("not allowed").contains("whitelist"));
+}
+
+#[test]
+fn wrong_settings_are_errors_that_name_the_place() {
+    let limits = "apiVersion: eventratelimit.admission.k8s.io/v1alpha1\nkind: Configuration\nlimits:\n- {type: User, qps: 0, burst: 1}";
+    for (enable, disable, plugins, message) in [
+        ("", "Weather", "", "unknown admission plugin \"Weather\""),
+        ("Priority", "Priority", "", "Priority is also in --enable-admission-plugins"),
+        ("", "CertificateSigning", "", "always runs"),
+        ("EventRateLimit", "", "", "needs limits"),
+        (
+            "",
+            "",
+            "- {name: ImagePolicyWebhook}",
+            "admission.yaml: plugins[0].name: \"ImagePolicyWebhook\" cannot",
+        ),
+        ("", "", "- {name: EventRateLimit, path: other.yaml}", "line 4"),
+        ("", "", "- {name: PodSecurity, path: none.yaml}", "none.yaml: cannot read"),
+        (
+            "",
+            "",
+            &format!("{POD_SECURITY}    defaults: {{enforce: strict}}"),
+            "defaults.enforce: must be one of",
+        ),
+        ("", "", &format!("{POD_SECURITY}    default: {{enforce: baseline}}"), "line 8"),
+        ("", "", &format!("{POD_SECURITY}    limits: []"), "limits: not a field of this plugin"),
+    ] {
+        let error = admission(enable, disable, plugins, limits).err().expect(message);
+        assert!(error.contains(message), "{error}");
+    }
+    assert!(admission("", "", "- {name: PodSecurity, path: other.yaml}", "# defaults\n").is_ok());
+}

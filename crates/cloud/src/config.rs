@@ -26,6 +26,10 @@ pub struct Config {
     pub node_monitor_period: Duration,
     /// How often the addresses of nodes are compared (`--node-status-update-frequency`).
     pub node_status_update_frequency: Duration,
+    /// How often routes are compared without a change (`--route-reconciliation-period`).
+    pub route_reconciliation_period: Duration,
+    /// Which controllers run (`--controllers`).
+    pub controllers: crate::selection::Selection,
 }
 
 impl Config {
@@ -37,6 +41,8 @@ impl Config {
             cluster_cidr: None,
             node_monitor_period: Duration::from_secs(5),
             node_status_update_frequency: Duration::from_secs(300),
+            route_reconciliation_period: Duration::from_secs(300),
+            controllers: crate::selection::Selection::default(),
         }
     }
 }

@@ -13,6 +13,7 @@ pub mod options;
 pub mod provider;
 mod reconcile;
 mod route;
+mod selection;
 mod service;
 pub mod service_lb;
 mod volume;
@@ -20,23 +21,27 @@ mod volume;
 use component::Context;
 
 pub use config::{Config, ConfigError};
+pub use selection::Selection;
 
 /// Starts the controllers that the provider supports, and runs until `context.shutdown`.
 pub async fn run(context: Context, config: Config) {
     let informers = informers::Informers::start(&context);
     let provider = &config.provider;
     tracing::info!(provider = provider.name(), "starting cloud controllers");
-    if provider.instances().is_some() {
+    let on = |name| config.controllers.has(name);
+    if provider.instances().is_some() && on("cloud-node-controller") {
         node::start(&context, &informers, &config);
+    }
+    if provider.instances().is_some() && on("cloud-node-lifecycle-controller") {
         node_lifecycle::start(&context, &informers, &config);
     }
-    if provider.load_balancers().is_some() {
+    if provider.load_balancers().is_some() && on("service-lb-controller") {
         service::start(&context, &informers, &config);
     }
-    if config.configure_cloud_routes && provider.routes().is_some() {
+    if config.configure_cloud_routes && provider.routes().is_some() && on("node-route-controller") {
         route::start(&context, &informers, &config);
     }
-    if provider.volumes().is_some() {
+    if provider.volumes().is_some() && on("volume-controller") {
         volume::start(&context, &informers, &config);
     }
     context.shutdown.cancelled().await;

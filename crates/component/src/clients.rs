@@ -25,6 +25,8 @@ const AUTHENTICATED: &str = "system:authenticated";
 pub struct Clients {
     users: Option<Arc<dyn ClientCertVerifier>>,
     front_proxies: Option<Arc<dyn ClientCertVerifier>>,
+    /// The common names that a front proxy may have; any if empty.
+    proxy_names: Vec<String>,
     /// Both sets of CAs, for the handshake.
     all: Option<Arc<dyn ClientCertVerifier>>,
 }
@@ -57,8 +59,15 @@ impl Clients {
         Ok(Clients {
             users: users.map(|_| verifier(own)).transpose()?,
             front_proxies: front_proxies.map(|_| verifier(others)).transpose()?,
+            proxy_names: Vec::new(),
             all: users.or(front_proxies).map(|_| verifier(all)).transpose()?,
         })
+    }
+
+    /// Accepts only front proxies with one of these common names, unless there are none.
+    #[must_use]
+    pub fn with_proxy_names(self, proxy_names: Vec<String>) -> Clients {
+        Clients { proxy_names, ..self }
     }
 
     /// The verifier for handshakes. Without CAs it requests no certificate.
@@ -72,8 +81,12 @@ impl Clients {
         let signed = |by: &Option<Arc<dyn ClientCertVerifier>>| {
             by.as_ref().is_some_and(|by| by.verify_client_cert(own, others, now).is_ok())
         };
+        let is_named = || {
+            self.proxy_names.is_empty()
+                || holder(own).username.is_some_and(|name| self.proxy_names.contains(&name))
+        };
         match () {
-            () if signed(&self.front_proxies) => Client::FrontProxy,
+            () if signed(&self.front_proxies) && is_named() => Client::FrontProxy,
             () if signed(&self.users) => Client::User(holder(own)),
             () => Client::Unknown,
         }
@@ -183,6 +196,10 @@ mod tests {
         assert_eq!((bob.username.as_deref(), bob.groups.map(|groups| groups.len())), (Some("bob"), Some(3)));
         assert!(bob.extra.expect("more").contains_key("acme.com/x"));
         assert_eq!(of(&stranger), Client::Unknown);
+        let named = |name: &str| {
+            clients.clone().with_proxy_names(vec![name.to_owned()]).of(std::slice::from_ref(&proxy), now)
+        };
+        assert_eq!((named("proxy"), named("other")), (Client::FrontProxy, Client::Unknown));
         assert_eq!(Clients::default().of(&[ann], now), Client::Unknown);
         assert!(Clients::new(Some(b""), None).is_err(), "there is no authority in it");
     }

@@ -1,4 +1,4 @@
-//! A component's health and metrics server. `/healthz`, `/livez` and `/readyz` are public. `/metrics` needs a bearer
+//! A component's health and metrics server. `/healthz`, `/livez` and `/readyz` are public by default. `/metrics` needs a bearer
 //! token or a client certificate, and is authorized by a SubjectAccessReview.
 //!
 //! TLS is optional, for loopback listeners. There are no health checks: an unhealthy component exits.
@@ -23,6 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use tokio_rustls::TlsAcceptor;
 use transport::accept::ConnectionLimit;
+use transport::tls::TlsOptions;
 
 use crate::Context;
 use crate::clients::{Client, Clients};
@@ -66,7 +67,12 @@ pub struct Tls<'a> {
 impl Tls<'_> {
     /// Parses the certificate and the key, and checks that they match.
     pub fn build(self) -> Result<Secured, HealthError> {
-        secured(self).map_err(HealthError::Tls)
+        self.build_with(&TlsOptions::default(), false)
+    }
+
+    /// Like [`Tls::build`], with a choice of TLS versions, cipher suites and HTTP versions.
+    pub fn build_with(self, options: &TlsOptions, only_http1: bool) -> Result<Secured, HealthError> {
+        secured(self, options, only_http1).map_err(HealthError::Tls)
     }
 }
 
@@ -81,7 +87,16 @@ pub struct Secured {
 pub struct Server {
     listener: TcpListener,
     tls: Option<Reloading<Secured>>,
+    public_paths: Vec<String>,
 }
+
+/// What a server serves, and what of it without authorization.
+struct Routes {
+    metrics: Option<Metrics>,
+    public_paths: Vec<String>,
+}
+
+const HEALTH_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
 /// Renders `/metrics`. Without it the path is not served.
 pub type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
@@ -93,7 +108,13 @@ impl Server {
     pub async fn bind(address: SocketAddr, tls: Option<Reloading<Secured>>) -> Result<Server, HealthError> {
         let listener =
             TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
-        Ok(Server { listener, tls })
+        Ok(Server { listener, tls, public_paths: HEALTH_PATHS.map(str::to_owned).into() })
+    }
+
+    /// Replaces the paths that need no authorization. One that ends in `*` is a prefix.
+    #[must_use]
+    pub fn with_public_paths(self, public_paths: Vec<String>) -> Server {
+        Server { public_paths, ..self }
     }
 
     /// The bound address.
@@ -111,12 +132,13 @@ impl Server {
     }
 
     async fn serve(self, context: Context, metrics: Option<Metrics>) {
+        let routes = Arc::new(Routes { metrics, public_paths: self.public_paths });
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         loop {
             let (stream, _, permit) = limit.accept(&self.listener).await;
             let tls = self.tls.as_ref().map(Reloading::get);
             let (serving, shutdown) =
-                (connection(stream, tls, context.clone(), metrics.clone()), context.shutdown.clone());
+                (connection(stream, tls, context.clone(), routes.clone()), context.shutdown.clone());
             context.tasks.spawn(async move {
                 shutdown.run_until_cancelled(serving).await;
                 drop(permit);
@@ -125,29 +147,29 @@ impl Server {
     }
 }
 
-fn secured(tls: Tls<'_>) -> Result<Secured, String> {
+fn secured(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<Secured, String> {
     let chain = CertificateDer::pem_slice_iter(tls.chain)
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| error.to_string())?;
     let key = PrivateKeyDer::from_pem_slice(tls.key).map_err(|error| error.to_string())?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+    let mut config = options
+        .builder()
         .map_err(|error| error.to_string())?
         .with_client_cert_verifier(tls.clients.verifier())
         .with_single_cert(chain, key)
         .map_err(|error| error.to_string())?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.alpn_protocols.retain(|protocol| !only_http1 || protocol != b"h2");
     Ok(Secured { acceptor: TlsAcceptor::from(Arc::new(config)), clients: tls.clients.clone() })
 }
 
-async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, metrics: Option<Metrics>) {
+async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, routes: Arc<Routes>) {
     let seconds = u64::try_from(context.clock.now().as_second()).unwrap_or(0);
     let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
     let service = |peer: Client| {
         service_fn(move |request: Request<Incoming>| {
-            let (peer, client, metrics) = (peer.clone(), context.client.clone(), metrics.clone());
-            async move { Ok::<_, Infallible>(respond(&request, &peer, &client, metrics.as_ref()).await) }
+            let (peer, client, routes) = (peer.clone(), context.client.clone(), routes.clone());
+            async move { Ok::<_, Infallible>(respond(&request, &peer, &client, &routes).await) }
         })
     };
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -173,23 +195,29 @@ async fn respond<B>(
     request: &Request<B>,
     peer: &Client,
     client: &kube::Client,
-    metrics: Option<&Metrics>,
+    routes: &Routes,
 ) -> TextResponse {
-    let known = match request.uri().path() {
-        "/healthz" | "/livez" | "/readyz" => None,
-        "/metrics" if metrics.is_some() => metrics,
+    let path = request.uri().path();
+    let metrics = match path {
+        _ if HEALTH_PATHS.contains(&path) => None,
+        "/metrics" if routes.metrics.is_some() => routes.metrics.as_ref(),
         _ => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
     };
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
     }
-    let Some(metrics) = known else { return text(StatusCode::OK, "ok") };
+    let content = || text(StatusCode::OK, metrics.map_or_else(|| "ok".to_owned(), |metrics| metrics()));
+    let covers =
+        |public: &String| public.strip_suffix('*').map_or(public == path, |prefix| path.starts_with(prefix));
+    if routes.public_paths.iter().any(covers) {
+        return content();
+    }
     let known = peer.user(request.headers());
-    match tokio::time::timeout(REVIEW_TIMEOUT, may_read_metrics(client, known, request.headers())).await {
-        Ok(Ok(Allowed::Yes)) => text(StatusCode::OK, metrics()),
+    match tokio::time::timeout(REVIEW_TIMEOUT, may_read(client, path, known, request.headers())).await {
+        Ok(Ok(Allowed::Yes)) => content(),
         Ok(Ok(Allowed::Unknown)) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
         Ok(Ok(Allowed::No(user))) => {
-            text(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path=/metrics)\n"))
+            text(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path={path})\n"))
         }
         Ok(Err(error)) => {
             tracing::warn!(%error, "failed to authorize a metrics request");
@@ -205,9 +233,10 @@ enum Allowed {
     Unknown,
 }
 
-/// Authorizes `GET /metrics` for the user of the client certificate, or else of the bearer token.
-async fn may_read_metrics(
+/// Authorizes a GET of `path` for the user of the client certificate, or else of the bearer token.
+async fn may_read(
     client: &kube::Client,
+    path: &str,
     known: Option<UserInfo>,
     headers: &HeaderMap,
 ) -> kube::Result<Allowed> {
@@ -218,7 +247,7 @@ async fn may_read_metrics(
         (None, None) => None,
     };
     let Some(user) = user else { return Ok(Allowed::Unknown) };
-    let wanted = NonResourceAttributes { path: Some("/metrics".to_owned()), verb: Some("get".to_owned()) };
+    let wanted = NonResourceAttributes { path: Some(path.to_owned()), verb: Some("get".to_owned()) };
     let allowed = reviews::may(client, &user, Wanted::Path(wanted)).await?;
     Ok(if allowed { Allowed::Yes } else { Allowed::No(user.username.unwrap_or_default()) })
 }

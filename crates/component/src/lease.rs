@@ -306,8 +306,20 @@ pub async fn run_while_leading<F: Future<Output = ()>>(
     identity: &str,
     component: impl Fn(Context) -> F,
 ) {
+    run_while_leading_with(context, name, identity, Timing::default(), component).await;
+}
+
+/// Like [`run_while_leading`], with another timing.
+pub async fn run_while_leading_with<F: Future<Output = ()>>(
+    context: Context,
+    name: &str,
+    identity: &str,
+    timing: Timing,
+    component: impl Fn(Context) -> F,
+) {
     while !context.shutdown.is_cancelled() {
-        let candidate = Candidate::new(context.clone(), "kube-system", name, identity.to_owned());
+        let candidate =
+            Candidate::new(context.clone(), "kube-system", name, identity.to_owned()).timing(timing);
         let Some(leadership) = candidate.lead().await else { return };
         leadership.run(&context, &component).await;
         leadership.release().await;

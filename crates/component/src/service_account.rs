@@ -27,10 +27,9 @@ const RENEW_AFTER: Duration = LIFETIME.saturating_mul(4).checked_div(5).expect("
 
 /// Creates service account clients that share connections.
 #[derive(Clone)]
-pub struct Accounts {
-    client: kube::Client,
-    pool: ConnectionPool,
-}
+pub struct Accounts(Arc<Connect>);
+
+type Connect = dyn Fn(&str) -> kube::Client + Send + Sync;
 
 impl std::fmt::Debug for Accounts {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -45,17 +44,25 @@ impl Accounts {
     /// The file cannot be read, or does not say how to get there.
     pub fn new(client: kube::Client, kubeconfig: &Path) -> Result<Self, ConnectError> {
         let config = Kubeconfig::read(kubeconfig)?;
-        Ok(Self { client, pool: ConnectionPool::anonymous(&config.endpoint)? })
+        let pool = ConnectionPool::anonymous(&config.endpoint)?;
+        Ok(Self(Arc::new(move |name: &str| {
+            let accounts = Api::namespaced(client.clone(), NAMESPACE);
+            let account = Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() });
+            pool.client(move || {
+                let account = account.clone();
+                async move { account.authorization().await }
+            })
+        })))
     }
 
-    /// A client for this service account, which is created if it is missing.
+    /// Clients of an API server in this process, which need no tokens.
+    pub fn in_process(client: impl Fn(&str) -> kube::Client + Send + Sync + 'static) -> Self {
+        Self(Arc::new(client))
+    }
+
+    /// A client for this service account. If it needs a token, the account is created when it is missing.
     pub fn client(&self, name: &str) -> kube::Client {
-        let accounts = Api::namespaced(self.client.clone(), NAMESPACE);
-        let account = Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() });
-        self.pool.client(move || {
-            let account = account.clone();
-            async move { account.authorization().await }
-        })
+        (self.0)(name)
     }
 }
 

@@ -26,6 +26,7 @@ use pod_rules::{attachments, status, volumes};
 
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
+use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 4;
@@ -43,11 +44,12 @@ struct Controller {
     pods_by_claim: Index<PartialPod>,
     drivers: Informer<CSIDriver>,
     attachments: Informer<VolumeAttachment>,
+    force_detach: bool,
     writes: Freshness<ObjectKey>,
 }
 
 /// Starts the controller. Keys are those of PersistentVolumes.
-pub fn start(context: &Context, informers: &Informers) {
+pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
@@ -59,6 +61,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods_by_claim: informers.pods_by_claim.clone(),
         drivers: informers.csi_drivers.clone(),
         attachments: informers.volume_attachments.clone(),
+        force_detach: tuning.force_detach,
         writes: Freshness::default(),
     });
     let caches: [&dyn Cache; 6] = [
@@ -92,7 +95,7 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     });
     let (keys, all) = (queue.clone(), informers.volume_attachments.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let says = |node: &Arc<Node>| (attachments::in_use(node).to_vec(), force_detach_at(node));
+        let says = |node: &Arc<Node>| (attachments::in_use(node).to_vec(), force_detach_at(node, true));
         if change.old.map(says) != change.new.map(says) {
             let name = change.latest().metadata.name.clone().unwrap_or_default();
             all.list()
@@ -133,12 +136,12 @@ fn source(volume: &PersistentVolume) -> Option<(&str, &str)> {
 }
 
 /// When an unhealthy node's `volumesInUse` stops blocking detachment.
-fn force_detach_at(node: &Node) -> Option<Timestamp> {
+fn force_detach_at(node: &Node, on_timeout: bool) -> Option<Timestamp> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     if taints.into_iter().any(|taint| taint.key == OUT_OF_SERVICE) {
         return Some(Timestamp::UNIX_EPOCH);
     }
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    let conditions = node.status.as_ref().filter(|_| on_timeout)?.conditions.as_ref()?;
     let ready =
         conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status != "True")?;
     ready.last_transition_time.as_ref().map(|since| since.0 + FORCE_DETACH_TIMEOUT)
@@ -216,7 +219,7 @@ impl Controller {
         let (mut mounted, mut next, now) = (BTreeSet::new(), Next::Done, self.clock.now());
         for name in there.iter().map(|one| &one.spec.node_name) {
             let Some(node) = self.nodes.get(&ObjectKey::new("", name.as_str())) else { continue };
-            let end = force_detach_at(&node);
+            let end = force_detach_at(&node, self.force_detach);
             if !attachments::in_use(&node).contains(volume) || end.is_some_and(|end| end <= now) {
                 continue;
             }

@@ -52,6 +52,7 @@ mod revisions;
 mod selection;
 mod services;
 mod slices;
+mod tuning;
 mod wiring;
 
 pub use indices::{ByLabel, ByOwner};
@@ -59,3 +60,4 @@ pub use informers::Informers;
 pub use manager::{Config, run};
 pub use resources::Resources;
 pub use selection::{Selection, UnknownController};
+pub use tuning::Tuning;

@@ -6,6 +6,7 @@ use component::service_account::Accounts;
 use crate::informers::Informers;
 use crate::resources::Resources;
 use crate::selection::Selection;
+use crate::tuning::Tuning;
 use crate::{
     attach_detach, bootstrap_tokens, certificates, cluster_role_aggregation, cron_job, daemon_set,
     deployment, device_taint_eviction, disruption, endpoint_slice, endpoint_slice_mirroring, endpoints,
@@ -24,6 +25,8 @@ pub struct Config {
     pub node_ranges: Option<node_ipam::Allocations>,
     /// The CA that signs approved CSRs; `None` disables the signer.
     pub signer: Option<component::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
+    /// CAs for single signers, in place of `signer`.
+    pub signers: certificates::signer::Authorities,
     /// The API servers, whose names are never approved for a node.
     pub api_servers: certificates::ApiServers,
     /// The key for service account tokens in Secrets; without it they are requested from the API server.
@@ -37,6 +40,8 @@ pub struct Config {
     pub node_lifecycle: node_lifecycle::Policy,
     /// The HPA settings.
     pub autoscaling: horizontal_pod_autoscaler::Settings,
+    /// Thresholds and periods.
+    pub tuning: Tuning,
     /// Whether the local-path provisioner runs.
     pub local_path: bool,
     /// Gives each controller its own service account; without it all use the informers' client.
@@ -59,7 +64,7 @@ pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
     let on = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
-    let simple: [(&str, Start); 26] = [
+    let simple: [(&str, Start); 22] = [
         ("replicaset-controller", replica_set::start),
         ("replicationcontroller-controller", replica_set::start_replication),
         ("daemonset-controller", daemon_set::start),
@@ -69,17 +74,13 @@ pub async fn run(context: Context, config: Config) {
         ("deployment-controller", deployment::start),
         ("statefulset-controller", stateful_set::start),
         ("disruption-controller", disruption::start),
-        ("endpointslice-controller", endpoint_slice::start),
-        ("endpointslice-mirroring-controller", endpoint_slice_mirroring::start),
         ("endpoints-controller", endpoints::start),
-        ("pod-garbage-collector-controller", pod_gc::start),
         ("clusterrole-aggregation-controller", cluster_role_aggregation::start),
         ("serviceaccount-controller", service_account::start),
         ("certificatesigningrequest-cleaner-controller", certificates::cleaner::start),
         ("podcertificaterequest-cleaner-controller", certificates::cleaner::start_for_pods),
         ("token-cleaner-controller", bootstrap_tokens::cleaner::start),
         ("persistentvolume-binder-controller", persistent_volume::start),
-        ("persistentvolume-attach-detach-controller", attach_detach::start),
         ("ephemeral-volume-controller", ephemeral_volume::start),
         ("device-taint-eviction-controller", device_taint_eviction::start),
         ("resourceclaim-controller", resource_claim::start),
@@ -92,6 +93,7 @@ pub async fn run(context: Context, config: Config) {
             start(&context, &informers);
         }
     }
+    start_tuned(&context, &informers, &config);
     start_for_all_kinds(&context, &informers, &config);
     if let (Some(allocations), Some(context)) = (&config.node_ranges, on("node-ipam-controller")) {
         node_ipam::start(&context, &informers, allocations.clone());
@@ -109,14 +111,7 @@ pub async fn run(context: Context, config: Config) {
     if config.controllers.has("serviceaccount-token-controller") {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
-    let signs = on("certificatesigningrequest-signing-controller");
-    if let Some(context) = on("certificatesigningrequest-approving-controller") {
-        let own_signer = config.signer.is_some() && signs.is_some();
-        certificates::approver::start(&context, &informers, config.api_servers.clone(), own_signer);
-    }
-    if let (Some(authority), Some(context)) = (&config.signer, signs) {
-        certificates::signer::start(&context, &informers, authority.clone());
-    }
+    start_certificates(&context, &informers, &config);
     if let Some(context) = on("bootstrap-signer-controller") {
         let server = config.server.as_deref();
         let kubeconfig =
@@ -124,6 +119,41 @@ pub async fn run(context: Context, config: Config) {
         bootstrap_tokens::cluster_info::start(&context, &informers, kubeconfig);
     }
     context.shutdown.cancelled().await;
+}
+
+/// Starts the controllers that read [`Tuning`].
+fn start_tuned(context: &Context, informers: &Informers, config: &Config) {
+    type Start = fn(&Context, &Informers, &Tuning);
+    let all: [(&str, Start); 4] = [
+        ("endpointslice-controller", endpoint_slice::start),
+        ("endpointslice-mirroring-controller", endpoint_slice_mirroring::start),
+        ("pod-garbage-collector-controller", pod_gc::start),
+        ("persistentvolume-attach-detach-controller", attach_detach::start),
+    ];
+    for (name, start) in all {
+        if let Some(context) = config.of(context, name) {
+            start(&context, informers, &config.tuning);
+        }
+    }
+}
+
+/// Starts the approver and the signer of CSRs.
+fn start_certificates(context: &Context, informers: &Informers, config: &Config) {
+    let mut authorities = config.signers.clone();
+    if let Some(authority) = &config.signer {
+        let names = [certificates::API_CLIENT, certificates::KUBELET_CLIENT, certificates::KUBELET_SERVING];
+        authorities.extend(names.map(|name| (name, authority.clone())));
+    }
+    let signs = config
+        .of(context, "certificatesigningrequest-signing-controller")
+        .filter(|_| !authorities.is_empty());
+    if let Some(context) = config.of(context, "certificatesigningrequest-approving-controller") {
+        let own_signer = signs.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
+        certificates::approver::start(&context, informers, config.api_servers.clone(), own_signer);
+    }
+    if let Some(context) = signs {
+        certificates::signer::start(&context, informers, authorities);
+    }
 }
 
 /// Starts the controllers that need discovery, sharing one [`Resources`].
@@ -139,8 +169,8 @@ fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config
         ("namespace-controller", |context, informers, resources, _| {
             namespace::start(context, informers, resources);
         }),
-        ("resourcequota-controller", |context, informers, resources, _| {
-            resource_quota::start(context, informers, resources);
+        ("resourcequota-controller", |context, informers, resources, config| {
+            resource_quota::start(context, informers, resources, &config.tuning);
         }),
         ("service-cidr-controller", |context, informers, resources, _| {
             service_cidr::start(context, informers, resources);

@@ -1,7 +1,17 @@
 //! Which controllers run (`--controllers`), by upstream's names.
 
+/// Runs as a part of the node lifecycle controller, unless it is disabled by name.
+const TAINT_EVICTION: &str = "taint-eviction-controller";
+
+/// Upstream's other controllers and their aliases, which can only be disabled.
+const ABSENT: &str = "cloud-node-lifecycle cloud-node-lifecycle-controller node-route-controller route service service-lb-controller \
+    kube-apiserver-serving-clustertrustbundle-publisher-controller legacy-service-account-token-cleaner \
+    legacy-serviceaccount-token-cleaner-controller persistentvolume-expander persistentvolume-expander-controller \
+    selinux-warning-controller storage-version-gc storageversion-garbage-collector-controller ttl ttl-controller \
+    validatingadmissionpolicy-status-controller";
+
 /// Every controller's name and its older alias.
-const KNOWN: [(&str, &str); 39] = [
+const KNOWN: [(&str, &str); 40] = [
     ("bootstrap-signer-controller", "bootstrapsigner"),
     ("certificatesigningrequest-approving-controller", "csrapproving"),
     ("certificatesigningrequest-cleaner-controller", "csrcleaner"),
@@ -38,6 +48,7 @@ const KNOWN: [(&str, &str); 39] = [
     ("serviceaccount-token-controller", "serviceaccount-token"),
     ("statefulset-controller", "statefulset"),
     ("storage-version-migrator-controller", "storage-version-migrator-controller"),
+    (TAINT_EVICTION, TAINT_EVICTION),
     ("token-cleaner-controller", "tokencleaner"),
     ("ttl-after-finished-controller", "ttl-after-finished"),
     ("volumeattributesclass-protection-controller", "vac-protection"),
@@ -99,7 +110,15 @@ impl Selection {
             let found = KNOWN.iter().find(|(long, short)| [*long, *short].contains(&name));
             found.map(|(long, _)| format!("{sign}{long}")).ok_or_else(|| UnknownController(name.to_owned()))
         };
-        words.iter().map(canonical).collect::<Result<_, _>>().map(Self)
+        let is_absent = |word: &String| {
+            word.strip_prefix('-').is_some_and(|name| ABSENT.split(' ').any(|absent| absent == name))
+        };
+        words.iter().filter(|word| !is_absent(word)).map(canonical).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) fn evicts_pods(&self) -> bool {
+        let word = self.0.iter().find(|word| word.trim_start_matches('-') == TAINT_EVICTION);
+        word.is_none_or(|word| !word.starts_with('-'))
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {

@@ -15,9 +15,6 @@ use tokio::time::Instant;
 use crate::filter::QueueingHint;
 use crate::pod_info::PendingPod;
 
-/// An unschedulable pod is retried after this time even without an event.
-const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
-
 type Rank = (Reverse<i32>, Timestamp, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,11 +45,17 @@ pub struct Backoff {
     pub first: Duration,
     /// The maximum.
     pub last: Duration,
+    /// An unschedulable pod is retried after this time even without an event.
+    pub unschedulable: Duration,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { first: Duration::from_secs(1), last: Duration::from_secs(10) }
+        Self {
+            first: Duration::from_secs(1),
+            last: Duration::from_secs(10),
+            unschedulable: Duration::from_secs(300),
+        }
     }
 }
 
@@ -194,8 +197,9 @@ impl Queue {
     pub fn refused(&mut self, key: &ObjectKey, now: Instant) {
         let Some(Entry { place: SubQueue::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
         match help {
-            QueueingHint::None => self
-                .enter(key, SubQueue::Unschedulable(attempted.unwrap_or(now) + MAX_UNSCHEDULABLE_DURATION)),
+            QueueingHint::None => {
+                self.enter(key, SubQueue::Unschedulable(attempted.unwrap_or(now) + self.times.unschedulable))
+            }
             help => self.back_off(key, now, *help),
         }
     }

@@ -60,7 +60,14 @@ pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 }
 
 /// The components that read upstream's flags.
-static PROGRAMS: &[&Program] = &[&kubelet::options::PROGRAM, &kube_proxy::options::PROGRAM];
+static PROGRAMS: &[&Program] = &[
+    &apiserver::options::PROGRAM,
+    &scheduler::options::PROGRAM,
+    &controllers::options::PROGRAM,
+    &cloud::options::PROGRAM,
+    &kubelet::options::PROGRAM,
+    &kube_proxy::options::PROGRAM,
+];
 
 /// Rewrites a component's stock flags for clap, and adds those of config.yaml. Exits if one is refused, and after `--version`.
 pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine {

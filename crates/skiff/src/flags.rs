@@ -41,9 +41,8 @@ pub struct ServerFlags {
     pub certificate_lifetime: Duration,
     #[command(flatten)]
     pub packaged: PackagedFlags,
-    /// Pass a KubeSchedulerConfiguration file to the scheduler
-    #[arg(long, value_name = "config=FILE", value_parser = config_file)]
-    pub kube_scheduler_arg: Option<PathBuf>,
+    #[command(flatten)]
+    pub components: component_args::ComponentArgs,
     /// Do not run an agent on this server
     #[arg(long)]
     pub disable_agent: bool,

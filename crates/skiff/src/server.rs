@@ -9,19 +9,16 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
-use apiserver::gate::{self, GateConfig, cluster_gate};
+use apiserver::gate;
 use apiserver::kubelets::TlsKubelets;
-use apiserver::limits::Limits;
-use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
 use component::Context;
-use component::options::{BaseContext, ConfigFile as _, refuse_url_credentials};
+use component::options::{BaseContext, refuse_url_credentials};
 use component::reload::Reloading;
 use controllers::certificates::{ApiServers, Authority};
-use controllers::node_ipam::{Allocations, NODE_PREFIXES};
 use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
 use datastore::Datastore;
@@ -29,7 +26,6 @@ use jiff::SignedDuration;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use managed_etcd::HighAvailability;
 use pki::{Names, Pki};
-use scheduler::options::KubeSchedulerConfiguration;
 use settings::cluster::ClusterSettings;
 use settings::registration::Writer;
 use tokio::net::TcpListener;
@@ -39,11 +35,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::flags::{AgentFlags, ServerFlags};
 use crate::server_certificates::ServerCertificates;
-use crate::tasks::{run_in_server, supervise};
+use crate::tasks::{identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process};
-
-const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
@@ -129,8 +123,7 @@ struct ServerConfig {
     listen: SocketAddr,
     names: Names,
     config: apiserver::Config,
-    node_ranges: Allocations,
-    scheduler: scheduler::Settings,
+    components: component_args::ComponentSettings,
     /// Assigns the addresses of LoadBalancer Services.
     addresses: Option<Arc<BareMetal>>,
     service_lb: service_lb::Settings,
@@ -162,7 +155,7 @@ impl ServerConfig {
         }
         let address = flags.node.address();
         let elects = !flags.datastore.datastore_endpoint.is_empty();
-        let config = apiserver::Config {
+        let mut config = apiserver::Config {
             service_cidr,
             secondary_service_cidr: flags.node.addressing.service_cidrs().get(1).copied(),
             advertise_address,
@@ -197,9 +190,12 @@ impl ServerConfig {
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
             listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
+            components: flags.components.parse(
+                &mut config,
+                &flags.node.addressing.cluster_cidrs(),
+                !flags.load_balancer_pool.is_empty(),
+            )?,
             config,
-            node_ranges: node_ranges(flags)?,
-            scheduler: scheduler_settings(flags).context("--kube-scheduler-arg")?,
             addresses: load_balancers::provider(flags, address)?,
             service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
@@ -252,16 +248,12 @@ impl ServerConfig {
             client_ca: pki.ca_certificate().to_owned(),
             request_header: Some(RequestHeader::from_pki(pki)),
         };
-        let gate = GateConfig {
-            clock: self.clock.clone(),
-            entropy: self.entropy.clone(),
-            tokens: Arc::new(
-                Tokens::new(pki.service_account_key(), ISSUER, self.entropy.clone())
-                    .context("invalid service account signing key")?,
-            ),
-            limits: Limits::default(),
-        };
-        Ok(ApiServer::start(config, dependencies, cluster_gate(gate)).await?)
+        let gate = self.components.gate.build(
+            pki.service_account_key(),
+            self.clock.clone(),
+            self.entropy.clone(),
+        )?;
+        Ok(ApiServer::start(config, dependencies, gate).await?)
     }
 
     /// Starts the scheduler and the controllers. Only servers that share an etcd need leader election.
@@ -280,28 +272,28 @@ impl ServerConfig {
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),
         };
-        let settings = self.scheduler.clone();
-        let run = move |context| scheduler::run(context, settings.clone());
-        components.spawn(run_in_server(context(gate::scheduler()), scheduler::options::NAME, elect, run));
+        let ((settings, embedded), scheduler) =
+            (self.components.scheduler.clone(), context(gate::scheduler()));
+        let (id, run) =
+            (identity(&scheduler, elect)?, move |context| scheduler::run(context, settings.clone()));
+        components.spawn(embedded.run(scheduler, scheduler::options::NAME, id, run));
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
         components.spawn(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
+            let ((controllers, embedded), context) =
+                (self.components.cloud.clone(), context(gate::cloud_controller_manager()));
             // A new leader reads the assigned addresses from the Services.
-            let run = move |context| cloud::run(context, cloud::Config::new(addresses.clone()));
-            components.spawn(run_in_server(
-                context(gate::cloud_controller_manager()),
-                cloud::options::NAME,
-                elect,
-                run,
-            ));
+            let config = cloud::Config { controllers, ..cloud::Config::new(addresses) };
+            let (id, run) = (identity(&context, elect)?, move |context| cloud::run(context, config.clone()));
+            components.spawn(embedded.run(context, cloud::options::NAME, id, run));
         }
         let controllers = context(gate::controller_manager());
         let authority = Authority::from_pem(pki.ca_certificate(), &pki.ca_key(), self.entropy.clone());
         let own = SocketAddr::new(self.config.advertise_address, self.config.port);
+        let (config, embedded) = self.components.controllers(server);
         let config = controllers::Config {
             root_ca: pki.ca_certificate().to_owned(),
-            node_ranges: Some(self.node_ranges.clone()),
             signer: Some(Reloading::fixed(Arc::new(
                 authority.context("invalid cluster signing CA")?.with_longest(self.signing),
             ))),
@@ -313,24 +305,13 @@ impl ServerConfig {
             },
             server: Some(self.endpoint.clone().unwrap_or_else(|| format!("https://{own}"))),
             local_path: self.local_storage,
-            accounts: None,
-            ..controllers::Config::default()
+            ..config
         };
-        let run = move |context| controllers::run(context, config.clone());
-        components.spawn(run_in_server(controllers, controllers::options::NAME, elect, run));
+        let (id, run) =
+            (identity(&controllers, elect)?, move |context| controllers::run(context, config.clone()));
+        components.spawn(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())
     }
-}
-
-fn scheduler_settings(flags: &ServerFlags) -> Result<scheduler::Settings> {
-    match &flags.kube_scheduler_arg {
-        Some(file) => KubeSchedulerConfiguration::read(file)?.settings_inside(),
-        None => Ok(scheduler::Settings::default()),
-    }
-}
-
-fn node_ranges(flags: &ServerFlags) -> Result<Allocations> {
-    Allocations::new(&flags.node.addressing.cluster_cidrs(), NODE_PREFIXES).context("--cluster-cidr")
 }
 
 fn egress_mode(mode: EgressSelectorMode) -> apiserver::egress::Mode {

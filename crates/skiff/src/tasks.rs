@@ -1,7 +1,8 @@
 //! Runs the components of a process until shutdown, with or without leader election.
 
 use anyhow::{Context as _, Result, anyhow};
-use component::{Context, lease};
+use component::Context;
+use component::options::Embedded;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -37,16 +38,15 @@ pub fn holder_identity(context: &Context) -> Result<String> {
 /// losing the Lease stops the component, not the server.
 pub async fn run_in_server<F: Future<Output = ()>>(
     context: Context,
-    name: &str,
+    name: &'static str,
     elect: bool,
     component: impl Fn(Context) -> F,
 ) -> Result<()> {
-    if elect {
-        let identity = holder_identity(&context)?;
-        lease::run_while_leading(context, name, &identity, component).await;
-    } else {
-        component(context.clone()).await;
-        drain(&context).await;
-    }
-    Ok(())
+    let identity = identity(&context, elect)?;
+    Embedded::default().run(context, name, identity, component).await
+}
+
+/// A holder identity, if there is an election.
+pub fn identity(context: &Context, elect: bool) -> Result<Option<String>> {
+    elect.then(|| holder_identity(context)).transpose()
 }

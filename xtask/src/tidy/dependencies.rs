@@ -50,6 +50,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy", "pod-rules"]),
     ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
+    ("component-args", &["api-machinery", "apiserver", "cloud", "component", "controllers", "scheduler"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
     ("datastore", &["apiserver", "component", "data-dir", "store"]),
     (

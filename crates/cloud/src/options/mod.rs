@@ -8,14 +8,23 @@ use api_machinery::range::Range;
 use clap::{ArgAction, Args};
 use component::Context;
 use component::options::{LeaderElection, SecureServing, interval, read_yaml};
+use field_support::flags::Program;
 
 use crate::aws::sign::Credentials;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "cloud-controller-manager";
 
+/// The default port for health checks and metrics.
+pub const PORT: u16 = 10258;
+
+/// The program, and its stock flags that are not honoured.
+pub static PROGRAM: Program =
+    Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["cloud", "component"] };
+
 /// Flags of `skiff cloud-controller-manager`. AWS credentials come from the usual environment variables.
 #[derive(Args, Clone, Debug)]
+#[command(after_help = PROGRAM.help())]
 pub struct CloudControllerManagerFlags {
     /// Kubeconfig for the API server
     #[arg(long)]
@@ -41,8 +50,14 @@ pub struct CloudControllerManagerFlags {
     /// Interval for updating node addresses from the cloud provider
     #[arg(long, default_value = "5m", value_parser = interval)]
     pub node_status_update_frequency: Duration,
+    /// Interval for comparing the cloud's routes with the nodes, besides whenever a node changes
+    #[arg(long, default_value = "5m", value_parser = interval)]
+    pub route_reconciliation_period: Duration,
+    /// The flags that `skiff server` takes too.
+    #[command(flatten)]
+    pub settings: CloudSettings,
     /// HTTPS port for health checks and metrics; 0 disables it
-    #[arg(long, default_value_t = 10258)]
+    #[arg(long, default_value_t = PORT)]
     pub secure_port: u16,
     /// Health and metrics serving.
     #[command(flatten)]
@@ -50,6 +65,21 @@ pub struct CloudControllerManagerFlags {
     /// Leader election.
     #[command(flatten)]
     pub election: LeaderElection,
+}
+
+/// The flags that do not depend on the provider.
+#[derive(Args, Clone, Debug)]
+pub struct CloudSettings {
+    /// Controllers to run: `*` enables all, `NAME` enables one, `-NAME` disables one
+    #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]
+    pub controllers: Vec<String>,
+}
+
+impl CloudSettings {
+    /// The controllers to run.
+    pub fn selection(&self) -> Result<crate::Selection> {
+        crate::Selection::new(&self.controllers).map_err(anyhow::Error::msg).context("--controllers")
+    }
 }
 
 impl CloudControllerManagerFlags {
@@ -75,6 +105,8 @@ impl CloudControllerManagerFlags {
             cluster_cidr: self.cluster_cidr.clone(),
             node_monitor_period: self.node_monitor_period,
             node_status_update_frequency: self.node_status_update_frequency,
+            route_reconciliation_period: self.route_reconciliation_period,
+            controllers: self.settings.selection()?,
             ..crate::Config::new(provider)
         })
     }

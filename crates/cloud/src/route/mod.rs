@@ -26,15 +26,13 @@ use crate::informers::Informers;
 use crate::provider::{Provider, ProviderError};
 use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 
-/// The interval at which all routes are compared.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-
 struct Controller {
     api: Api<Node>,
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
     range: Option<Ipv4Net>,
     clock: api_machinery::clock::Clock,
+    resync: Duration,
     retries: ProviderBackoff,
     events: Recorder,
 }
@@ -55,6 +53,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         provider: config.provider.clone(),
         range: config.cluster_cidr.as_deref().and_then(|cidr| cidr.parse().ok()),
         clock: context.clock.clone(),
+        resync: config.route_reconciliation_period,
         retries: ProviderBackoff::default(),
         events: Recorder::new(context, "route_controller", None),
     });
@@ -100,7 +99,7 @@ impl Controller {
         }
         match failed {
             Some(error) => Err(error.into()),
-            None => Ok(Next::After(RESYNC_INTERVAL)),
+            None => Ok(Next::After(self.resync)),
         }
     }
 

@@ -37,14 +37,18 @@ pub struct LeaderElection {
 }
 
 impl LeaderElection {
-    /// The candidate for the Lease, which is called `name` unless a flag overrides it.
-    fn candidate(&self, context: &Context, name: &str, identity: String) -> Result<Candidate> {
+    pub(super) fn timing(&self) -> Result<Timing> {
         let timing = Timing {
             duration: self.leader_elect_lease_duration,
             renew_deadline: self.leader_elect_renew_deadline,
             retry: self.leader_elect_retry_period,
         };
-        let timing = timing.checked().context("leader election")?;
+        timing.checked().context("leader election")
+    }
+
+    /// The candidate for the Lease, which is called `name` unless a flag overrides it.
+    fn candidate(&self, context: &Context, name: &str, identity: String) -> Result<Candidate> {
+        let timing = self.timing()?;
         let lease = self.leader_elect_resource_name.as_deref().unwrap_or(name);
         let namespace = &self.leader_elect_resource_namespace;
         Ok(Candidate::new(context.clone(), namespace, lease, identity).timing(timing))

@@ -2,6 +2,7 @@
 
 mod base;
 mod config_file;
+mod embedded;
 mod leader_election;
 mod log_filter;
 mod secure_serving;
@@ -9,6 +10,7 @@ mod values;
 
 pub use base::BaseContext;
 pub use config_file::{ClientConnection, ConfigFile, Logging};
+pub use embedded::{Embedded, parse_args};
 pub use leader_election::{LeaderElection, run_as_leader};
 pub use log_filter::{extend_log_filter, on_log_directives};
 pub use secure_serving::SecureServing;

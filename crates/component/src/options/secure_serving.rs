@@ -3,14 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use tokio_util::sync::CancellationToken;
+use transport::tls::TlsOptions;
 
 use super::values::read;
 use crate::Context;
@@ -30,12 +31,27 @@ pub struct SecureServing {
     /// Private key file for --tls-cert-file
     #[arg(long, requires = "tls_cert_file")]
     pub tls_private_key_file: Option<PathBuf>,
+    /// Minimum TLS version: VersionTLS12 (the default) or VersionTLS13
+    #[arg(long)]
+    pub tls_min_version: Option<String>,
+    /// Allowed TLS 1.2 cipher suites, by Go's names
+    #[arg(long, value_delimiter = ',')]
+    pub tls_cipher_suites: Vec<String>,
+    /// Serve only HTTP/1.1
+    #[arg(long)]
+    pub disable_http2_serving: bool,
+    /// Paths that need no authorization; one that ends in * is a prefix
+    #[arg(long, value_delimiter = ',', default_value = "/healthz,/readyz,/livez")]
+    pub authorization_always_allow_paths: Vec<String>,
     /// CA bundle for verifying the client certificates of metrics requests
     #[arg(long)]
     pub client_ca_file: Option<PathBuf>,
     /// CA bundle for verifying front proxies that send metrics requests
     #[arg(long)]
     pub requestheader_client_ca_file: Option<PathBuf>,
+    /// Allowed common names of front proxy certificates; any by default
+    #[arg(long, value_delimiter = ',')]
+    pub requestheader_allowed_names: Vec<String>,
     /// Kubeconfig for TokenReviews of metrics requests; defaults to --kubeconfig
     #[arg(long, requires = "authorization_kubeconfig")]
     pub authentication_kubeconfig: Option<PathBuf>,
@@ -51,7 +67,7 @@ impl SecureServing {
         port: u16,
         context: &Context,
         name: &'static str,
-        leading: &CancellationToken,
+        leading: Arc<AtomicBool>,
     ) -> Result<()> {
         if port == 0 {
             return Ok(());
@@ -65,20 +81,26 @@ impl SecureServing {
         let flags = self.clone();
         let tls = Reloading::from_files(files.into_iter().flatten().cloned(), move || flags.tls(name))?;
         let server = Server::bind(SocketAddr::new(self.bind_address, port), Some(tls)).await?;
-        let leading = leading.clone();
-        let metrics: Metrics = Arc::new(move || leader_metrics(name, leading.is_cancelled()));
+        let server = server.with_public_paths(self.authorization_always_allow_paths.clone());
+        let metrics: Metrics = Arc::new(move || leader_metrics(name, leading.load(Ordering::Relaxed)));
         server.start(&self.reviewer(context)?, Some(metrics));
         Ok(())
     }
 
-    fn tls(&self, name: &str) -> Result<Secured> {
+    pub(super) fn tls(&self, name: &str) -> Result<Secured> {
         let (chain, key) = match (&self.tls_cert_file, &self.tls_private_key_file) {
             (Some(chain), Some(key)) => {
                 (read("--tls-cert-file", chain)?, read("--tls-private-key-file", key)?)
             }
             _ => own_certificate(name)?,
         };
-        Ok(Tls { chain: &chain, key: &key, clients: &self.clients()? }.build()?)
+        let options =
+            TlsOptions::new(self.tls_min_version.as_deref().unwrap_or_default(), &self.tls_cipher_suites);
+        let options =
+            options.map_err(|problem| anyhow!("--tls-min-version, --tls-cipher-suites: {problem}"))?;
+        let clients = self.clients()?.with_proxy_names(self.requestheader_allowed_names.clone());
+        Ok(Tls { chain: &chain, key: &key, clients: &clients }
+            .build_with(&options, self.disable_http2_serving)?)
     }
 
     fn clients(&self) -> Result<Clients> {

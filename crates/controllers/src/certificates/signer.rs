@@ -27,6 +27,9 @@ use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
+/// The CA of each signer. The CSRs of other signers are left to external ones.
+pub type Authorities = std::collections::BTreeMap<&'static str, Reloading<Arc<Authority>>>;
+
 const WORKERS: usize = 2;
 /// The default maximum lifetime of a certificate. A CSR may request less.
 const MAX_LIFETIME: SignedDuration = SignedDuration::from_hours(365 * 24);
@@ -189,11 +192,11 @@ impl Authority {
 struct Signer {
     context: Context,
     requests: Informer<CertificateSigningRequest>,
-    authority: Reloading<Arc<Authority>>,
+    authorities: Authorities,
 }
 
 /// Starts the signer.
-pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<Authority>>) {
+pub fn start(context: &Context, informers: &Informers, authorities: Authorities) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
@@ -202,7 +205,7 @@ pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<
         }
     });
     let signer =
-        Signer { context: context.clone(), requests: informers.certificate_requests.clone(), authority };
+        Signer { context: context.clone(), requests: informers.certificate_requests.clone(), authorities };
     let caches: [&dyn Cache; 1] = [&informers.certificate_requests];
     wiring::run(context, ("certificate-signer", queue, WORKERS), &caches, signer, wiring::call!(reconcile));
 }
@@ -221,6 +224,9 @@ impl Signer {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let found = self.requests.get(&ObjectKey::new("", name));
         let Some(found) = found.filter(|request| is_due(request)) else { return Ok(Next::Done) };
+        let Some(authority) = self.authorities.get(found.spec.signer_name.as_str()) else {
+            return Ok(Next::Done);
+        };
         let usages = request::usages(&found);
         let csr = request::parse(&found.spec.request.0);
         let csr = csr.and_then(|csr| csr.fits(&found.spec.signer_name, &usages).map(|()| csr));
@@ -232,7 +238,7 @@ impl Signer {
                     csr.omit_loopback();
                 }
                 let now = self.context.clock.now();
-                match self.authority.get().sign(&csr, &usages, found.spec.expiration_seconds, now) {
+                match authority.get().sign(&csr, &usages, found.spec.expiration_seconds, now) {
                     Ok(certificate) => {
                         let mut changed = (*found).clone();
                         changed.status.get_or_insert_default().certificate =

@@ -22,6 +22,7 @@ use pod_rules::partial::PartialPod;
 use crate::expectations::AWAIT_CACHE;
 use crate::indices::ByLabel;
 use crate::slices::ManagedSlices;
+use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, services, slices};
 use plan::MANAGER;
@@ -33,11 +34,12 @@ struct Controller {
     pods: ByLabel<PartialPod>,
     slices: ManagedSlices,
     nodes: Informer<Node>,
+    capacity: usize,
     events: Recorder,
 }
 
 /// Starts the controller.
-pub fn start(context: &Context, informers: &Informers) {
+pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::new();
     services::wake(&queue, informers);
     services::wake_by_nodes(&queue, informers);
@@ -47,6 +49,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods_by_label.clone(),
         slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
         nodes: informers.nodes.clone(),
+        capacity: tuning.endpoints_per_slice,
         events: Recorder::new(context, "endpoint-slice-controller", None),
     });
     let caches: [&dyn Cache; 4] =
@@ -70,7 +73,7 @@ impl Controller {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             Some(services::zone(&node).map(str::to_owned))
         };
-        let plan = plan::plan(&service, &pods, &slices, &zone_of);
+        let plan = plan::plan(&service, &pods, &slices, &zone_of, self.capacity);
         match self.slices.apply(key, plan).await {
             Err(error) if api_errors::namespace_terminates(&error) => Ok(Next::Done),
             Err(error) => {

@@ -15,7 +15,6 @@ use pod_rules::status;
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
 use crate::{controller_ref, services};
 
-pub(crate) const CAPACITY: usize = 100;
 /// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 
@@ -28,6 +27,7 @@ pub(crate) fn plan(
     pods: &[Arc<PartialPod>],
     slices: &[Arc<EndpointSlice>],
     zone_of: &dyn Fn(&str) -> Option<Option<String>>,
+    capacity: usize,
 ) -> Plan {
     let families = services::families(service);
     let mut plan = Plan::default();
@@ -38,7 +38,7 @@ pub(crate) fn plan(
     for family in families {
         let groups = desired(service, pods, family, zone_of);
         let own = mine.iter().filter(|slice| slice.address_type == family).cloned().collect();
-        let mut part = Family { service, family }.plan(groups, own);
+        let mut part = Family { service, family, capacity }.plan(groups, own);
         plan.create.append(&mut part.create);
         plan.update.append(&mut part.update);
         plan.delete.append(&mut part.delete);
@@ -134,6 +134,8 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
 struct Family<'a> {
     service: &'a Service,
     family: &'a str,
+    /// The most endpoints in a slice.
+    capacity: usize,
 }
 
 struct Draft {
@@ -151,8 +153,8 @@ impl Draft {
         Self { before: before.clone(), changed: endpoints != had, endpoints }
     }
 
-    fn room(&self) -> usize {
-        CAPACITY.saturating_sub(self.endpoints.len())
+    fn room(&self, capacity: usize) -> usize {
+        capacity.saturating_sub(self.endpoints.len())
     }
 }
 
@@ -166,7 +168,7 @@ impl Family<'_> {
         let mut spare = Vec::new();
         for (ports, wanted) in groups {
             let existing = by_ports.remove(&ports).unwrap_or_default();
-            let (drafts, new) = fill(&existing, wanted);
+            let (drafts, new) = fill(&existing, wanted, self.capacity);
             missing.extend(new.into_iter().map(|endpoints| (ports.clone(), endpoints)));
             for draft in drafts {
                 if draft.endpoints.is_empty() {
@@ -224,23 +226,27 @@ impl Family<'_> {
 
 /// Distributes the endpoints over slices with the right ports. Returns those, and the contents of the slices to create
 /// for the rest.
-fn fill(existing: &[Arc<EndpointSlice>], mut wanted: Endpoints) -> (Vec<Draft>, Vec<Vec<Endpoint>>) {
+fn fill(
+    existing: &[Arc<EndpointSlice>],
+    mut wanted: Endpoints,
+    capacity: usize,
+) -> (Vec<Draft>, Vec<Vec<Endpoint>>) {
     let mut drafts: Vec<Draft> = existing.iter().map(|slice| Draft::of(slice, &mut wanted)).collect();
     let mut rest: Vec<Endpoint> = wanted.into_values().collect();
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
-    written.sort_by_key(|draft| draft.room());
+    written.sort_by_key(|draft| draft.room(capacity));
     for draft in written {
-        let fits = rest.len().min(draft.room());
+        let fits = rest.len().min(draft.room(capacity));
         draft.endpoints.extend(rest.drain(..fits));
     }
     let mut new = Vec::new();
-    while rest.len() >= CAPACITY {
-        new.push(rest.drain(..CAPACITY).collect());
+    while rest.len() >= capacity {
+        new.push(rest.drain(..capacity).collect());
     }
     if !rest.is_empty() {
-        let fitting = drafts.iter_mut().filter(|draft| !draft.changed && draft.room() >= rest.len());
-        match fitting.min_by_key(|draft| draft.room()) {
+        let fitting = drafts.iter_mut().filter(|draft| !draft.changed && draft.room(capacity) >= rest.len());
+        match fitting.min_by_key(|draft| draft.room(capacity)) {
             Some(draft) => draft.endpoints.append(&mut rest),
             None => new.push(rest),
         }

@@ -10,8 +10,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
-use super::plan::{self, CAPACITY};
+use super::plan;
 use crate::slices::Plan;
+
+const CAPACITY: usize = 100;
 
 fn service(changes: Value) -> Service {
     let service = json!({
@@ -58,7 +60,7 @@ impl Store {
             _ => None,
         };
         let pods = crate::services::pods_of(service, pods);
-        plan::plan(service, &pods, &slices, &zone_of)
+        plan::plan(service, &pods, &slices, &zone_of, CAPACITY)
     }
 
     /// Carries a plan out; returns how many slices were made, changed and removed.

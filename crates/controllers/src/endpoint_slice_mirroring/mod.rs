@@ -21,23 +21,24 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 
 use crate::expectations::AWAIT_CACHE;
 use crate::slices::{self, ManagedSlices};
+use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors};
 use plan::MANAGER;
 
 const WORKERS: usize = 5;
-/// The most addresses mirrored per subset: the capacity of a slice.
-const MAX_ADDRESSES: usize = 1000;
 
 struct Controller {
     endpoints: Informer<Endpoints>,
     services: Informer<Service>,
     slices: ManagedSlices,
+    /// The most addresses mirrored per subset.
+    max_addresses: usize,
     events: Recorder,
 }
 
 /// Starts the controller.
-pub fn start(context: &Context, informers: &Informers) {
+pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.endpoints);
     wiring::enqueue_on_change(&queue, &informers.services);
@@ -46,6 +47,7 @@ pub fn start(context: &Context, informers: &Informers) {
         endpoints: informers.endpoints.clone(),
         services: informers.services.clone(),
         slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
+        max_addresses: tuning.mirrored_addresses,
         events: Recorder::new(context, "endpoint-slice-mirroring-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.endpoints, &informers.services, &informers.endpoint_slices];
@@ -72,10 +74,11 @@ impl Controller {
             }
             return Ok(Next::Done);
         };
-        let (plan, skipped) = plan::plan(&endpoints, &slices, MAX_ADDRESSES);
+        let limit = self.max_addresses;
+        let (plan, skipped) = plan::plan(&endpoints, &slices, limit);
         if skipped > 0 {
             let note = format!(
-                "A max of {MAX_ADDRESSES} addresses can be mirrored to EndpointSlices per Endpoints subset. {skipped} addresses were skipped"
+                "A max of {limit} addresses can be mirrored to EndpointSlices per Endpoints subset. {skipped} addresses were skipped"
             );
             self.events.event(&reference(&*endpoints), EventType::Warning, "TooManyAddressesToMirror", note);
         }

@@ -46,7 +46,13 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
 
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
     wiring::run(context, ("node-lifecycle", nodes, WORKERS), &caches, monitor, wiring::call!(reconcile));
-    wiring::run(context, ("taint-eviction", pods, WORKERS), &caches, evictor, wiring::call!(reconcile));
+    if policy.evicts {
+        wiring::run(context, ("taint-eviction", pods, WORKERS), &caches, evictor, wiring::call!(reconcile));
+    } else {
+        let discard =
+            |(), _| std::future::ready(Ok::<_, std::convert::Infallible>(component::controller::Next::Done));
+        wiring::run(context, ("taint-eviction", pods, 1), &caches, (), discard);
+    }
 }
 
 fn follow_nodes(

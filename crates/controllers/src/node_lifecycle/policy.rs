@@ -17,11 +17,14 @@ pub struct Policy {
     pub large_zone: usize,
     /// The fraction of NotReady nodes from which a zone is unhealthy (`--unhealthy-zone-threshold`).
     pub unhealthy_zone: f64,
+    /// Whether pods are evicted from tainted nodes (`taint-eviction-controller`).
+    pub evicts: bool,
 }
 
 impl Default for Policy {
     fn default() -> Self {
         Self {
+            evicts: true,
             grace: Duration::from_secs(50),
             startup_grace: Duration::from_secs(60),
             eviction_rate: 0.1,

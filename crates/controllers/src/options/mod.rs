@@ -1,5 +1,7 @@
 //! Flags of `skiff kube-controller-manager`.
 
+mod settings;
+
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,18 +12,29 @@ use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
-use component::options::{LeaderElection, SecureServing, interval, read_text};
+use component::options::{LeaderElection, SecureServing, read_text};
 use component::reload::Reloading;
+use field_support::flags::Program;
 
-use crate::certificates::{ApiServers, Authority};
-use crate::node_ipam::{Allocations, NODE_PREFIXES, check_apart};
+pub use self::settings::ControllerSettings;
+use crate::certificates::signer::Authorities;
+use crate::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
+use crate::node_ipam::{Allocations, check_apart};
 use crate::service_account_token::Signer;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-controller-manager";
 
+/// The default port for health checks and metrics.
+pub const PORT: u16 = 10257;
+
+/// The program, and its stock flags that are not honoured.
+pub static PROGRAM: Program =
+    Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["controllers", "component"] };
+
 /// Flags of `skiff kube-controller-manager`.
 #[derive(Args, Clone, Debug)]
+#[command(after_help = PROGRAM.help())]
 pub struct KubeControllerManagerFlags {
     /// Kubeconfig for the API server
     #[arg(long)]
@@ -36,6 +49,24 @@ pub struct KubeControllerManagerFlags {
     /// Private key file for --cluster-signing-cert-file
     #[arg(long, requires = "cluster_signing_cert_file", value_parser = path_or_nothing)]
     pub cluster_signing_key_file: Option<PathBuf>,
+    /// CA certificate file for the signer kubernetes.io/kube-apiserver-client, in place of --cluster-signing-cert-file
+    #[arg(long, requires = "cluster_signing_kube_apiserver_client_key_file")]
+    pub cluster_signing_kube_apiserver_client_cert_file: Option<PathBuf>,
+    /// Private key file for --cluster-signing-kube-apiserver-client-cert-file
+    #[arg(long, requires = "cluster_signing_kube_apiserver_client_cert_file")]
+    pub cluster_signing_kube_apiserver_client_key_file: Option<PathBuf>,
+    /// CA certificate file for the signer kubernetes.io/kube-apiserver-client-kubelet, in place of --cluster-signing-cert-file
+    #[arg(long, requires = "cluster_signing_kubelet_client_key_file")]
+    pub cluster_signing_kubelet_client_cert_file: Option<PathBuf>,
+    /// Private key file for --cluster-signing-kubelet-client-cert-file
+    #[arg(long, requires = "cluster_signing_kubelet_client_cert_file")]
+    pub cluster_signing_kubelet_client_key_file: Option<PathBuf>,
+    /// CA certificate file for the signer kubernetes.io/kubelet-serving, in place of --cluster-signing-cert-file
+    #[arg(long, requires = "cluster_signing_kubelet_serving_key_file")]
+    pub cluster_signing_kubelet_serving_cert_file: Option<PathBuf>,
+    /// Private key file for --cluster-signing-kubelet-serving-cert-file
+    #[arg(long, requires = "cluster_signing_kubelet_serving_cert_file")]
+    pub cluster_signing_kubelet_serving_key_file: Option<PathBuf>,
     /// Maximum lifetime of signed certificates
     #[arg(long, default_value = "8760h", value_parser = parse_setting)]
     pub cluster_signing_duration: Duration,
@@ -43,11 +74,8 @@ pub struct KubeControllerManagerFlags {
     /// issues them
     #[arg(long)]
     pub service_account_private_key_file: Option<PathBuf>,
-    /// Has no effect here; pass it to cloud-controller-manager
-    #[arg(long, default_value = "kubernetes")]
-    pub cluster_name: String,
     /// Allocate a pod CIDR from --cluster-cidr to each node
-    #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, requires = "cluster_cidr")]
+    #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub allocate_node_cidrs: bool,
     /// CIDR of pod IPs; for dual-stack, one for each IP family
     #[arg(long, value_delimiter = ',')]
@@ -55,18 +83,11 @@ pub struct KubeControllerManagerFlags {
     /// CIDRs of Service cluster IPs, which --cluster-cidr must not overlap
     #[arg(long, value_delimiter = ',')]
     pub service_cluster_ip_range: Vec<Range>,
-    /// Run each controller with its own service account
-    #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
-    pub use_service_account_credentials: bool,
-    /// Controllers to run: `*` enables all, `NAME` enables one, `-NAME` disables one
-    #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]
-    pub controllers: Vec<String>,
+    /// The flags that `skiff server` takes too.
     #[command(flatten)]
-    nodes: NodeLifecycle,
-    #[command(flatten)]
-    autoscaling: HorizontalPodAutoscaling,
+    pub settings: ControllerSettings,
     /// HTTPS port for health checks and metrics; 0 disables it
-    #[arg(long, default_value_t = 10257)]
+    #[arg(long, default_value_t = PORT)]
     pub secure_port: u16,
     /// Health and metrics serving.
     #[command(flatten)]
@@ -80,125 +101,72 @@ fn path_or_nothing(text: &str) -> Result<PathBuf, Infallible> {
     Ok(text.into())
 }
 
-/// Flags of the node lifecycle controller.
-#[derive(Args, Clone, Debug)]
-struct NodeLifecycle {
-    /// How long a node may be unresponsive before it is marked not ready
-    #[arg(long, default_value = "50s", value_parser = parse_setting)]
-    pub node_monitor_grace_period: Duration,
-    /// How long a node that has never reported its status may be unresponsive
-    #[arg(long, default_value = "1m0s", value_parser = parse_setting)]
-    pub node_startup_grace_period: Duration,
-    /// Nodes per second and zone whose pods are evicted
-    #[arg(long, default_value_t = 0.1)]
-    pub node_eviction_rate: f64,
-    /// Nodes per second whose pods are evicted in a large unhealthy zone
-    #[arg(long, default_value_t = 0.01)]
-    pub secondary_node_eviction_rate: f64,
-    /// Number of nodes above which a zone is large; eviction stops in a smaller unhealthy zone
-    #[arg(long, default_value_t = 50)]
-    pub large_cluster_size_threshold: usize,
-    /// Fraction of not-ready nodes at which a zone is unhealthy
-    #[arg(long, default_value_t = 0.55)]
-    pub unhealthy_zone_threshold: f64,
-}
-
-impl NodeLifecycle {
-    fn policy(&self) -> crate::node_lifecycle::Policy {
-        crate::node_lifecycle::Policy {
-            grace: self.node_monitor_grace_period,
-            startup_grace: self.node_startup_grace_period,
-            eviction_rate: self.node_eviction_rate,
-            secondary_eviction_rate: self.secondary_node_eviction_rate,
-            large_zone: self.large_cluster_size_threshold,
-            unhealthy_zone: self.unhealthy_zone_threshold,
-        }
-    }
-}
-
-/// Flags of the HorizontalPodAutoscaler controller.
-#[derive(Args, Clone, Debug)]
-struct HorizontalPodAutoscaling {
-    /// Interval between syncs of a HorizontalPodAutoscaler
-    #[arg(long, default_value = "15s", value_parser = interval)]
-    pub horizontal_pod_autoscaler_sync_period: Duration,
-    /// Window in which the highest recommendation is used before scaling down
-    #[arg(long, default_value = "5m0s", value_parser = parse_setting)]
-    pub horizontal_pod_autoscaler_downscale_stabilization: Duration,
-    /// Relative deviation from the target metric below which no scaling happens
-    #[arg(long, default_value_t = 0.1)]
-    pub horizontal_pod_autoscaler_tolerance: f64,
-    /// Period after a pod starts in which its CPU samples may be skipped
-    #[arg(long, default_value = "5m0s", value_parser = parse_setting)]
-    pub horizontal_pod_autoscaler_cpu_initialization_period: Duration,
-    /// Period after a pod starts in which its readiness counts as not yet determined
-    #[arg(long, default_value = "30s", value_parser = parse_setting)]
-    pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
-    /// Number of HorizontalPodAutoscalers synced concurrently
-    #[arg(long, default_value_t = 5)]
-    pub concurrent_horizontal_pod_autoscaler_syncs: usize,
-}
-
-impl HorizontalPodAutoscaling {
-    fn settings(&self) -> Result<crate::horizontal_pod_autoscaler::Settings> {
-        anyhow::ensure!(
-            self.concurrent_horizontal_pod_autoscaler_syncs > 0,
-            "--concurrent-horizontal-pod-autoscaler-syncs must be greater than 0"
-        );
-        let span = |flag: &'static str, time: Duration| time.try_into().context(flag);
-        Ok(crate::horizontal_pod_autoscaler::Settings {
-            period: self.horizontal_pod_autoscaler_sync_period,
-            downscale_stabilization: span(
-                "--horizontal-pod-autoscaler-downscale-stabilization",
-                self.horizontal_pod_autoscaler_downscale_stabilization,
-            )?,
-            tolerance: self.horizontal_pod_autoscaler_tolerance,
-            cpu_initialization: span(
-                "--horizontal-pod-autoscaler-cpu-initialization-period",
-                self.horizontal_pod_autoscaler_cpu_initialization_period,
-            )?,
-            initial_readiness: span(
-                "--horizontal-pod-autoscaler-initial-readiness-delay",
-                self.horizontal_pod_autoscaler_initial_readiness_delay,
-            )?,
-            workers: self.concurrent_horizontal_pod_autoscaler_syncs,
-        })
-    }
-}
-
 impl KubeControllerManagerFlags {
     /// Validates the flags and builds the controllers' configuration.
     pub fn config(&self) -> Result<crate::Config> {
-        if self.cluster_name != "kubernetes" {
-            tracing::warn!("--cluster-name has no effect here; pass it to cloud-controller-manager");
-        }
         let root_ca = match &self.root_ca_file {
             Some(path) => read_text("--root-ca-file", path)?,
             None => String::new(),
         };
+        let (certificate, key) =
+            (self.cluster_signing_cert_file.as_ref(), self.cluster_signing_key_file.as_ref());
+        let (signer, signers) = (self.signer("--cluster-signing", certificate, key)?, self.signers()?);
+        anyhow::ensure!(
+            signer.is_none() || signers.is_empty(),
+            "--cluster-signing-cert-file cannot be combined with the flags of single signers"
+        );
         // `cluster-info` is not created: these flags do not include the server's public address.
         Ok(crate::Config {
             root_ca,
             node_ranges: self.node_ranges()?,
-            signer: self.signer()?,
-            api_servers: ApiServers::default(),
+            signer,
             token_signer: self.token_signer()?,
-            server: None,
-            controllers: crate::Selection::new(&self.controllers).context("--controllers")?,
-            node_lifecycle: self.nodes.policy(),
-            autoscaling: self.autoscaling.settings()?,
+            signers,
             // With standalone components, the administrator installs a provisioner.
             local_path: false,
-            accounts: None,
+            ..self.settings.config()?
         })
     }
 
-    fn signer(&self) -> Result<Option<Reloading<Arc<Authority>>>> {
-        let (Some(certificate), Some(key)) =
-            (&self.cluster_signing_cert_file, &self.cluster_signing_key_file)
-        else {
-            return Ok(None);
-        };
+    /// The CAs of single signers.
+    fn signers(&self) -> Result<Authorities> {
+        let all = [
+            (
+                API_CLIENT,
+                "--cluster-signing-kube-apiserver-client",
+                &self.cluster_signing_kube_apiserver_client_cert_file,
+                &self.cluster_signing_kube_apiserver_client_key_file,
+            ),
+            (
+                KUBELET_CLIENT,
+                "--cluster-signing-kubelet-client",
+                &self.cluster_signing_kubelet_client_cert_file,
+                &self.cluster_signing_kubelet_client_key_file,
+            ),
+            (
+                KUBELET_SERVING,
+                "--cluster-signing-kubelet-serving",
+                &self.cluster_signing_kubelet_serving_cert_file,
+                &self.cluster_signing_kubelet_serving_key_file,
+            ),
+        ];
+        let mut signers = Authorities::new();
+        for (name, prefix, certificate, key) in all {
+            signers.extend(
+                self.signer(prefix, certificate.as_ref(), key.as_ref())?.map(|signer| (name, signer)),
+            );
+        }
+        Ok(signers)
+    }
+
+    /// Loads the CA of the flags `PREFIX-cert-file` and `PREFIX-key-file`.
+    fn signer(
+        &self,
+        prefix: &'static str,
+        certificate: Option<&PathBuf>,
+        key: Option<&PathBuf>,
+    ) -> Result<Option<Reloading<Arc<Authority>>>> {
+        let (Some(certificate), Some(key)) = (certificate, key) else { return Ok(None) };
         // kubeadm writes empty values for an external CA.
         if certificate.as_os_str().is_empty() && key.as_os_str().is_empty() {
             return Ok(None);
@@ -206,10 +174,11 @@ impl KubeControllerManagerFlags {
         let longest = self.cluster_signing_duration.try_into().context("--cluster-signing-duration")?;
         let files = [certificate.clone(), key.clone()];
         let signer = Reloading::from_files(files.clone(), move || {
-            let certificate = read_text("--cluster-signing-cert-file", &files[0])?;
-            let key = read_keys("--cluster-signing-key-file", &files[1])?;
+            let flag = format!("{prefix}-cert-file");
+            let certificate = read_text(&flag, &files[0])?;
+            let key = read_keys(&format!("{prefix}-key-file"), &files[1])?;
             let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
-            anyhow::Ok(Arc::new(authority.context("--cluster-signing-cert-file")?.with_longest(longest)))
+            anyhow::Ok(Arc::new(authority.context(flag)?.with_longest(longest)))
         });
         signer.map(Some)
     }
@@ -232,7 +201,8 @@ impl KubeControllerManagerFlags {
         if !self.allocate_node_cidrs {
             return Ok(None);
         }
-        Allocations::new(&self.cluster_cidr, NODE_PREFIXES).context("--cluster-cidr").map(Some)
+        anyhow::ensure!(!self.cluster_cidr.is_empty(), "--allocate-node-cidrs needs --cluster-cidr");
+        self.settings.node_ranges(&self.cluster_cidr).map(Some)
     }
 }
 
@@ -290,6 +260,16 @@ mod tests {
         {
             assert!(config(zero).expect_err(zero).contains("must be greater than 0"), "{zero}");
         }
+        let tuned = config(
+            "--terminated-pod-gc-threshold 0 --max-endpoints-per-slice 7 --enable-garbage-collector=false \
+                            --controllers=*,-ttl,-taint-eviction-controller",
+        );
+        let tuned = tuned.expect("flags");
+        assert_eq!((tuned.tuning.terminated_pods, tuned.tuning.endpoints_per_slice), (usize::MAX, 7));
+        assert!(!tuned.node_lifecycle.evicts && !tuned.controllers.has("garbage-collector-controller"));
+        let words =
+            config("--allocate-node-cidrs --cluster-cidr 10.42.0.0/16,fd00:42::/56 --node-cidr-mask-size 24");
+        assert!(words.expect_err("two families").contains("--node-cidr-mask-size-ipv4"));
         let words = config("--controllers -weather").expect_err("there is none");
         assert!(words.contains("\"weather\" is not in the list of known controllers"), "{words}");
     }

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::api_errors::is_not_found;
 use crate::informers::Informers;
+use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 
 /// How long a node must be missing before its pods are deleted.
@@ -55,6 +56,8 @@ impl fmt::Display for Key {
 #[derive(Clone)]
 struct Collector {
     context: Context,
+    /// The number of terminal pods that are kept.
+    threshold: usize,
     pods: Informer<PartialPod>,
     nodes: Informer<Node>,
     by_node: Index<PartialPod>,
@@ -63,12 +66,13 @@ struct Collector {
 }
 
 /// Starts the collector.
-pub fn start(context: &Context, informers: &Informers) {
+pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     let collector = Collector {
         context: context.clone(),
         pods: informers.pods.clone(),
         nodes: informers.nodes.clone(),
         by_node: informers.pods_by_node.clone(),
+        threshold: tuning.terminated_pods,
         ended: Arc::default(),
         missing: Arc::default(),
     };
@@ -97,7 +101,7 @@ impl Collector {
                 ended.remove(&before);
             }
             ended.extend(after);
-            if ended.len() > plan::THRESHOLD {
+            if ended.len() > self.threshold {
                 queue.add(Key::Ended);
             }
         }
@@ -140,7 +144,7 @@ impl Collector {
     async fn thin_out(&self) -> kube::Result<Next> {
         let too_many = {
             let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-            plan::too_many(&ended, plan::THRESHOLD)
+            plan::too_many(&ended, self.threshold)
         };
         for key in too_many {
             // The cache will show the deletion of a pod that is already gone.

@@ -8,8 +8,6 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_terminal, node_name, phase};
 
-/// The most terminal pods that are kept (upstream's `--terminated-pod-gc-threshold`).
-pub const THRESHOLD: usize = 12_500;
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A terminal pod, in deletion order: evicted ones first, then by age.

@@ -31,6 +31,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::resources::{Resources, WatchedKind};
+use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors};
 
@@ -42,9 +43,6 @@ const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
 const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The retry delay after a conflict with a concurrent charge.
 const CONFLICT_RETRY: Duration = Duration::from_millis(200);
-/// The resync interval. Other API servers charge before they store, and may leave a charge for an object that was never
-/// stored.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
 struct Controller {
@@ -54,10 +52,11 @@ struct Controller {
     claims: Informer<PersistentVolumeClaim>,
     resource_claims: Informer<ResourceClaim>,
     resources: Resources,
+    resync: Duration,
 }
 
 /// Starts the controller.
-pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
+pub fn start(context: &Context, informers: &Informers, resources: &Resources, tuning: &Tuning) {
     let queue = WorkQueue::new();
     wake(&queue, informers, resources);
     let controller = Controller {
@@ -67,6 +66,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         claims: informers.persistent_volume_claims.clone(),
         resource_claims: informers.resource_claims.clone(),
         resources: resources.clone(),
+        resync: tuning.quota_resync,
     };
     let caches: [&dyn Cache; 5] = [
         &informers.resource_quotas,
@@ -174,7 +174,7 @@ impl Controller {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Next::After(recheck.map_or(RESYNC_INTERVAL, |recheck| recheck.min(RESYNC_INTERVAL))))
+        Ok(Next::After(recheck.map_or(self.resync, |recheck| recheck.min(self.resync))))
     }
 
     /// The namespace's usage, and when it will drop without an event.

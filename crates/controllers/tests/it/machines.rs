@@ -79,7 +79,7 @@ impl Controllers {
         Self::start_some(api, |context, informers| {
             controllers::replica_set::start(context, informers);
             controllers::deployment::start(context, informers);
-            controllers::endpoint_slice::start(context, informers);
+            controllers::endpoint_slice::start(context, informers, &controllers::Tuning::default());
             controllers::endpoints::start(context, informers);
         })
     }

@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use clap::{Args, Command, FromArgMatches};
+use clap::{Args, Command};
 pub use syntax::boolean;
 use table::{FlagClass, FlagEntry};
 
@@ -53,7 +53,9 @@ struct Setting {
 impl Program {
     /// The entries of its table, and those that all programs share.
     pub fn entries(&self) -> Vec<FlagEntry> {
-        table::parse(self.table)
+        // The scheduler and the controller managers have the same serving, client and election flags.
+        let is_elected = self.name.ends_with("-scheduler") || self.name.ends_with("-controller-manager");
+        table::parse(&[self.table, if is_elected { include_str!("elected.txt") } else { "" }])
     }
 
     /// Rewrites the arguments of the standalone program for `command`. The error names every refused flag.
@@ -64,10 +66,7 @@ impl Program {
     }
 
     /// Parses the `name=value` arguments of a flag such as `--kube-apiserver-arg`. Also returns the warnings to log.
-    pub fn parse_args<T: Args + FromArgMatches>(
-        &self,
-        args: &[impl AsRef<str>],
-    ) -> Result<(T, Vec<String>), String> {
+    pub fn parse_args<T: Args>(&self, args: &[impl AsRef<str>]) -> Result<(T, Vec<String>), String> {
         let command = T::augment_args(Command::new(self.name).no_binary_name(true).disable_help_flag(true));
         let entries = self.entries();
         let mut words = Vec::new();

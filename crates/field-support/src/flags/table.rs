@@ -57,10 +57,10 @@ impl FlagEntry {
     }
 }
 
-/// The entries of `table`, then the common ones. Panics on a malformed table: all are compiled in, and tests parse them.
-pub(super) fn parse(table: &'static str) -> Vec<FlagEntry> {
+/// The entries of `tables`, then the common ones. Panics on a malformed table: all are compiled in, and tests parse them.
+pub(super) fn parse(tables: &[&'static str]) -> Vec<FlagEntry> {
     let mut entries = Vec::new();
-    for (class, words, reason) in records(table).chain(records(COMMON)) {
+    for (class, words, reason) in tables.iter().copied().chain([COMMON]).flat_map(records) {
         let class = match class {
             "warned" => FlagClass::Warned,
             "refused" => FlagClass::Refused,

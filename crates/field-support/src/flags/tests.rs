@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use clap::FromArgMatches as _;
+
 use super::*;
 
 static EXAMPLE: Program = Program {

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use component::options::{ClientConnection, ConfigFile, LeaderElection, SecureServing, optional_duration};
+use component::options::{
+    ClientConnection, ConfigFile, LeaderElection, SecureServing, interval, optional_duration,
+};
+use field_support::flags::Program;
 use serde::Deserialize;
 
 use crate::Settings;
@@ -16,17 +19,25 @@ use crate::queue::Backoff;
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-scheduler";
 
+/// The default port for health checks and metrics.
+pub const PORT: u16 = 10259;
+
+/// The program, and its stock flags that are not honoured.
+pub static PROGRAM: Program =
+    Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["scheduler", "component"] };
+
 /// Flags of `skiff kube-scheduler`.
 #[derive(Args, Clone, Debug)]
+#[command(after_help = PROGRAM.help())]
 pub struct KubeSchedulerFlags {
     /// Kubeconfig for the API server
     #[arg(long, required_unless_present = "config")]
     pub kubeconfig: Option<PathBuf>,
-    /// KubeSchedulerConfiguration file; it overrides flags
-    #[arg(long)]
-    pub config: Option<PathBuf>,
+    /// The flags that `skiff server` takes too.
+    #[command(flatten)]
+    pub settings: SchedulerSettings,
     /// HTTPS port for health checks and metrics; 0 disables it
-    #[arg(long, default_value_t = 10259)]
+    #[arg(long, default_value_t = PORT)]
     pub secure_port: u16,
     /// Health and metrics serving.
     #[command(flatten)]
@@ -34,6 +45,30 @@ pub struct KubeSchedulerFlags {
     /// Leader election.
     #[command(flatten)]
     pub election: LeaderElection,
+}
+
+/// The flags that say how pods are scheduled.
+#[derive(Args, Clone, Debug)]
+pub struct SchedulerSettings {
+    /// KubeSchedulerConfiguration file; it overrides flags
+    #[arg(long)]
+    pub config: Option<PathBuf>,
+    /// Time after which an unschedulable pod is retried even if nothing has changed
+    #[arg(long, default_value = "5m0s", value_parser = interval)]
+    pub pod_max_in_unschedulable_pods_duration: Duration,
+}
+
+impl SchedulerSettings {
+    /// Reads the file of `--config`, if there is one.
+    pub fn file(&self) -> Result<KubeSchedulerConfiguration> {
+        Ok(self.config.as_deref().map(KubeSchedulerConfiguration::read).transpose()?.unwrap_or_default())
+    }
+
+    /// Adds what only flags can set to the file's settings.
+    pub fn apply(&self, mut settings: Settings) -> Settings {
+        settings.backoff.unschedulable = self.pod_max_in_unschedulable_pods_duration;
+        settings
+    }
 }
 
 /// The section `leaderElection`.
@@ -91,7 +126,7 @@ impl KubeSchedulerConfiguration {
                 "podMaxBackoffSeconds: must be greater than or equal to podInitialBackoffSeconds, which must be greater than 0"
             );
         }
-        Ok(Settings { profiles: profiles(&self.profiles)?, backoff: Backoff { first, last } })
+        Ok(Settings { profiles: profiles(&self.profiles)?, backoff: Backoff { first, last, ..usual } })
     }
 
     /// The settings of the scheduler inside `skiff server`, which sets the connection and leader election itself.

@@ -1,29 +1,29 @@
 //! Starts kube-scheduler, kube-controller-manager and cloud-controller-manager.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use anyhow::{Context as _, Result};
 use cloud::options::CloudControllerManagerFlags;
 use component::Context;
 use component::kubeconfig::Kubeconfig;
-use component::options::{BaseContext, ConfigFile as _, LeaderElection, SecureServing, run_as_leader};
+use component::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
 use component::service_account::Accounts;
 use controllers::options::KubeControllerManagerFlags;
-use scheduler::options::{KubeSchedulerConfiguration, KubeSchedulerFlags};
+use scheduler::options::KubeSchedulerFlags;
 use tokio_util::sync::CancellationToken;
 
 use crate::tasks::holder_identity;
 
 /// Runs until shutdown, or until the Lease is lost.
 pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationToken) -> Result<()> {
-    let file = match &flags.config {
-        Some(path) => KubeSchedulerConfiguration::read(path)?,
-        None => KubeSchedulerConfiguration::default(),
-    };
+    let file = flags.settings.file()?;
     let kubeconfig = file.client_connection.kubeconfig.as_ref().or(flags.kubeconfig.as_ref());
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
     let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
     let election = file.election(flags.election)?;
-    let settings = file.settings().context("--config")?;
+    let settings = flags.settings.apply(file.settings().context("--config")?);
     let run = |context| scheduler::run(context, settings);
     serve_and_lead(&context, scheduler::options::NAME, (&flags.serving, flags.secure_port), &election, run)
         .await
@@ -41,7 +41,7 @@ pub async fn kube_controller_manager(
     config.api_servers.names.extend(server.host().map(str::to_owned));
     config.api_servers.url = Some(kubeconfig.server);
     config.api_servers.ca = Some(kubeconfig.authority);
-    if flags.use_service_account_credentials {
+    if flags.settings.use_service_account_credentials {
         let accounts = Accounts::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
         config.accounts = Some(accounts);
     }
@@ -76,10 +76,10 @@ async fn serve_and_lead<F: Future<Output = ()>>(
     election: &LeaderElection,
     component: impl FnOnce(Context) -> F,
 ) -> Result<()> {
-    let leading = CancellationToken::new();
-    serving.start(port, context, name, &leading).await?;
+    let leading = Arc::new(AtomicBool::new(false));
+    serving.start(port, context, name, leading.clone()).await?;
     run_as_leader(election, context, name, holder_identity(context)?, |context| {
-        leading.cancel();
+        leading.store(true, Ordering::Relaxed);
         component(context)
     })
     .await

@@ -34,7 +34,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let identity = Identity::from_files(&flags.kubelet_client_certificate, &flags.kubelet_client_key);
     let kubelets =
         Arc::new(kubelets.with_certificate_resolver(identity.context("--kubelet-client-certificate")?));
-    let tokens = Arc::new(flags.tokens(&entropy)?);
+    let (tokens, admission) = (Arc::new(flags.tokens(&entropy)?), flags.settings.admission()?);
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let ca = &config.authentication.client_ca;
@@ -46,7 +46,8 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
         entropy: entropy.clone(),
         kubelets,
     };
-    let gate = gate::gate(GateConfig { clock, entropy, tokens, limits: flags.limits() }, flags.methods());
+    let gate = GateConfig { clock, entropy, tokens, limits: flags.settings.limits() };
+    let gate = gate::gate_with(gate, flags.methods(), admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
     tracing::info!(%address, "the API server is ready");
     apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown).await;

@@ -254,8 +254,8 @@ fn refused(cluster: &Cluster) {
     for (arguments, words) in [
         ("kube-scheduler --kubeconfig /none".to_owned(), "cannot read /none"),
         (
-            format!("kube-scheduler --kubeconfig {pki}/scheduler.kubeconfig --profiling"),
-            "unexpected argument '--profiling'",
+            format!("kube-scheduler --kubeconfig {pki}/scheduler.kubeconfig --weather"),
+            "unexpected argument '--weather'",
         ),
         (
             format!(

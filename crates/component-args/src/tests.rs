@@ -1,0 +1,66 @@
+//! Tests of what the arguments change, and of what they may not.
+
+use clap::Parser;
+
+use super::*;
+
+#[derive(Parser)]
+struct Only {
+    #[command(flatten)]
+    args: ComponentArgs,
+}
+
+fn parse(line: &str, shared_store: bool) -> Result<(ComponentSettings, apiserver::Config), String> {
+    let args = Only::parse_from(format!("server {line}").split_whitespace()).args;
+    let mut config = apiserver::Config { shared_store, ..apiserver::Config::default() };
+    let settings = args.parse(&mut config, &["10.42.0.0/16".parse().expect("a CIDR")], true);
+    Ok((settings.map_err(|error| format!("{error:#}"))?, config))
+}
+
+#[test]
+fn without_arguments_the_defaults_stay() {
+    let (settings, config) = parse("", false).expect("valid");
+    assert_eq!(format!("{config:?}"), format!("{:?}", apiserver::Config::default()));
+    assert_eq!(
+        (settings.gate.limits, settings.gate.tokens.issuers),
+        (Limits::default(), vec![ISSUER.to_owned()])
+    );
+    assert_eq!(settings.controllers.0.tuning, controllers::Tuning::default());
+    assert_eq!(
+        format!("{:?}", settings.scheduler),
+        format!("{:?}", (scheduler::Settings::default(), Embedded::default()))
+    );
+}
+
+#[test]
+fn arguments_reach_their_components() {
+    let line = "--kube-apiserver-arg service-account-issuer=https://a --kube-apiserver-arg --kubelet-preferred-address-types=Hostname \
+        --kube-controller-manager-arg terminated-pod-gc-threshold=7 --kube-controller-manager-arg leader-elect=false \
+        --kube-scheduler-arg pod-max-in-unschedulable-pods-duration=9s --kube-cloud-controller-manager-arg controllers=*,-service";
+    let (settings, config) = parse(line, false).expect("valid");
+    assert_eq!(settings.gate.tokens.issuers, ["https://a", ISSUER]);
+    assert_eq!(config.kubelet_address_types, ["Hostname"]);
+    assert_eq!(settings.controllers.0.tuning.terminated_pods, 7);
+    assert_eq!(settings.scheduler.0.backoff.unschedulable.as_secs(), 9);
+    assert_ne!(settings.cloud.0, cloud::Selection::default());
+}
+
+#[test]
+fn what_the_server_owns_is_refused_with_the_flag_to_use() {
+    for (line, message) in [
+        (
+            "--kube-apiserver-arg secure-port=1",
+            "--kube-apiserver-arg: --secure-port cannot be set here: use --https-listen-port",
+        ),
+        ("--kube-controller-manager-arg cluster-cidr=10.0.0.0/8", "use --cluster-cidr"),
+        ("--kube-controller-manager-arg node-cidr-mask-size=8", "--cluster-cidr"),
+        ("--kube-scheduler-arg leader-elect=false", "must elect a leader"),
+        ("--kube-scheduler-arg leader-elect-lease-duration=1s", "must be greater than the renew deadline"),
+        ("--kube-scheduler-arg config=/none", "cannot read /none"),
+        ("--kube-scheduler-arg tls-min-version=1", "unknown TLS version"),
+        ("--kube-cloud-controller-manager-arg cloud-provider=aws", "use --load-balancer-pool"),
+    ] {
+        let error = parse(line, true).err().expect(line);
+        assert!(error.contains(message), "{line}: {error}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Runs the scheduler or a controller manager inside `skiff server`, with the serving and election flags of its `--kube-*-arg`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use field_support::flags::Program;
+
+use super::leader_election::LeaderElection;
+use super::log_filter::extend_log_filter;
+use super::secure_serving::SecureServing;
+use crate::Context;
+use crate::lease::{Timing, run_while_leading_with};
+
+#[derive(Args)]
+struct EmbeddedFlags<T: Args> {
+    #[command(flatten)]
+    own: T,
+    #[arg(long)]
+    secure_port: Option<u16>,
+    #[command(flatten)]
+    serving: SecureServing,
+    #[command(flatten)]
+    election: LeaderElection,
+}
+
+/// Parses the arguments of a flag such as `--kube-apiserver-arg`, logs their warnings and applies `v`.
+pub fn parse_args<T: Args>(program: &Program, args: &[String]) -> Result<T> {
+    let (flags, warnings) = program.parse_args(args).map_err(anyhow::Error::msg)?;
+    warnings.iter().for_each(|warning| tracing::warn!("{}: {warning}", program.name));
+    extend_log_filter(&program.log_directives(args));
+    Ok(flags)
+}
+
+/// How a component runs inside the server. By default it has no listener.
+#[derive(Clone, Debug, Default)]
+pub struct Embedded {
+    serving: Option<(SecureServing, u16)>,
+    timing: Timing,
+}
+
+impl Embedded {
+    /// Parses `name=value` arguments into the component's own flags and the common ones. Any serving flag opens `port`.
+    pub fn parse<T: Args>(
+        program: &Program,
+        args: &[String],
+        port: u16,
+        elects: bool,
+    ) -> Result<(T, Embedded)> {
+        let with_default = [&["bind-address=127.0.0.1".to_owned()], args].concat();
+        let EmbeddedFlags { own, secure_port, serving, election } = parse_args(program, &with_default)?;
+        ensure!(
+            election.leader_elect || !elects,
+            "--leader-elect=false: servers that share a datastore must elect a leader"
+        );
+        let names: Vec<_> =
+            args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
+        let serving_flags = SecureServing::augment_args(clap::Command::new("serving"));
+        let mut serving_flags = serving_flags.get_arguments().filter_map(clap::Arg::get_long);
+        let serves = serving_flags.any(|flag| names.iter().any(|name| name.replace('_', "-") == flag));
+        let port = secure_port.or(serves.then_some(port));
+        if port.is_some() {
+            serving.tls(program.name)?;
+        }
+        Ok((own, Embedded { serving: port.map(|port| (serving, port)), timing: election.timing()? }))
+    }
+
+    /// Runs the component until shutdown. With an `identity` it runs whenever this server holds the Lease `name`: losing the
+    /// Lease stops the component, not the server.
+    pub async fn run<F: Future<Output = ()>>(
+        self,
+        context: Context,
+        name: &'static str,
+        identity: Option<String>,
+        component: impl Fn(Context) -> F,
+    ) -> Result<()> {
+        let leading = Arc::new(AtomicBool::new(false));
+        if let Some((serving, port)) = &self.serving {
+            serving.start(*port, &context, name, leading.clone()).await?;
+        }
+        let component = move |context| {
+            let (running, leading) = (component(context), leading.clone());
+            async move {
+                leading.store(true, Ordering::Relaxed);
+                running.await;
+                leading.store(false, Ordering::Relaxed);
+            }
+        };
+        match identity {
+            Some(identity) => {
+                run_while_leading_with(context.clone(), name, &identity, self.timing, component).await
+            }
+            None => {
+                let running = component(context.clone());
+                running.await;
+            }
+        }
+        context.tasks.close();
+        context.tasks.wait().await;
+        Ok(())
+    }
+}

@@ -11,7 +11,7 @@ use component::options::refuse_url_credentials;
 use settings::command_line::Origin;
 
 use crate::service::{
-    BINARY, ParseService, Service, UNITS, install_binary, systemctl, systemd_runs, unit_name,
+    BINARY, ParseService, Service, UNITS, install_binary, is_packaged, systemctl, systemd_runs, unit_name,
 };
 use crate::{environment, secrets};
 
@@ -40,7 +40,8 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let variables = environment::kept(&origin.environment)?;
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
-    if binary.canonicalize().ok().as_ref() != Some(&own) {
+    let packaged = flags.root == Path::new("/") && is_packaged(&own);
+    if !packaged && binary.canonicalize().ok().as_ref() != Some(&own) {
         install_binary(&own, &binary)?;
     }
     let name = unit_name(role);
@@ -50,13 +51,16 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
         None => typed,
     };
-    let text = unit(role, &Path::new("/").join(BINARY), &command);
+    let text = unit(role, &if packaged { own } else { Path::new("/").join(BINARY) }, &command);
     let directory = path.parent().context("the unit's path has no parent directory")?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     environment::write(&flags.root, role, &variables)?;
     host::files::write_atomic(&path, text.as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    println!("wrote {} and {}", binary.display(), path.display());
+    match packaged {
+        true => println!("wrote {}", path.display()),
+        false => println!("wrote {} and {}", binary.display(), path.display()),
+    }
     if flags.root == Path::new("/") && systemd_runs() {
         systemctl(&["daemon-reload"]).await?;
         systemctl(&["enable", &name]).await?;

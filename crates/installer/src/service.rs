@@ -7,6 +7,10 @@ use settings::command_line::{CommandLine, Origin};
 
 /// The installed binary, relative to the root directory.
 pub const BINARY: &str = "usr/local/bin/skiff";
+/// The binary of the Debian package.
+pub const PACKAGED_BINARY: &str = "/usr/bin/skiff";
+/// Exists while the Debian package is installed.
+const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/skiff.list";
 /// The backup of the binary that `skiff upgrade` keeps until the new one is ready.
 pub const PREVIOUS: &str = "skiff.previous";
 /// The directory of systemd units.
@@ -39,6 +43,18 @@ pub type ParseService = fn(&[String], &Origin) -> Result<Service>;
 /// The unit that runs `role`.
 pub fn unit_name(role: &str) -> String {
     format!("skiff-{role}.service")
+}
+
+/// Whether dpkg owns this binary. A copy of it would miss the package's upgrades.
+pub fn is_packaged(binary: &Path) -> bool {
+    binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_FILE_LIST).exists()
+}
+
+/// Whether the unit of `role` runs the package's binary.
+pub fn runs_packaged_binary(role: &str) -> Result<bool> {
+    let path = Path::new("/").join(UNITS).join(unit_name(role));
+    let unit = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(unit.lines().any(|line| line.starts_with(&format!("ExecStart=\"{PACKAGED_BINARY}\""))))
 }
 
 /// Copies a binary atomically. The old one may be running.

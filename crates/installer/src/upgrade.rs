@@ -16,7 +16,8 @@ use settings::command_line::Origin;
 
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary, systemctl, systemd_runs, unit_name,
+    BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary, runs_packaged_binary, systemctl,
+    systemd_runs, unit_name,
 };
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
@@ -39,6 +40,12 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     let installed = Path::new("/").join(BINARY);
     let has_unit = |role: &&str| Path::new("/").join(UNITS).join(unit_name(role)).exists();
     let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
+    if runs_packaged_binary(role)? {
+        bail!(
+            "{} runs the Debian package; upgrade it with `apt-get install ./skiff_VERSION.deb`",
+            unit_name(role)
+        );
+    }
     if !systemd_runs() {
         bail!("systemd is not running; replace {} and restart Skiff manually", installed.display());
     }

@@ -35,6 +35,7 @@ mod node_args;
 mod node_services;
 mod operators;
 mod outages;
+mod package;
 mod pods;
 mod pressure;
 mod refusals;

@@ -47,7 +47,7 @@ pub struct Endpoint {
     /// The proxy to connect through. It may hold a password.
     pub proxy_url: Option<String>,
     /// Further servers of the cluster.
-    pub failover: Option<std::sync::Arc<crate::connect::Failover>>,
+    pub failover: Option<std::sync::Arc<crate::failover::Failover>>,
 }
 
 impl Endpoint {

@@ -11,6 +11,7 @@ mod context;
 pub mod controller;
 pub mod discovery;
 pub mod events;
+pub mod failover;
 pub mod freshness;
 pub mod health;
 pub mod identity;

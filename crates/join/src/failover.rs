@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use component::connect::{Failover, from_kubeconfig_with_failover};
+use component::connect::from_kubeconfig_with_failover;
+use component::failover::Failover;
 use component::informer::{Informer, Selection};
 use component::options::BaseContext;
 use component::{Api, Context};

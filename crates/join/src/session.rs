@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal::escape;
-use component::connect::API_SERVER_NAME;
+use component::failover::API_SERVER_NAME;
 use component::kubeconfig::Endpoint;
 use component::options::BaseContext;
 use http::StatusCode;

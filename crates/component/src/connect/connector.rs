@@ -25,7 +25,7 @@ use tokio_util::either::Either;
 use tower::{BoxError, Service, ServiceExt as _};
 use transport::cork::Corked;
 
-use super::failover::{API_SERVER_NAME, Failover};
+use crate::failover::{API_SERVER_NAME, Failover};
 
 /// Timeout of each step of connecting: TCP, the proxy's handshake, TLS.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

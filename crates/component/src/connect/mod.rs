@@ -2,7 +2,6 @@
 //! detect a peer that has vanished.
 
 mod connector;
-mod failover;
 #[cfg(test)]
 mod tests;
 
@@ -29,7 +28,7 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
-pub use self::failover::{API_SERVER_NAME, Failover};
+use crate::failover::Failover;
 use crate::identity::Identity;
 use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
 use crate::reload::Reloading;

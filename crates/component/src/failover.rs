@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 pub const API_SERVER_NAME: &str = "kubernetes.default.svc";
 
 /// A server: an address, or `None` for the client's own URL.
-pub(super) type Target = Option<SocketAddr>;
+pub(crate) type Target = Option<SocketAddr>;
 
 /// The servers that clients may use besides the one of their URL.
 #[derive(Debug, Default)]
@@ -74,12 +74,12 @@ impl Failover {
         }
     }
 
-    pub(super) fn targets(&self) -> Vec<Target> {
+    pub(crate) fn targets(&self) -> Vec<Target> {
         self.state().targets()
     }
 
     /// Records a new connection, and its server as the current one.
-    pub(super) fn connected(&self, target: Target, socket: &Arc<TcpStream>) {
+    pub(crate) fn connected(&self, target: Target, socket: &Arc<TcpStream>) {
         let mut state = self.state();
         state.switch(target);
         state.sockets.retain(|socket| socket.strong_count() > 0);

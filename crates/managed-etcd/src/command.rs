@@ -1,4 +1,4 @@
-//! `skiff etcd`, which lists and removes members through the member of this machine, and the member's part of
+//! `skiff etcd`, which lists, removes and resets members through the member of this machine, and the member's part of
 //! `skiff uninstall`. Both work while the server is stopped.
 
 use std::path::{Path, PathBuf};
@@ -7,6 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
+use component::options::BaseContext;
+use data_dir::lock::RoleLock;
 use retry::Backoff;
 use store::EtcdMember;
 use tokio::time::Instant;
@@ -16,9 +18,13 @@ use crate::membership::{ChangeError, Membership};
 use crate::plan::{Obstacle, Phase};
 use crate::process;
 use crate::protocol::client_url;
+use crate::supervisor::Supervisor;
 
 /// Covers a lock whose holder has died.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Several elections.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+const RESET_TIMEOUT: Duration = Duration::from_mins(5);
 const RETRY: Backoff = Backoff::from_millis(250, 1_000);
 
 /// Flags of `skiff etcd`.
@@ -40,6 +46,8 @@ enum EtcdCommand {
         /// Name or ID of the member
         member: String,
     },
+    /// Make this stopped server the only member, after a majority of the servers is lost for good
+    Reset,
 }
 
 fn connect(files: &Files, record: &Record) -> Result<Membership> {
@@ -48,7 +56,7 @@ fn connect(files: &Files, record: &Record) -> Result<Membership> {
 
 /// Runs the subcommand.
 pub async fn run(flags: EtcdFlags) -> Result<()> {
-    let files = Files::new(&flags.data_dir);
+    let files = Files::new(&std::path::absolute(&flags.data_dir).context("--data-dir")?);
     let record = files.record()?.filter(|record| record.phase == Phase::Member).with_context(|| {
         format!(
             "{} has no etcd member; run this on a server of a cluster with --cluster-init",
@@ -56,9 +64,11 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
         )
     })?;
     let cluster = connect(&files, &record)?;
-    let members = cluster.admin.members().await.context("this server's member is down or has no quorum")?;
+    let members =
+        async { cluster.admin.members().await.context("this server's member is down or has no quorum") };
     match flags.command {
-        EtcdCommand::List => print!("{}", table(&cluster, members).await),
+        EtcdCommand::List => print!("{}", table(&cluster, members.await?).await),
+        EtcdCommand::Reset => reset(files, record, cluster.clone()).await?,
         EtcdCommand::Remove { member: name } => {
             let found =
                 members.iter().find(|member| format!("{:x}", member.id) == name || member.name == name);
@@ -80,6 +90,25 @@ async fn remove(cluster: &Membership, id: u64) -> Result<(), ChangeError> {
             outcome => return outcome.map(drop),
         }
     }
+}
+
+async fn reset(files: Files, record: Record, membership: Membership) -> Result<()> {
+    let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
+    ensure!(files.has_data(), "this server's member has no data");
+    let (program, name) = (process::program().await?, process::configured_name(&files)?);
+    files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
+    let mut supervisor = Supervisor { files, program, name, record, membership };
+    // A reset beside a working majority would split the cluster.
+    if let Ok(members) = tokio::time::timeout(QUORUM_TIMEOUT, supervisor.wait_until_ready()).await {
+        members?;
+        bail!("the cluster has a quorum; use `skiff etcd remove` for members that are lost");
+    }
+    supervisor.record.force_new_cluster = true;
+    let members = tokio::time::timeout(RESET_TIMEOUT, supervisor.wait_until_ready()).await;
+    process::stop(&supervisor.files).await?;
+    members.context("etcd did not start in time")??;
+    println!("{} is now the only member. Start this server, then join new ones", escape(&supervisor.name));
+    Ok(())
 }
 
 async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {

@@ -21,7 +21,7 @@ const FORMAT: u32 = 1;
 /// What a server knows of its member, in `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    format: u32,
+    pub format: u32,
     pub phase: Phase,
     /// The member's ID; 0 while it has none.
     pub id: u64,
@@ -35,6 +35,9 @@ pub struct Record {
     pub voters: Vec<String>,
     /// The cluster's settings when it joined, which are the defaults of its flags.
     pub learned: Settings,
+    /// Whether etcd drops all other members at its start.
+    #[serde(skip)]
+    pub force_new_cluster: bool,
 }
 
 impl Record {
@@ -48,6 +51,7 @@ impl Record {
             cluster_token: String::new(),
             voters: Vec::new(),
             learned: Settings::new(),
+            force_new_cluster: false,
         }
     }
 }

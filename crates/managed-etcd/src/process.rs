@@ -80,6 +80,7 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
         "initial-cluster": record.initial_cluster,
         "initial-cluster-state": if record.cluster_token.is_empty() { "existing" } else { "new" },
         "initial-cluster-token": record.cluster_token,
+        "force-new-cluster": record.force_new_cluster,
         "max-request-bytes": MAX_REQUEST_BYTES,
         // Bounds the Raft log that is kept in memory.
         "snapshot-count": 10_000,
@@ -89,6 +90,17 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
         "logger": "zap", "log-level": "warn", "log-outputs": ["stderr"],
     });
     format!("{config:#}\n")
+}
+
+/// The member's name at its last start.
+pub fn configured_name(files: &Files) -> Result<String> {
+    let path = files.member(CONFIG);
+    let config: serde_json::Value =
+        serde_json::from_str(&files::read(&path)?.unwrap_or_default()).unwrap_or_default();
+    config["name"]
+        .as_str()
+        .map(str::to_owned)
+        .with_context(|| format!("{} is missing or damaged", path.display()))
 }
 
 /// The running etcd of this data directory.

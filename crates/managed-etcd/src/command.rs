@@ -70,6 +70,7 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
         EtcdCommand::List => print!("{}", table(&cluster, members.await?).await),
         EtcdCommand::Reset => reset(files, record, cluster.clone()).await?,
         EtcdCommand::Remove { member: name } => {
+            let members = members.await?;
             let found =
                 members.iter().find(|member| format!("{:x}", member.id) == name || member.name == name);
             let member = found.filter(|_| !name.is_empty());

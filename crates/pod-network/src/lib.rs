@@ -46,6 +46,8 @@ pub struct Config {
     pub underlay: Underlay,
     /// The link that has the node's address in the other IP family.
     pub secondary: Option<Underlay>,
+    /// The families in which the Node should have a pod CIDR.
+    pub families: Vec<IpFamily>,
 }
 
 impl Config {
@@ -67,7 +69,13 @@ impl Config {
             }
             _ => None,
         };
-        Ok(Self { node_name, mode, underlay: links::underlay(primary).await?, secondary })
+        Ok(Self {
+            node_name,
+            mode,
+            underlay: links::underlay(primary).await?,
+            secondary,
+            families: families.to_vec(),
+        })
     }
 }
 
@@ -99,6 +107,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
     if synced.is_none() {
         return Ok(());
     }
+    warn_of_missing_cidrs(&nodes.list(), &config);
     let network = Network { nodes, own: Api::all(own), config };
     let mut backoff = SYNC_BACKOFF;
     loop {
@@ -113,6 +122,20 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
     }
 }
 
+/// A Node's pod CIDRs are immutable, so one that is older than a family of the cluster has none in it.
+fn warn_of_missing_cidrs(nodes: &[Arc<Node>], config: &Config) {
+    let own = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(&config.node_name));
+    let cidrs = own.map(|node| plan::ranges(node)).unwrap_or_default();
+    let lacks = |family: &&IpFamily| {
+        !cidrs.is_empty() && cidrs.iter().all(|cidr| IpFamily::of(cidr.addr()) != **family)
+    };
+    for family in config.families.iter().filter(lacks) {
+        tracing::warn!(
+            "this Node has no {family} pod CIDR, so its pods get no {family} address; drain it, delete the Node and reboot"
+        );
+    }
+}
+
 struct Network {
     nodes: Informer<Node>,
     own: Api<Node>,
@@ -123,7 +146,7 @@ impl Network {
     /// Syncs the kernel and this Node's annotation. Returns whether to retry.
     async fn reconcile(&self) -> bool {
         let nodes = self.nodes.list();
-        let Config { node_name, mode, underlay, secondary } = &self.config;
+        let Config { node_name, mode, underlay, secondary, .. } = &self.config;
         let plan = plan::dual_stack_plan(
             nodes.iter().map(|node| &**node),
             node_name,

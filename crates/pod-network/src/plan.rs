@@ -185,7 +185,8 @@ fn address(node: &Node, v4: bool) -> Option<IpAddr> {
         .find(|address: &IpAddr| address.is_ipv4() == v4)
 }
 
-fn ranges(node: &Node) -> Vec<IpNet> {
+/// A node's pod CIDRs.
+pub(crate) fn ranges(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {
         Some(all) if !all.is_empty() => all.iter().collect(),

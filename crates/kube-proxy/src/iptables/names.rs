@@ -48,6 +48,6 @@ mod tests {
             assert_eq!(port("KUBE-SVC-", &name), expected, "{name}");
         }
         let name = name("ns1", "svc1", "p80", Protocol::Tcp);
-        assert_eq!(endpoint(&name, &(Ipv4Addr::new(10, 180, 0, 1), 80)), "KUBE-SEP-SXIVWICOYRO3J4NJ");
+        assert_eq!(endpoint(&name, &(Ipv4Addr::new(10, 180, 0, 1).into(), 80)), "KUBE-SEP-SXIVWICOYRO3J4NJ");
     }
 }

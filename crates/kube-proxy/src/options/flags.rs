@@ -37,9 +37,9 @@ pub struct KubeProxyFlags {
     /// from the API and routes are not changed
     #[arg(long, requires = "cluster_dns")]
     pub service_cluster_ip_range: Option<String>,
-    /// IP address of the cluster DNS, which each node serves locally
-    #[arg(long, requires = "service_cluster_ip_range")]
-    pub cluster_dns: Option<Ipv4Addr>,
+    /// IP addresses of the cluster DNS, one per family, which each node serves locally
+    #[arg(long, value_delimiter = ',', requires = "service_cluster_ip_range")]
+    pub cluster_dns: Vec<std::net::IpAddr>,
     /// OOM score adjustment of the process, from -1000 to 1000
     #[arg(long)]
     oom_score_adj: Option<i32>,

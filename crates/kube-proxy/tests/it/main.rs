@@ -125,7 +125,7 @@ impl World {
         self.mode.reconcile(plan, &changes).await.unwrap();
         self.plan = plan.clone();
         for flow in conntrack::stale(&changes) {
-            conntrack::forget(&flow).await.unwrap();
+            conntrack::forget(host::ip_family::IpFamily::V4, &flow).await.unwrap();
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Restores the hostPort rules of running pods after a firewall reload. The portmap plugin writes them once, when a
 //! sandbox is created; it is run again for each sandbox whose rules are incomplete.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -137,9 +138,9 @@ impl HostPortRestorer {
         let ready: BTreeSet<String> = ready.map(|sandbox| sandbox.id).collect();
         known.retain(|id, _| ready.contains(id));
         for id in ready {
-            if !known.contains_key(&id) {
-                let ports = self.read(&id).await?;
-                known.insert(id, ports);
+            if let Entry::Vacant(entry) = known.entry(id) {
+                let ports = self.read(entry.key()).await?;
+                entry.insert(ports);
             }
         }
         let mut outcome = Ok(());

@@ -98,7 +98,7 @@ async fn sweep(hosts: &[Host], model: &Model) -> (BTreeSet<Probe>, BTreeSet<Prob
         for (protocol, port) in all_ports() {
             let service =
                 cluster_ip(from).and(cluster_ip(to)).map(|address| (address, port + SERVICE_PORT_OFFSET));
-            let allows = model.allows(from.address, to.address, protocol, port);
+            let allows = model.allows(addresses[source], addresses[target], protocol, port);
             for destination in service.into_iter().chain([(to.address, port)]) {
                 let probe: Probe = (from.address, protocol, destination.into());
                 allowed.extend(allows.then_some(probe));
@@ -196,9 +196,8 @@ fn evaluation_matches_the_model() {
         let namespaces = serde_json::from_value(json!({"a": labels(0), "b": labels(1)})).unwrap();
         let endpoint =
             |index: usize| Endpoint { address: addresses[index % 4].into(), pod: pods.get(index % 4) };
-        for (from, to) in
-            (0..4).flat_map(|from| [1, 2, 3].map(|step| (endpoint(from), endpoint(from + step))))
-        {
+        for (source, target) in (0..4).flat_map(|from| [1, 2, 3].map(|step| (from, (from + step) % 4))) {
+            let (from, to) = (endpoint(source), endpoint(target));
             for (protocol, port) in all_ports() {
                 let connection =
                     Connection { from, to, port: (Protocol::parse(Some(protocol)).unwrap(), port) };
@@ -212,7 +211,7 @@ fn evaluation_matches_the_model() {
                     });
                 assert_eq!(
                     allowed,
-                    model.allows(from.address, to.address, protocol, port),
+                    model.allows(addresses[source], addresses[target], protocol, port),
                     "{seed}: {connection:?}"
                 );
             }

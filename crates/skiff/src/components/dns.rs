@@ -29,7 +29,7 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.hold().await?;
     let config = dns::NodeConfig {
-        addresses: vec![flags.network.cluster_dns.into()],
+        addresses: flags.network.cluster_dns.clone(),
         domain: flags.cluster_domain,
         resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
         requires_service: false,

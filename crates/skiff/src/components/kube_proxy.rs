@@ -28,8 +28,7 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
     let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
     let (name, ranges) =
         (node_name(flags.hostname_override.as_deref())?, ranges(&flags, &context.client).await?);
-    let mut config =
-        kube_proxy::Config::new(name, ranges, flags.cluster_dns.into_iter().map(Into::into).collect());
+    let mut config = kube_proxy::Config::new(name, ranges, flags.cluster_dns.clone());
     settings.start(&mut config, &[], &context).await?;
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
     let outcome = kube_proxy::run(context.clone(), config, nft).await.context("kube-proxy");
@@ -42,17 +41,17 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
 async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges> {
     let pods =
         flags.cluster_cidr.clone().context("--cluster-cidr: required without clusterCIDR in --config")?;
-    let services = match (&flags.service_cluster_ip_range, flags.cluster_dns) {
-        (Some(services), Some(dns)) => {
+    let services = match &flags.service_cluster_ip_range {
+        Some(services) => {
             let network = NodeNetwork {
                 cluster_cidr: pods.clone(),
                 service_cluster_ip_range: services.clone(),
-                cluster_dns: dns,
+                cluster_dns: flags.cluster_dns.clone(),
             };
             network.hold().await?;
             services.clone()
         }
-        _ => service_range(client).await?,
+        None => service_range(client).await?,
     };
     Ok(Ranges::new(pods, services))
 }

@@ -1,7 +1,7 @@
 //! The cluster's CIDRs, and the routes that kube-proxy and DNS install for them before they use the network.
 //! Idempotent, so either may start first.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use api_machinery::range::Range;
@@ -13,27 +13,31 @@ use host::network::NodeRanges;
 /// node, and DNS is a Deployment.
 #[derive(Args, Clone, Debug)]
 pub struct NodeNetwork {
-    /// CIDR of pod IPs
+    /// CIDRs of pod IPs, one per IP family
     #[arg(long)]
     pub cluster_cidr: String,
-    /// CIDR of Service cluster IPs
+    /// CIDRs of Service cluster IPs, one per IP family
     #[arg(long)]
     pub service_cluster_ip_range: String,
-    /// IP address of the cluster DNS, which each node serves locally
-    #[arg(long)]
-    pub cluster_dns: Ipv4Addr,
+    /// IP addresses of the cluster DNS, which each node serves locally
+    #[arg(long, required = true, value_delimiter = ',')]
+    pub cluster_dns: Vec<IpAddr>,
 }
 
 impl NodeNetwork {
     /// Installs the routes that keep untranslated pod and Service packets on this node.
     pub async fn hold(&self) -> Result<()> {
-        let pods: Range = self.cluster_cidr.parse().context("--cluster-cidr")?;
-        let services: Range = self.service_cluster_ip_range.parse().context("--service-cluster-ip-range")?;
-        check_apart(&pods, &services).context("--cluster-cidr")?;
+        for pods in self.cluster_cidr.split(',') {
+            let pods: Range = pods.parse().context("--cluster-cidr")?;
+            for services in self.service_cluster_ip_range.split(',') {
+                let services: Range = services.parse().context("--service-cluster-ip-range")?;
+                check_apart(&pods, &services).context("--cluster-cidr")?;
+            }
+        }
         let held = NodeRanges {
             pods: self.cluster_cidr.clone(),
             services: self.service_cluster_ip_range.clone(),
-            local: vec![self.cluster_dns.into()],
+            local: self.cluster_dns.clone(),
         };
         host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")
     }

@@ -45,6 +45,7 @@ mod server_args;
 mod servers;
 mod services;
 mod settings;
+mod shared_network;
 mod stock_flags;
 mod storage;
 mod streams;

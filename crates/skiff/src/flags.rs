@@ -42,6 +42,8 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub packaged: PackagedFlags,
     #[command(flatten)]
+    pub addons: addons::options::AddonFlags,
+    #[command(flatten)]
     pub components: component_args::ComponentArgs,
     /// Do not run an agent on this server
     #[arg(long)]

@@ -56,6 +56,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !flags.disable_agent {
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
+    let (disabled, built_in) = (&flags.packaged.disable, &settings::packaged::COMPONENTS);
+    let addons = flags.addons.config(&plan.directory, &flags.node.name()?, disabled, built_in)?;
     preflight::at_start(&flags.setup()?).await?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
@@ -85,6 +87,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
         .await?;
     components.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
+    let client =
+        server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
+    components.spawn(addons::run(Context { client, ..context.clone() }, addons));
     if plan.local_storage {
         components.spawn(local_storage::run(own.clone(), shutdown.clone()));
     }

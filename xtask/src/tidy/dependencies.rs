@@ -33,6 +33,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kube-proxy", &["api-machinery", "component", "host", "pod-rules"]),
     ("pod-network", &["component", "host"]),
     ("network-policy", &["api-machinery", "component", "host", "pod-rules"]),
+    ("addons", &["api-machinery", "component", "host"]),
     ("announcer", &["component", "host"]),
     ("dns", &["api-machinery", "component", "host", "pod-rules"]),
     (

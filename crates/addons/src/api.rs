@@ -1,0 +1,149 @@
+//! Requests for objects of any kind. Responses are decoded only as far as their metadata.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use http::header::{ACCEPT, CONTENT_TYPE};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::object::ObjectRef;
+
+/// The annotation that names the add-on of an object, and the label of records.
+pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
+const FIELD_MANAGER: &str = "skiff-addons";
+/// Longer than an admission webhook may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b':').remove(b'_');
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Metadata {
+    pub uid: String,
+    pub resource_version: String,
+    pub annotations: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Envelope {
+    #[serde(default)]
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+struct ResourceList {
+    #[serde(default)]
+    resources: Vec<Resource>,
+}
+
+#[derive(Deserialize)]
+struct Resource {
+    name: String,
+    kind: String,
+    namespaced: bool,
+}
+
+/// Where an object is served.
+pub(crate) struct Location {
+    pub path: String,
+    pub namespaced: bool,
+}
+
+/// A client that caches discovery. It is used for one pass over the files.
+pub(crate) struct ObjectClient {
+    client: kube::Client,
+    discovered: BTreeMap<String, ResourceList>,
+}
+
+impl ObjectClient {
+    pub fn new(client: kube::Client) -> Self {
+        Self { client, discovered: BTreeMap::new() }
+    }
+
+    /// Sends a request, and returns the response or the API server's error.
+    async fn send(
+        &self,
+        request: http::request::Builder,
+        body: Option<&Value>,
+    ) -> Result<kube::Result<String>> {
+        let request = request.body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client.request_text(request)).await;
+        response.map_err(|_| anyhow!("the request timed out"))
+    }
+
+    /// Reads a path; `None` if it does not exist.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str, accept: &str) -> Result<Option<T>> {
+        match self.send(http::Request::get(path).header(ACCEPT, accept), None).await? {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            response => Ok(Some(serde_json::from_str(&response.map_err(explain)?)?)),
+        }
+    }
+
+    pub async fn metadata(&self, path: &str) -> Result<Option<Metadata>> {
+        Ok(self.get::<Envelope>(path, ONLY_METADATA).await?.map(|object| object.metadata))
+    }
+
+    /// Creates or replaces an object; `None` if another client has written it first.
+    pub async fn write(&self, method: &str, path: &str, object: &Value) -> Result<Option<Metadata>> {
+        let request =
+            http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
+        match self.send(request, Some(object)).await? {
+            Err(kube::Error::Api(status)) if status.code == 409 => Ok(None),
+            response => Ok(Some(serde_json::from_str::<Envelope>(&response.map_err(explain)?)?.metadata)),
+        }
+    }
+
+    /// Applies an object, taking its fields over from other managers. Unknown fields are errors.
+    pub async fn apply(&self, path: &str, object: &Value) -> Result<Metadata> {
+        let uri = format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
+        let request = http::Request::patch(uri).header(CONTENT_TYPE, "application/apply-patch+yaml");
+        let response = self.send(request, Some(object)).await?.map_err(explain)?;
+        Ok(serde_json::from_str::<Envelope>(&response)?.metadata)
+    }
+
+    /// Deletes the object with this UID, and its dependents.
+    pub async fn delete(&self, path: &str, uid: &str) -> Result<()> {
+        let options = json!({
+            "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background", "preconditions": {"uid": uid},
+        });
+        let request = http::Request::delete(path).header(CONTENT_TYPE, "application/json");
+        match self.send(request, Some(&options)).await? {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+            response => response.map(drop).map_err(explain),
+        }
+    }
+
+    /// Finds an object's path; `None` if its kind is not served in its version.
+    pub async fn locate(&mut self, object: &ObjectRef) -> Result<Option<Location>> {
+        let escape = |text: &str| utf8_percent_encode(text, ESCAPED).to_string();
+        let root = match object.api_version.split_once('/') {
+            Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
+            None => format!("/api/{}", escape(&object.api_version)),
+        };
+        let is_wanted = |resource: &&Resource| resource.kind == object.kind && !resource.name.contains('/');
+        if self.discovered.get(&root).is_none_or(|list| !list.resources.iter().any(|one| is_wanted(&one))) {
+            let list = self.get(&root, "application/json").await?.unwrap_or_default();
+            self.discovered.insert(root.clone(), list);
+        }
+        Ok(self.discovered[&root].resources.iter().find(is_wanted).map(|resource| {
+            let namespaced = resource.namespaced;
+            let scope =
+                if namespaced { format!("/namespaces/{}", escape(&object.namespace)) } else { String::new() };
+            Location {
+                path: format!("{root}{scope}/{}/{}", escape(&resource.name), escape(&object.name)),
+                namespaced,
+            }
+        }))
+    }
+}
+
+fn explain(error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow!("{}", status.message),
+        other => other.into(),
+    }
+}

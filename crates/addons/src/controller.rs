@@ -1,0 +1,277 @@
+//! The loop over all manifest files: when the directory changes, after failures, and periodically.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use component::Context;
+use component::events::{EventType, Recorder};
+use host::notify::Watch;
+use retry::Backoff;
+use tokio::time::Instant;
+
+use crate::addon::{Addon, Problem, delete_objects};
+use crate::api::{Location, ObjectClient};
+use crate::directory::{Listing, selects};
+use crate::manifest::Document;
+use crate::object::ObjectRef;
+use crate::packaged::{self, TRAEFIK};
+use crate::record::{self, Record};
+
+/// The delay between passes while a file is not applied.
+const RETRY: Backoff = Backoff::from_millis(250, 10_000);
+/// How long the kinds of new CRDs may take to be served before that is an error.
+const CRD_TIMEOUT: Duration = Duration::from_secs(5);
+const CRD_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lasting problems are reported again, because events expire after an hour.
+const REPORT_INTERVAL: Duration = Duration::from_mins(30);
+/// The most problems that are reported for one file.
+const MAX_REPORTED: usize = 8;
+
+/// The add-on settings of one server.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The manifests directory.
+    pub directory: PathBuf,
+    /// This server's name, which is unique in the cluster.
+    pub server_name: String,
+    /// Add-ons and subdirectories that are not applied, and whose objects are deleted.
+    pub disabled: Vec<String>,
+    /// The image of the packaged Traefik, if it is enabled.
+    pub traefik_image: Option<String>,
+    /// How often objects and subdirectories are checked for changes.
+    pub resync_interval: Duration,
+}
+
+/// Keeps the directory applied until shutdown. Fails only if it cannot be prepared.
+pub async fn run(context: Context, mut config: Config) -> Result<()> {
+    let directory = config.directory.clone();
+    let failed = || format!("cannot write to {}", directory.display());
+    host::files::make_dir_if_missing(&directory, 0o700).with_context(failed)?;
+    match &config.traefik_image {
+        Some(image) => packaged::write_traefik(&directory, image).with_context(failed)?,
+        None if packaged::has_traefik(&directory) => config.disabled.push(TRAEFIK.to_owned()),
+        None => {}
+    }
+    let controller = Controller {
+        client: context.client.clone(),
+        events: Recorder::new(&context, "addon-controller", Some(config.server_name.clone())),
+        has_disabled_objects: !config.disabled.is_empty(),
+        config,
+        addons: BTreeMap::new(),
+        reported: BTreeMap::new(),
+        directory_errors: Vec::new(),
+    };
+    context.shutdown.run_until_cancelled(controller.run()).await;
+    Ok(())
+}
+
+struct Controller {
+    client: kube::Client,
+    events: Recorder,
+    config: Config,
+    addons: BTreeMap<String, Addon>,
+    /// The objects of disabled add-ons have not been deleted yet. This is done once, so that it never fights another server.
+    has_disabled_objects: bool,
+    /// The last outcome that was reported for each file, and when.
+    reported: BTreeMap<String, (Vec<Problem>, Instant)>,
+    directory_errors: Vec<String>,
+}
+
+impl Controller {
+    async fn run(mut self) {
+        let mut backoff = RETRY;
+        loop {
+            // A new watch for each pass also follows a directory that was replaced.
+            let watch = Watch::of_directory(&self.config.directory);
+            if self.scan() {
+                backoff.reset();
+            }
+            if let Err(error) = self.sync().await {
+                tracing::warn!(error = format!("{error:#}"), "failed to sync add-ons; retrying");
+            }
+            self.report();
+            let mut delay = self.config.resync_interval;
+            if self.has_disabled_objects || self.addons.values().any(|addon| !addon.is_settled) {
+                delay = delay.min(backoff.next_delay());
+            } else {
+                backoff.reset();
+            }
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = changed(watch) => {}
+            }
+        }
+    }
+
+    fn is_disabled(&self, name: &str) -> bool {
+        self.config.disabled.iter().any(|selector| selects(selector, name))
+    }
+
+    /// Follows the directory. Returns whether a file is new or has changed.
+    fn scan(&mut self) -> bool {
+        let Listing { mut files, errors, .. } = Listing::of(&self.config.directory);
+        for error in errors.iter().filter(|error| !self.directory_errors.contains(error)) {
+            tracing::error!(error, "cannot read a manifest");
+            self.events.event(
+                &record::reference("manifests"),
+                EventType::Warning,
+                "ReadManifestFailed",
+                error,
+            );
+        }
+        self.directory_errors = errors;
+        files.retain(|name, _| !self.is_disabled(name));
+        self.addons.retain(|name, _| files.contains_key(name));
+        files.retain(|name, file| self.addons.get(name).is_none_or(|addon| addon.file != *file));
+        self.reported.retain(|name, _| self.addons.contains_key(name) && !files.contains_key(name));
+        let has_changed = !files.is_empty();
+        for (name, file) in files {
+            let declared = self.addons.remove(&name).map(|addon| addon.declared).unwrap_or_default();
+            self.addons.insert(name.clone(), Addon::new(name, file, declared));
+        }
+        has_changed
+    }
+
+    /// Applies what has changed in all files, then deletes what they have dropped.
+    async fn sync(&mut self) -> Result<()> {
+        let mut client = ObjectClient::new(self.client.clone());
+        let (mut records, mut documents) = (Vec::new(), Vec::new());
+        for (name, addon) in &mut self.addons {
+            addon.detect_drift(&client).await?;
+            if addon.is_settled {
+                continue;
+            }
+            addon.problems.clear();
+            match addon.prepare(&client, &self.config.server_name).await {
+                Ok(Some((record, own))) => {
+                    records.push((name.clone(), record));
+                    documents
+                        .extend(own.into_iter().enumerate().map(|(index, one)| (name.clone(), index, one)));
+                }
+                Ok(None) => {}
+                Err(error) => addon.fail("ApplyManifestFailed", error),
+            }
+        }
+        documents.sort_by_key(|(_, _, document)| document.reference.rank());
+        let mut crd_deadline = Instant::now();
+        for (name, index, mut document) in documents {
+            let located = self.locate(&mut client, (&name, index), &document, crd_deadline).await;
+            let Some(addon) = self.addons.get_mut(&name) else { continue };
+            let applied = match located {
+                Ok(at) => addon.apply(&client, &mut document, at).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = applied {
+                addon.fail(
+                    "ApplyManifestFailed",
+                    format!("line {}: {}: {error:#}", document.line, document.reference),
+                );
+            } else if document.reference.is_crd() && !self.reported.contains_key(&name) {
+                crd_deadline = Instant::now() + CRD_TIMEOUT;
+            }
+        }
+        if records.is_empty() && !self.has_disabled_objects {
+            return Ok(());
+        }
+        let declared: Vec<ObjectRef> =
+            self.addons.values().flat_map(|addon| &addon.declared).cloned().collect();
+        for (name, record) in records {
+            if let Some(addon) = self.addons.get_mut(&name).filter(|addon| addon.problems.is_empty())
+                && let Err(error) = addon.finish(&mut client, record, &declared).await
+            {
+                addon.fail("ApplyManifestFailed", error);
+            }
+        }
+        if self.has_disabled_objects {
+            self.delete_disabled(&mut client, &declared).await?;
+            self.has_disabled_objects = false;
+        }
+        Ok(())
+    }
+
+    /// Where to apply the object at `position`: a file and an index. An object that is declared twice is applied from the
+    /// first position, because the two would undo each other.
+    async fn locate(
+        &self,
+        client: &mut ObjectClient,
+        position: (&str, usize),
+        document: &Document,
+        crd_deadline: Instant,
+    ) -> Result<Location> {
+        let object = &document.reference;
+        let at = loop {
+            match client.locate(object).await? {
+                Some(at) => break at,
+                None if object.api_version.starts_with("helm.cattle.io/") => {
+                    bail!("k3s's Helm controller is not included; use helm, or the output of helm template")
+                }
+                None if Instant::now() < crd_deadline => tokio::time::sleep(CRD_POLL_INTERVAL).await,
+                None => bail!("the kind is not served in {:?}; is its CRD installed?", object.api_version),
+            }
+        };
+        for (name, addon) in &self.addons {
+            let first = addon.declared.iter().position(|other| other.is_same(object, at.namespaced));
+            if first.is_some_and(|index| (name.as_str(), index) < position) {
+                bail!("already declared in {}", addon.file.path.display());
+            }
+        }
+        Ok(at)
+    }
+
+    async fn delete_disabled(&self, client: &mut ObjectClient, declared: &[ObjectRef]) -> Result<()> {
+        for record in Record::list(client).await? {
+            match record {
+                Ok(record) if self.is_disabled(&record.name) => {
+                    let context = || format!("cannot remove the disabled add-on {:?}", record.name);
+                    delete_objects(client, &record, declared).await.with_context(context)?;
+                    record.delete(client).await.with_context(context)?;
+                    tracing::info!(addon = record.name, "removed a disabled add-on");
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(error = format!("{error:#}"), "skipping an unreadable add-on record")
+                }
+            }
+        }
+        // Until now the file was the reminder that there is something to delete.
+        let directory = &self.config.directory;
+        if self.config.traefik_image.is_none() && packaged::has_traefik(directory) {
+            std::fs::remove_file(packaged::traefik_path(directory)).context("cannot remove traefik.yaml")?;
+        }
+        Ok(())
+    }
+
+    /// Logs each file's outcome and records it as events, when it has changed.
+    fn report(&mut self) {
+        for (name, addon) in &self.addons {
+            let problems = &addon.problems[..addon.problems.len().min(MAX_REPORTED)];
+            let is_known = |(known, at): &(Vec<Problem>, Instant)| {
+                known == problems && (problems.is_empty() || at.elapsed() < REPORT_INTERVAL)
+            };
+            if (problems.is_empty() && !addon.is_settled) || self.reported.get(name).is_some_and(is_known) {
+                continue;
+            }
+            let subject = record::reference(name);
+            for Problem { reason, message } in problems {
+                tracing::error!(error = message, "failed to apply a manifest");
+                self.events.event(&subject, EventType::Warning, reason, message);
+            }
+            if problems.is_empty() {
+                tracing::info!(file = ?addon.file.path, objects = addon.declared.len(), "applied a manifest");
+                let note = format!("Applied {}", addon.file.path.display());
+                self.events.event(&subject, EventType::Normal, "AppliedManifest", note);
+            }
+            self.reported.insert(name.clone(), (problems.to_vec(), Instant::now()));
+        }
+    }
+}
+
+/// Waits for a change. Without a working watch, the periodic pass finds it.
+async fn changed(watch: std::io::Result<Watch>) {
+    if let Err(error) = async { watch?.changed().await }.await {
+        tracing::debug!(%error, "cannot watch the manifests directory");
+        std::future::pending::<()>().await;
+    }
+}

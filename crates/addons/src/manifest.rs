@@ -1,0 +1,171 @@
+//! Parses a manifest file into objects that know their lines. Pure.
+
+use std::borrow::Cow;
+
+use api_machinery::decode::{MAX_BYTES, yaml};
+use api_machinery::names::is_path_segment;
+use serde_json::Value;
+
+use crate::object::ObjectRef;
+
+/// The most objects in one file. Their references must fit into a ConfigMap.
+pub(crate) const MAX_OBJECTS: usize = 2000;
+/// Metadata that an exported object has, and that would make it fail in another cluster.
+const SERVER_FIELDS: [&str; 4] = ["resourceVersion", "uid", "managedFields", "creationTimestamp"];
+
+/// One object of a file.
+pub(crate) struct Document {
+    /// The line on which its YAML document begins.
+    pub line: usize,
+    pub reference: ObjectRef,
+    pub body: Value,
+}
+
+/// All objects of a file, or its first error, which begins with the line.
+pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Document>, String> {
+    let text = match bytes.len() {
+        ..=MAX_BYTES => yaml::text(bytes).map_err(|error| error.to_string())?,
+        _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| error.to_string())?),
+    };
+    let text = text.trim_start_matches('\u{feff}');
+    // A failed download or a full disk leaves such a file.
+    if text.trim().is_empty() {
+        return Err("line 1: the file is empty".to_owned());
+    }
+    let mut documents = Vec::new();
+    for (first_line, chunk) in split(text) {
+        let Some(offset) = chunk.lines().position(is_content) else { continue };
+        let line = first_line + offset;
+        let value: Value =
+            yaml::from_str(chunk).map_err(|error| locate(&error.to_string(), first_line, line))?;
+        collect(value, line, &mut documents).map_err(|error| format!("line {line}: {error}"))?;
+    }
+    Ok(documents)
+}
+
+fn after_separator(line: &str) -> Option<&str> {
+    line.strip_prefix("---").filter(|rest| rest.chars().next().is_none_or(char::is_whitespace))
+}
+
+fn is_content(line: &str) -> bool {
+    let rest = after_separator(line).unwrap_or(line).trim();
+    !(rest.is_empty() || rest.starts_with('#') || line.starts_with('%'))
+}
+
+/// The YAML documents, each with the number of its first line.
+fn split(text: &str) -> Vec<(usize, &str)> {
+    let (mut chunks, mut start, mut first_line, mut offset) = (Vec::new(), 0, 1, 0);
+    for (index, line) in text.split_inclusive('\n').enumerate() {
+        if after_separator(line).is_some() {
+            chunks.push((first_line, &text[start..offset]));
+            (start, first_line) = (offset, index + 1);
+        }
+        offset += line.len();
+    }
+    chunks.push((first_line, &text[start..]));
+    chunks
+}
+
+/// Turns the line within a document into the line within the file.
+fn locate(error: &str, first_line: usize, fallback: usize) -> String {
+    let error = error.strip_prefix("yaml: ").unwrap_or(error);
+    let located = error.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
+    match located.and_then(|(line, message)| Some((line.parse::<usize>().ok()?, message))) {
+        Some((line, message)) => format!("line {}: {message}", first_line + line - 1),
+        None => format!("line {fallback}: {error}"),
+    }
+}
+
+fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<(), String> {
+    if value.is_null() {
+        return Ok(());
+    }
+    if !value.is_object() {
+        return Err("expected an object with apiVersion, kind and metadata".to_owned());
+    }
+    if value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"))
+        && let Some(Value::Array(items)) = value.get_mut("items")
+    {
+        for (index, item) in std::mem::take(items).into_iter().enumerate() {
+            collect(item, line, documents).map_err(|error| format!("items[{index}]: {error}"))?;
+        }
+        return Ok(());
+    }
+    if documents.len() >= MAX_OBJECTS {
+        return Err(format!("the file has more than {MAX_OBJECTS} objects"));
+    }
+    let reference = reference(&value)?;
+    if let Some(metadata) = value["metadata"].as_object_mut() {
+        metadata.retain(|field, _| !SERVER_FIELDS.contains(&field.as_str()));
+    }
+    documents.push(Document { line, reference, body: value });
+    Ok(())
+}
+
+fn reference(object: &Value) -> Result<ObjectRef, String> {
+    let metadata = &object["metadata"];
+    let text = |field: &str, value: &Value, segments: usize| match value {
+        Value::Null => Err(format!("{field}: Required value")),
+        Value::String(text) => {
+            let is_valid = |part: &str| !part.is_empty() && is_path_segment(part).is_empty();
+            let is_valid = text.len() <= 512 && text.splitn(segments, '/').all(is_valid);
+            if is_valid { Ok(text.clone()) } else { Err(format!("{field}: Invalid value: {text:?}")) }
+        }
+        _ => Err(format!("{field}: must be a string")),
+    };
+    if !matches!(metadata["annotations"], Value::Null | Value::Object(_)) {
+        return Err("metadata.annotations: must be a map".to_owned());
+    }
+    Ok(ObjectRef {
+        api_version: text("apiVersion", &object["apiVersion"], 2)?,
+        kind: text("kind", &object["kind"], 1)?,
+        name: text("metadata.name", &metadata["name"], 1)?,
+        namespace: match &metadata["namespace"] {
+            none if none.is_null() || *none == "" => "default".to_owned(),
+            namespace => text("metadata.namespace", namespace, 1)?,
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(name: &str) -> String {
+        format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}}}")
+    }
+
+    #[test]
+    fn documents_and_lists_are_split_with_their_lines() {
+        let (a, b, c, d) = (object("a"), object("b"), object("c"), object("d"));
+        let text = format!(
+            "\u{feff}%YAML 1.1\n--- # first\n{a}\n---\n# nothing\n---\n\nkind: List\nitems:\n- {b}\n- {c}\n...\n--- {d}\n---\n"
+        );
+        for text in [text.replace('\n', "\r\n"), text] {
+            let found = parse(text.as_bytes()).expect("valid");
+            let found: Vec<_> = found.iter().map(|one| (one.line, one.reference.name.as_str())).collect();
+            assert_eq!(found, [(3, "a"), (8, "b"), (8, "c"), (13, "d")]);
+        }
+    }
+
+    #[test]
+    fn an_error_has_its_line_in_the_file() {
+        let cases = [
+            ("a: 1\nb: c: d", "line 4: mapping values are not allowed"),
+            ("a: 1\na: 2", "line 4: key \"a\" already set"),
+            ("# text\n404 Not Found", "line 4: expected an object"),
+            (
+                "apiVersion: v1\nkind: Pod\nmetadata: {generateName: a}",
+                "line 3: metadata.name: Required value",
+            ),
+            ("apiVersion: v1\nkind: Pod\nmetadata: {name: a/status}", "line 3: metadata.name: Invalid value"),
+            ("apiVersion: ../v1\nkind: Pod\nmetadata: {name: a}", "line 3: apiVersion: Invalid value"),
+            ("kind: List\nitems: [{apiVersion: v1}]", "line 3: items[0]: kind: Required value"),
+        ];
+        for (second, expected) in cases {
+            let error = parse(format!("{}\n---\n{second}", object("a")).as_bytes()).err().expect(second);
+            assert!(error.starts_with(expected), "{error}");
+        }
+        assert_eq!(parse(b" \n").err().as_deref(), Some("line 1: the file is empty"));
+    }
+}

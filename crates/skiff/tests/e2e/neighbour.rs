@@ -21,7 +21,8 @@ impl<'a> Neighbour<'a> {
         // Link names are limited to 15 bytes.
         let link = format!("veth{}", address.rsplit('.').next().expect("an address"));
         cluster.inside(&format!(
-            "mkdir -p /run/netns; mount -t tmpfs none /run/netns; ip netns add {name}; ip link add {link} type veth peer name eth0 netns {name}; \
+            "mkdir -p /run/netns; mountpoint -q /run/netns || mount -t tmpfs none /run/netns; ip netns add {name}; \
+             ip link add {link} type veth peer name eth0 netns {name}; \
              ip link set {link} master node0 up; in='ip netns exec {name}'; $in ip link set lo up; \
              $in ip address add {address}/24 dev eth0; $in ip link set eth0 up; $in ip route add default via {NODE}"
         ));

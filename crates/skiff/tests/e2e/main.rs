@@ -28,6 +28,7 @@ mod limits;
 mod load;
 mod load_balancers;
 mod machine;
+mod managed_etcd;
 mod mixed;
 mod neighbour;
 mod network_policy;

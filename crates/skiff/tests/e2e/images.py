@@ -1,5 +1,6 @@
 """Fills a registry with images for tests, sound ones and others, and holds up a pull.
     images.py push REGISTRY FOLDER ARCHIVE   FOLDER is where the registry keeps its files; ARCHIVE has an image to build upon
+    images.py copy REGISTRY NAME:TAG ARCHIVE pushes the image of an archive unchanged
     images.py hold ADDRESS REGISTRY FILE     passes on what the registry says, but a long answer only in part until FILE is there
 """
 import gzip
@@ -94,6 +95,19 @@ class Pushed:
         self.image("out/link", layer(("taken", b"=> " + up.encode() + b"etc/hostname"), ("taken", b"1")))
 
 
+def copy_image(registry: str, reference: str, archive: str) -> None:
+    name, tag = reference.split(":")
+    target = Pushed(registry, ".", archive)
+    with tarfile.open(archive) as files:
+        members = {entry.name: file.read() for entry in files if (file := files.extractfile(entry))}
+    blobs = {path.removeprefix("blobs/").replace("/", ":"): blob for path, blob in members.items()}
+    listed = json.loads(members["index.json"])["manifests"][0]
+    manifest = json.loads(blobs[listed["digest"]])
+    for part in (manifest["config"], *manifest["layers"]):
+        target.blob(name, blobs[part["digest"]])
+    target.ask("PUT", f"http://{registry}/v2/{name}/manifests/{tag}", blobs[listed["digest"]], listed["mediaType"])
+
+
 class Hold(socketserver.BaseRequestHandler):
     def handle(self):
         host, port = sys.argv[3].split(":")
@@ -112,6 +126,8 @@ class Hold(socketserver.BaseRequestHandler):
 
 if sys.argv[1] == "push":
     Pushed(*sys.argv[2:]).all()
+elif sys.argv[1] == "copy":
+    copy_image(*sys.argv[2:])
 else:
     socketserver.ThreadingTCPServer.daemon_threads = True
     host, port = sys.argv[2].split(":")

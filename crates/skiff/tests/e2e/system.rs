@@ -80,7 +80,7 @@ impl<'a> Load<'a> {
 }
 
 /// A fake systemctl, since these machines have no systemd. It restarts a unit as `KillMode=process` does.
-const SYSTEMCTL: &str = r#"#!/bin/sh
+pub const SYSTEMCTL: &str = r#"#!/bin/sh
 [ "$1" = restart ] || exit 0
 line=$(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2")
 if main=$(cat /run/main 2>/dev/null) && kill "$main" 2>/dev/null; then

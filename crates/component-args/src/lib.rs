@@ -101,7 +101,7 @@ impl ComponentArgs {
         }
         if !flags.anonymous_auth {
             tracing::warn!(
-                "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join: they read cluster-info anonymously"
+                "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
             );
         }
         *config = flags.apply(config.clone())?;

@@ -15,6 +15,10 @@ use tokio_util::sync::CancellationToken;
 use crate::token::{CaPin, JoinToken};
 
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
+/// The join endpoint of a server, up to the operation.
+pub const JOIN_PATH: &str = "/v1-skiff/join/";
+/// The operation that needs no proof, and returns the CA of a server that has a server token.
+pub const CLUSTER_INFO_OPERATION: &str = "cluster-info";
 /// Certificates are backdated by five minutes, so a larger clock skew makes them unusable.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
 const RETRY: Backoff = Backoff::from_millis(50, 3_000);
@@ -89,7 +93,13 @@ pub async fn cluster_info(
 async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) -> Result<Attempt> {
     let request = http::Request::get(CLUSTER_INFO).header("accept", "application/json");
     let request = request.body(kube::client::Body::empty()).context("invalid request")?;
-    let response = match client.send(request).await {
+    let mut sent = client.send(request).await;
+    if sent.as_ref().is_ok_and(|response| response.status() == http::StatusCode::UNAUTHORIZED) {
+        // Anonymous requests are disabled.
+        let request = http::Request::post(format!("{JOIN_PATH}{CLUSTER_INFO_OPERATION}"));
+        sent = client.send(request.body(kube::client::Body::empty()).context("invalid request")?).await;
+    }
+    let response = match sent {
         Ok(response) => response,
         Err(error) => return Ok(Attempt::NotYet(causes(&error))),
     };

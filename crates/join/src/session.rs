@@ -16,17 +16,22 @@ use retry::Backoff;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::discovery;
+pub use crate::discovery::CLUSTER_INFO_OPERATION as CLUSTER_INFO;
+use crate::discovery::{self, JOIN_PATH};
 use crate::server_token::{Prover, ServerToken, TokenKey, random_hex};
 
 /// The operation that enables the bootstrap token of [`TokenKey::agent_token`].
 pub const AGENT_TOKEN: &str = "agent-token";
-const PATH: &str = "/v1-skiff/join/";
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request is retried while the server is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_mins(10);
 const RETRY: Backoff = Backoff::from_millis(250, 1_000);
+
+/// The response to [`CLUSTER_INFO`]: the public CA, in the form of the ConfigMap.
+pub fn cluster_info(authority: &str) -> Value {
+    json!({"data": {"kubeconfig": controllers::bootstrap_tokens::cluster_info::kubeconfig("", authority)}})
+}
 
 /// A connection to a server. Its CA is trustworthy only once a call has succeeded.
 pub struct Session {
@@ -85,7 +90,7 @@ impl Session {
 
     async fn send(&self, operation: &str, body: &Value) -> Result<(StatusCode, Value)> {
         let request =
-            http::Request::post(format!("{PATH}{operation}")).header("content-type", "application/json");
+            http::Request::post(format!("{JOIN_PATH}{operation}")).header("content-type", "application/json");
         let response = self.client.send(request.body(body.to_string().into_bytes().into())?).await;
         let response = response.map_err(|error| anyhow!(discovery::causes(&error)))?;
         let status = response.status();

@@ -9,9 +9,7 @@ use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use component::options::BaseContext;
 use data_dir::lock::RoleLock;
-use retry::Backoff;
 use store::EtcdMember;
-use tokio::time::Instant;
 
 use crate::files::{Files, Record};
 use crate::membership::{ChangeError, Membership};
@@ -20,12 +18,9 @@ use crate::process;
 use crate::protocol::client_url;
 use crate::supervisor::Supervisor;
 
-/// Covers a lock whose holder has died.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Several elections.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const RESET_TIMEOUT: Duration = Duration::from_mins(5);
-const RETRY: Backoff = Backoff::from_millis(250, 1_000);
 
 /// Flags of `skiff etcd`.
 #[derive(Args, Clone, Debug)]
@@ -76,21 +71,11 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
             let member = found.filter(|_| !name.is_empty());
             let member =
                 member.with_context(|| format!("there is no member {name:?}; see `skiff etcd list`"))?;
-            remove(&cluster, member.id).await.with_context(|| format!("cannot remove {name}"))?;
+            cluster.remove_with_retries(member.id).await.with_context(|| format!("cannot remove {name}"))?;
             println!("member {} removed", escape(&name));
         }
     }
     Ok(())
-}
-
-async fn remove(cluster: &Membership, id: u64) -> Result<(), ChangeError> {
-    let (deadline, mut backoff) = (Instant::now() + REMOVE_TIMEOUT, RETRY);
-    loop {
-        match cluster.remove(|member| member.id == id).await {
-            Err(ChangeError::Retry(_)) if Instant::now() < deadline => backoff.wait().await,
-            outcome => return outcome.map(drop),
-        }
-    }
 }
 
 async fn reset(files: Files, record: Record, membership: Membership) -> Result<()> {
@@ -155,7 +140,7 @@ async fn leave_cluster(files: &Files) -> Result<()> {
     }
     ensure!(process::find(files)?.is_some(), "it is not running");
     let cluster = connect(files, &record)?;
-    match remove(&cluster, cluster.admin.status().await?.id).await {
+    match cluster.remove_with_retries(cluster.admin.status().await?.id).await {
         Ok(()) => println!("removed this server's etcd member from its cluster"),
         Err(ChangeError::Unsafe(Obstacle::LastMember)) => {}
         Err(error) => bail!(error),

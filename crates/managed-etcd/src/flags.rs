@@ -35,6 +35,12 @@ impl HaFlags {
         self.cluster_init || self.server.is_some() || Files::new(data_dir).has_data()
     }
 
+    /// Validates what needs no file and no server.
+    pub fn check(&self) -> Result<()> {
+        component::options::refuse_url_credentials(&self.server).context("--server")?;
+        HaFlags { token_file: None, ..self.clone() }.server_token().map(drop)
+    }
+
     /// The token of `--token` or `--token-file`.
     pub(crate) fn server_token(&self) -> Result<Option<ServerToken>> {
         let (flag, text) = match (&self.token, &self.token_file) {

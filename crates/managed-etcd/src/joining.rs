@@ -142,11 +142,18 @@ impl Learner<'_> {
         Err(failure)
     }
 
-    /// Undoes the join. A member that may have been promoted keeps running, since the quorum may need it.
-    pub async fn withdraw(&self) -> Result<()> {
-        let (cluster, _) = self.find().await?;
-        cluster.remove(|member| member.id == self.record.id && member.is_learner).await?;
-        ensure!(self.find().await?.1.is_none(), "the member votes already");
+    /// Undoes the join. If the member cannot be removed it keeps running, since the quorum may need it.
+    pub async fn withdraw(&self) {
+        if let Err(error) = self.leave().await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to undo the join; the next start continues it"
+            );
+        }
+    }
+
+    async fn leave(&self) -> Result<()> {
+        self.find().await?.0.remove_with_retries(self.record.id).await?;
         process::stop(self.files).await?;
         self.files.save(&Record::new(Phase::Joining, self.record.address))?;
         self.files.discard_data()

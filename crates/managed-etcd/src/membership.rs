@@ -7,7 +7,9 @@ use std::fmt;
 use std::time::Duration;
 
 use api_machinery::terminal::escape;
+use retry::Backoff;
 use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
+use tokio::time::Instant;
 
 use crate::plan::{self, Obstacle};
 use crate::protocol::{Candidate, peer_url};
@@ -15,6 +17,9 @@ use crate::protocol::{Candidate, peer_url};
 const LOCK_KEY: &str = "/skiff/membership-lock";
 /// Longer than the calls of a change. It delays others only if the holder dies.
 const LOCK_DURATION: Duration = Duration::from_secs(30);
+/// Covers a lock whose holder has died.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(40);
+const RETRY: Backoff = Backoff::from_millis(250, 1_000);
 
 /// Why a change was not made.
 #[derive(Debug)]
@@ -135,6 +140,17 @@ impl Membership {
         // The member that granted the lock may be the one that was removed.
         unlock(outcome.as_ref().ok().and_then(Option::as_ref).unwrap_or(&self.admin), lease).await;
         outcome.map(|remaining| remaining.is_some())
+    }
+
+    /// Removes a member, and waits for other changes and elections. One that is gone already is no error.
+    pub async fn remove_with_retries(&self, id: u64) -> Result<(), ChangeError> {
+        let (deadline, mut backoff) = (Instant::now() + REMOVE_TIMEOUT, RETRY);
+        loop {
+            match self.remove(|member| member.id == id).await {
+                Err(ChangeError::Retry(_)) if Instant::now() < deadline => backoff.wait().await,
+                outcome => return outcome.map(drop),
+            }
+        }
     }
 
     /// Returns the member that carried out the removal.

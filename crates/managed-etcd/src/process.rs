@@ -128,6 +128,8 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
     pki::write_if_changed(&files.member(STDIN), "")?;
     let stdin = File::open(files.member(STDIN)).context("cannot open etcd's standard input")?;
     let mut daemon = Daemon::new(program, files.member(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
+    // A proxy for image pulls must not get the traffic between members.
+    daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
     if cfg!(target_arch = "aarch64") {
         daemon = daemon.env(ARM64.0, ARM64.1);
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use apiserver::join::JoinHandler;
-use component::options::{BaseContext, refuse_url_credentials};
+use component::options::BaseContext;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
@@ -60,7 +60,7 @@ impl HighAvailability {
     }
 
     fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<Start> {
-        refuse_url_credentials(&flags.server).context("--server")?;
+        flags.check()?;
         let (files, token) = (Files::new(data_dir), flags.server_token()?);
         let start = plan::start(situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?);
         let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
@@ -133,7 +133,13 @@ impl HighAvailability {
         }
         let files = self.files.clone();
         self.service
-            .insert(Arc::new(JoinService { files, local, key: OnceLock::new(), membership: OnceLock::new() }))
+            .insert(Arc::new(JoinService {
+                files,
+                local,
+                authority: OnceLock::new(),
+                key: OnceLock::new(),
+                membership: OnceLock::new(),
+            }))
             .clone()
     }
 
@@ -178,6 +184,12 @@ impl HighAvailability {
         let members = supervisor.wait_until_ready().await?;
         supervisor.record.id = supervisor.membership.admin.status().await?.id;
         self.files.save(&supervisor.record)?;
+        if self.start == Start::Resume && self.url.is_some() && members.len() == 1 {
+            tracing::warn!(
+                "--server has no effect: this server is the only member of a cluster of its own; to join another, use an \
+                 empty --data-dir"
+            );
+        }
         let (id, url) = (supervisor.record.id, peer_url(local.address));
         if members.iter().any(|member| member.id == id && !member.peer_urls.contains(&url)) {
             tracing::info!(url, "changing the address of this server's etcd member");
@@ -254,17 +266,27 @@ impl HighAvailability {
     /// Promotes the learner, or withdraws it. Returns false if the cluster has dropped it.
     async fn promote(&self, local: &LocalServer, record: &Record) -> Result<bool> {
         self.files.issue_certificates(local.address, false, &self.base)?;
-        let (tls, record) =
-            (self.files.client_tls(local.address)?, &Record { address: local.address, ..record.clone() });
-        let learner = Learner { files: &self.files, program: &self.program, name: &local.name, record, tls };
+        let record = Record { address: local.address, ..record.clone() };
+        let learner = self.learner(&local.name, &record)?;
         let outcome = learner.promote().await;
-        if !matches!(outcome, Ok(true))
-            && let Err(error) = learner.withdraw().await
+        if !matches!(outcome, Ok(true)) {
+            learner.withdraw().await;
+        }
+        outcome
+    }
+
+    fn learner<'a>(&'a self, name: &'a str, record: &'a Record) -> Result<Learner<'a>> {
+        let tls = self.files.client_tls(record.address)?;
+        Ok(Learner { files: &self.files, program: &self.program, name, record, tls })
+    }
+
+    /// Passes on the outcome of starting the API server. If it failed right after a join, the member leaves again, so that the
+    /// quorum does not depend on a machine whose server never ran.
+    pub async fn confirm<T>(&self, outcome: Result<T>) -> Result<T> {
+        if let (Err(_), Start::Join | Start::FinishJoin, Some(member)) =
+            (&outcome, self.start, &self.supervisor)
         {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to undo the join; the next start continues it"
-            );
+            self.learner(&member.name, &member.record)?.withdraw().await;
         }
         outcome
     }
@@ -286,11 +308,9 @@ impl HighAvailability {
             bail!("{source} belongs to another cluster than {}", self.files.data_dir.display());
         }
         pki::write_if_changed(&path, &format!("{}\n", token.full(authority)))?;
-        self.service
-            .as_ref()
-            .context("the server is not configured")?
-            .key
-            .get_or_init(|| token.key(authority));
+        let service = self.service.as_ref().context("the server is not configured")?;
+        service.authority.get_or_init(|| authority.to_owned());
+        service.key.get_or_init(|| token.key(authority));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use apiserver::join::JoinHandler;
 use component::Api;
 use futures::future::BoxFuture;
 use join::server_token::{Prover, TokenKey};
-use join::session::AGENT_TOKEN;
+use join::session::{AGENT_TOKEN, CLUSTER_INFO};
 use k8s_openapi::api::core::v1::Node;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -42,6 +42,8 @@ pub struct JoinService {
     pub local: LocalServer,
     /// Set once the CA is known, if the server has a token.
     pub key: OnceLock<TokenKey>,
+    /// That CA, in PEM.
+    pub authority: OnceLock<String>,
     /// Set if the server has an etcd member.
     pub membership: OnceLock<Membership>,
 }
@@ -54,6 +56,9 @@ impl JoinHandler for JoinService {
         body: &'a [u8],
     ) -> BoxFuture<'a, Result<Value, ApiError>> {
         Box::pin(async move {
+            if let (CLUSTER_INFO, Some(authority)) = (operation, self.authority.get()) {
+                return Ok(join::session::cluster_info(authority));
+            }
             let (key, request) = self.authenticate(body)?;
             let body = match operation {
                 AGENT_TOKEN => {
@@ -201,8 +206,13 @@ mod tests {
             ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA")
         };
         let files = Files::new("/nowhere".as_ref());
-        let service =
-            JoinService { files, local: local(), key: OnceLock::new(), membership: OnceLock::new() };
+        let service = JoinService {
+            files,
+            local: local(),
+            authority: OnceLock::new(),
+            key: OnceLock::new(),
+            membership: OnceLock::new(),
+        };
         let accepts = |proof: &str| {
             service
                 .authenticate(json!({"nonce": "n", "proof": proof, "body": null}).to_string().as_bytes())

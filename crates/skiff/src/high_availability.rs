@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use addons::options::OptionalAddon;
 use anyhow::Result;
 use apiserver::join::JoinHandler;
 use managed_etcd::{HighAvailability, LocalServer};
@@ -25,6 +26,10 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
         ("disable", disabled.collect::<Vec<_>>().join(",")),
         ("disable-network-policy", flags.node.network_policy.disable_network_policy.to_string()),
         ("egress-selector-mode", format!("{:?}", flags.egress_selector_mode).to_lowercase()),
+        (
+            "enable",
+            if flags.addons.enable.contains(&OptionalAddon::Traefik) { "traefik" } else { "" }.to_owned(),
+        ),
         ("load-balancer-pool", flags.load_balancer_pool.join(",")),
         ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
     ];

@@ -66,7 +66,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !ha.start(&mut lock).await? {
         return Ok(());
     }
-    let (server, datastore, certificates) = plan.open(&flags, &mut lock).await?;
+    let (server, datastore, certificates) = ha.confirm(plan.open(&flags, &mut lock).await).await?;
     ha.accept_token(certificates.pki.ca_certificate())?;
     let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
     let mut components: JoinSet<Result<()>> = JoinSet::new();
@@ -117,6 +117,7 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
 
 /// Validates the flags as a start does.
 pub fn validate(flags: &ServerFlags) -> Result<()> {
+    flags.ha.check()?;
     ServerConfig::of(flags).map(drop)
 }
 

@@ -249,7 +249,7 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
     start_server(&cluster, "--disable-agent");
     cluster.kubectl("create configmap between");
     kill_server(&cluster);
-    start_server(&cluster, "--disable-agent --cluster-init");
+    start_server(&cluster, "--disable-agent --cluster-init --kube-apiserver-arg anonymous-auth=false");
     cluster.kubectl("get configmap between");
 
     kill(&cluster, &etcd_process(&cluster, &data).expect("etcd runs"));
@@ -258,6 +258,10 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
     });
     let two = Neighbour::connect(&cluster, "two", "172.30.0.3");
     let join = format!("--disable-agent -s https://{NODE}:6443 --token-file {}/server/token", data.display());
+    // This fails only after the promotion.
+    let late = arguments("server", &two, &format!("{join} --node-name two --write-kubeconfig /proc"));
+    assert!(refused(&cluster, "ip netns exec two", &late).contains("--write-kubeconfig"));
+    assert_eq!(members(&cluster, &data), ["skiff-node"]);
     two.start(&[("server.log", arguments("server", &two, &join))]);
     wait_until_ready(&cluster, &two);
     kubectl(&cluster, &two, "create configmap shared").expect("created");

@@ -28,6 +28,9 @@ impl TryFrom<String> for Interval {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
         Ok(Self(Some(api_machinery::duration::parse_setting(&text)?).filter(|time| !time.is_zero())))
     }
 }
@@ -41,7 +44,11 @@ impl<const MIN: i32, const MAX: i32> TryFrom<i32> for Bounded<MIN, MAX> {
     type Error = String;
 
     fn try_from(number: i32) -> Result<Self, String> {
-        if (MIN..=MAX).contains(&number) { Ok(Self(number)) } else { Err(format!("must be between {MIN} and {MAX}")) }
+        if (MIN..=MAX).contains(&number) {
+            Ok(Self(number))
+        } else {
+            Err(format!("must be between {MIN} and {MAX}"))
+        }
     }
 }
 

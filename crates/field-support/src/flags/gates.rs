@@ -30,7 +30,9 @@ pub fn all() -> impl Iterator<Item = FeatureGate> {
 /// Returns a warning to log if the gate has no effect, and an error if it is unknown or set against Skiff's behaviour.
 pub fn check(name: &str, enabled: bool) -> Result<Option<String>, String> {
     let gate = all().find(|gate| gate.name == name);
-    let gate = gate.ok_or_else(|| format!("unrecognized feature gate {name:?}"))?;
+    let gate = gate.ok_or_else(|| {
+        format!("unrecognized feature gate {name:?}: it is misspelled, removed, or newer than Skiff's list")
+    })?;
     match gate.enabled {
         None => Ok(Some(format!("{name} has no effect: {}", gate.reason))),
         Some(fixed) if fixed == enabled => Ok(None),

@@ -99,6 +99,11 @@ impl ComponentArgs {
         if !flags.service_account_issuer.iter().any(|issuer| issuer == ISSUER) {
             flags.service_account_issuer.push(ISSUER.to_owned());
         }
+        if !flags.anonymous_auth {
+            tracing::warn!(
+                "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
+            );
+        }
         *config = flags.apply(config.clone())?;
         Ok(GateSettings {
             methods: Methods { anonymous: flags.anonymous_auth, ..Methods::default() },

@@ -11,7 +11,7 @@
 //!    without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
-//!    `log_rotation`, `host_setup`.
+//!    `log_rotation`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `server`.
@@ -33,6 +33,7 @@ pub mod dra;
 mod events;
 mod eviction;
 mod files;
+mod host_ports;
 mod host_setup;
 mod images;
 mod isolation;

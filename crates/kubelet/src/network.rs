@@ -1,8 +1,6 @@
 //! The CNI configuration of Skiff's own containerd: a bridge, IP addresses from the Node's pod CIDR, and host ports.
 //! kube-proxy masquerades, because it knows all cluster CIDRs; `pod-network` routes to other nodes.
 
-pub(crate) mod host_ports;
-
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,8 +17,9 @@ pub const STANDARD_CONFIG_DIR: &str = "/etc/cni/net.d";
 /// Where another pod network installs its CNI plugins.
 pub const STANDARD_PLUGINS_DIR: &str = "/opt/cni/bin";
 /// The network's name, which plugins put into their rules and paths.
-const NAME: &str = "skiff";
-const CNI_VERSION: &str = "0.4.0";
+pub(crate) const NAME: &str = "skiff";
+/// The version of the CNI specification that the configuration follows.
+pub(crate) const CNI_VERSION: &str = "0.4.0";
 /// The file name, which sorts first.
 const FILE: &str = "10-skiff.conflist";
 

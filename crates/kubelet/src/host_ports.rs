@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tokio_util::task::TaskTracker;
 
 use crate::files;
+use crate::network::{CNI_VERSION, NAME};
 use crate::runtime::Runtime;
 
 const TABLE: &str = "nat";
@@ -90,7 +91,7 @@ fn installed(saved: &str) -> BTreeMap<&str, usize> {
     ]
     .into_iter()
     .all(|(chain, end)| has(chain, end) > 0);
-    let owner = format!("name: \\\"{}\\\" id: \\\"", super::NAME);
+    let owner = format!("name: \\\"{}\\\" id: \\\"", NAME);
     let entries = saved.lines().filter(|line| line.starts_with("-A CNI-HOSTPORT-DNAT ")).filter_map(|line| {
         let (id, _) = line.split_once(&owner)?.1.split_once('\\')?;
         let (_, chain) = line.rsplit_once("-j ")?;
@@ -216,12 +217,12 @@ impl HostPortRestorer {
         };
         let addresses: Vec<Value> = ports.addresses.iter().map(entry).collect();
         let config = json!({
-            "cniVersion": super::CNI_VERSION,
-            "name": super::NAME,
+            "cniVersion": CNI_VERSION,
+            "name": NAME,
             "type": "portmap",
             "snat": true,
             "runtimeConfig": {"portMappings": ports.mappings},
-            "prevResult": {"cniVersion": super::CNI_VERSION, "ips": addresses},
+            "prevResult": {"cniVersion": CNI_VERSION, "ips": addresses},
         });
         let mut command = Command::new(self.plugins.join("portmap")).stdin(config.to_string());
         // The plugin requires a namespace and an interface, and uses neither.

@@ -136,20 +136,7 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
             }
             Ok(())
         }
-        ClusterCommand::Start(chosen) => {
-            let chosen = chosen.of(&known)?;
-            let _starting =
-                shutdown.run_until_cancelled(layout.lock_start()).await.context("interrupted")??;
-            let switch = switch::ensure(&layout).await?;
-            // No server starts before its etcd has a quorum.
-            for node in &chosen {
-                nodes::start_store(&layout, switch, &known, node).await?;
-            }
-            for node in chosen {
-                nodes::start(&layout, switch, &known, &node).await?;
-            }
-            Ok(())
-        }
+        ClusterCommand::Start(chosen) => start(&layout, &known, &chosen.of(&known)?, &shutdown).await,
         ClusterCommand::Partition { node } => nodes::plug(&layout, &known, &node, false).await,
         ClusterCommand::Heal(chosen) => {
             for node in chosen.of(&known)? {
@@ -159,6 +146,24 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
         }
         _ => bail!("unexpected cluster command"),
     }
+}
+
+async fn start(
+    layout: &Layout,
+    known: &[String],
+    chosen: &[String],
+    shutdown: &CancellationToken,
+) -> Result<()> {
+    let _starting = shutdown.run_until_cancelled(layout.lock_start()).await.context("interrupted")??;
+    let switch = switch::ensure(layout).await?;
+    // No server starts before its etcd has a quorum.
+    for node in chosen {
+        nodes::start_store(layout, switch, known, node).await?;
+    }
+    for node in chosen {
+        nodes::start(layout, switch, known, node).await?;
+    }
+    Ok(())
 }
 
 impl Nodes {

@@ -134,10 +134,7 @@ pub fn fixed(ranges @ Ranges { pods, services, .. }: &Ranges) -> Chains {
                     .to_owned(),
             ],
         ),
-        chain(
-            Table::Nat,
-            "SKIFF-POSTROUTING", if ranges.masquerades() { &egress[..] } else { &[] },
-        ),
+        chain(Table::Nat, "SKIFF-POSTROUTING", if ranges.masquerades() { &egress[..] } else { &[] }),
         chain(
             Table::Filter,
             "SKIFF-REFUSE",

@@ -93,21 +93,9 @@ impl NodeStatusManager {
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
-        self.context.tasks.spawn({
-            let (context, name, uid) =
-                (self.context.clone(), self.config.node_name.clone(), node.metadata.uid.clone());
-            let shutdown = context.shutdown.clone();
-            async move {
-                shutdown
-                    .run_until_cancelled(lease::renew(
-                        context,
-                        name,
-                        uid.unwrap_or_default(),
-                        timing.node_lease,
-                    ))
-                    .await;
-            }
-        });
+        let (name, uid) = (self.config.node_name.clone(), node.metadata.uid.clone().unwrap_or_default());
+        let renewal = lease::renew(self.context.clone(), name, uid, timing.node_lease);
+        self.context.tasks.spawn(self.context.shutdown.clone().run_until_cancelled_owned(renewal));
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut shown = self.shown();

@@ -65,11 +65,6 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
     if allowed.contains(&lifetime) { Ok(lifetime) } else { Err("must be between 10s and 87600h".to_owned()) }
 }
 
-fn config_file(text: &str) -> Result<PathBuf, String> {
-    let file = text.strip_prefix("config=").filter(|file| !file.is_empty());
-    file.map(PathBuf::from).ok_or_else(|| "only config=FILE is supported".to_owned())
-}
-
 /// The value of `--control-plane-endpoint`.
 #[derive(Clone, Debug)]
 pub struct Endpoint {

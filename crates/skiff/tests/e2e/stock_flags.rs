@@ -1,5 +1,7 @@
 //! The flag tables cover the stock programs' own `--help`, and `docs/reference/stock-flags.md` is generated from them.
 
+#![expect(clippy::disallowed_methods, reason = "the test runs the stock programs")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 

@@ -79,6 +79,7 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
             mode,
             ipvs: Default::default(),
             health: Default::default(),
+            conntrack: Default::default(),
         };
         node.runtime.spawn(node.run(Controller::new(context.clone(), config)).await.unwrap().run());
         let nft = Arc::new(NftProgram::new(context.tasks.clone()));
@@ -98,7 +99,7 @@ async fn sweep(hosts: &[Host], model: &Model) -> (BTreeSet<Probe>, BTreeSet<Prob
         for (protocol, port) in all_ports() {
             let service =
                 cluster_ip(from).and(cluster_ip(to)).map(|address| (address, port + SERVICE_PORT_OFFSET));
-            let allows = model.allows(addresses[source], addresses[target], protocol, port);
+            let allows = model.allows(from.address, to.address, protocol, port);
             for destination in service.into_iter().chain([(to.address, port)]) {
                 let probe: Probe = (from.address, protocol, destination.into());
                 allowed.extend(allows.then_some(probe));

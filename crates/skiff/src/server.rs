@@ -53,12 +53,12 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let joins = crate::high_availability::configure(&mut ha, &mut flags)?;
     let mut plan = ServerConfig::of(&flags)?;
     plan.config.join = Some(joins);
+    preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
     let (disabled, built_in) = (&flags.packaged.disable, &settings::packaged::COMPONENTS);
     let addons = flags.addons.config(&plan.directory, &flags.node.name()?, disabled, built_in)?;
-    preflight::at_start(&flags.setup()?).await?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;

@@ -21,7 +21,7 @@ const KERNEL_DEFAULTS: [(&str, i64); 6] = [
 const CHAIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Fails if the host contradicts the configuration. Changes nothing.
-pub(crate) fn check(config: &Config) -> Result<(), String> {
+pub fn check(config: &Config) -> Result<(), String> {
     let settings = &config.host;
     if settings.protect_kernel_defaults {
         check_kernel_defaults(tunables::sysctl)?;

@@ -81,5 +81,6 @@ mod worker_registry;
 mod fake_api;
 
 pub use config::Config;
+pub use host_setup::check as check_host;
 pub use kubelet::{Error, run};
 pub use server::ServerError;

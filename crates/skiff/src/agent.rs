@@ -198,7 +198,7 @@ pub fn check_component_args(node: &NodeFlags) -> Result<()> {
         client_ca_file: None,
         clients: Vec::new(),
     };
-    kubelet_config(node, tls, None).map(drop)
+    kubelet::check_host(&kubelet_config(node, tls, None)?).map_err(anyhow::Error::msg)
 }
 
 fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Result<kubelet::config::Config> {

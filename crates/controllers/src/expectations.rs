@@ -136,7 +136,7 @@ impl Expectations {
         let Some(writes) = self.unknown().get(key).cloned() else { return Ok(()) };
         // Neither read names a resourceVersion, so both show all that was written before them.
         for (name, uid) in writes.deleted {
-            match api.get_opt(&name).await? {
+            match crate::live::get(api, &name).await? {
                 Some(object) if object.meta().uid.as_ref() == Some(&uid) => self.wrote(key, &object),
                 Some(_) | None => self.deleted_uid(key, uid),
             }

@@ -44,6 +44,8 @@ const SERVICE_ACCOUNT_TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
 #[derive(Clone)]
 #[expect(missing_docs, reason = "the names are the kinds' own")]
 pub struct Informers {
+    /// The client that fills them.
+    pub(crate) client: kube::Client,
     pub pods: Informer<PartialPod>,
     pub pods_by_node: Index<PartialPod>,
     pub pods_by_owner: ByOwner<PartialPod>,
@@ -110,6 +112,7 @@ impl Informers {
         let jobs = watch_all(context);
         let controller_revisions = watch_all(context);
         Self {
+            client: context.client.clone(),
             pods_by_node: indices::by_node(&pods),
             pods_by_owner: ByOwner::of(&pods),
             pods_by_label: ByLabel::of(&pods),

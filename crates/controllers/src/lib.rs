@@ -45,6 +45,7 @@ mod expectations;
 mod finalizers;
 mod indices;
 mod informers;
+mod live;
 mod manager;
 mod pod_control;
 mod resources;

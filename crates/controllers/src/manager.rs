@@ -52,7 +52,11 @@ impl Config {
     /// The context for the named controller, if it is enabled.
     fn of(&self, context: &Context, name: &str) -> Option<Context> {
         let mut own = context.clone();
-        if let Some(accounts) = &self.accounts {
+        // For joining nodes these two do more than upstream's roles allow: create `cluster-info`, and approve further signers.
+        let joins = ["bootstrap-signer-controller", "certificatesigningrequest-approving-controller"];
+        if let Some(accounts) =
+            self.accounts.as_ref().filter(|_| self.server.is_none() || !joins.contains(&name))
+        {
             own.client = accounts.client(selection::account(name));
         }
         self.controllers.has(name).then_some(own)

@@ -55,7 +55,7 @@ const KNOWN: [(&str, &str); 40] = [
 ];
 
 /// The service accounts that controllers act as where that is not their own name, as upstream's cluster roles have them.
-const ACCOUNTS: [(&str, &str); 22] = [
+const ACCOUNTS: [(&str, &str); 23] = [
     ("bootstrap-signer-controller", "bootstrap-signer"),
     ("certificatesigningrequest-approving-controller", "certificate-controller"),
     ("certificatesigningrequest-cleaner-controller", "certificate-controller"),
@@ -72,6 +72,7 @@ const ACCOUNTS: [(&str, &str); 22] = [
     ("persistentvolume-protection-controller", "pv-protection-controller"),
     ("persistentvolumeclaim-protection-controller", "pvc-protection-controller"),
     ("pod-garbage-collector-controller", "pod-garbage-collector"),
+    ("podcertificaterequest-cleaner-controller", "podcertificaterequestcleaner"),
     ("replicationcontroller-controller", "replication-controller"),
     ("resourceclaim-controller", "resource-claim-controller"),
     ("root-ca-certificate-publisher-controller", "root-ca-cert-publisher"),

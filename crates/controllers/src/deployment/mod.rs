@@ -28,10 +28,9 @@ use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, PostParams, Preconditions};
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
-use serde_json::json;
 
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
@@ -297,15 +296,15 @@ impl Controller {
         deployment: &Deployment,
         revision: i64,
     ) -> Result<(), Error> {
-        let annotations = json!({revision::REVISION: revision.to_string()});
-        let patch = json!({"metadata": {"uid": deployment.metadata.uid, "annotations": annotations}});
-        // Through the main resource, a changed annotation would advance the generation.
+        // Through the main resource, a changed annotation would advance the generation. Upstream's role allows no patch.
         let api = self.deployments_api(key);
-        match api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await {
-            Ok(written) => self.deployment_writes.wrote(key, &written),
-            Err(error) if api_errors::is_not_found(&error) => {}
-            Err(error) => return Err(error.into()),
-        }
+        let live = api.get_opt(&key.name).await?.filter(|live| live.metadata.uid == deployment.metadata.uid);
+        let Some(mut live) = live else { return Ok(()) };
+        live.metadata
+            .annotations
+            .get_or_insert_default()
+            .insert(revision::REVISION.to_owned(), revision.to_string());
+        self.deployment_writes.write_status(key, &api, &live).await?;
         Ok(())
     }
 }

@@ -17,9 +17,8 @@ use component::informer::Informer;
 use component::metadata_api::MetadataApi;
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
-use serde_json::json;
+use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
+use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
 use tokio::time::Instant;
 
 use crate::api_errors::{is_not_found, message};
@@ -97,11 +96,9 @@ impl Controller {
         let settled = self.first_seen(name, &namespace.metadata.uid) + MIN_TERMINATION_DELAY;
         let (content, untold) = self.empty(name).await?;
         if let Some(conditions) = plan::conditions(&namespace, &content, self.context.clock.now()) {
-            let body = json!({
-                "metadata": {"resourceVersion": namespace.metadata.resource_version},
-                "status": {"phase": "Terminating", "conditions": conditions},
-            });
-            namespace = api.patch_status(name, &PatchParams::default(), &Patch::Merge(body)).await?;
+            namespace.status =
+                Some(NamespaceStatus { phase: Some("Terminating".to_owned()), conditions: Some(conditions) });
+            namespace = api.replace_status(name, &PostParams::default(), &namespace).await?;
         }
         if !content.is_empty() {
             let failed = !content.failures.is_empty() || !content.undiscovered.is_empty();

@@ -50,6 +50,8 @@ pub struct Monitor {
     /// Whether the last Lease request failed.
     away: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
+    /// With the shared client: the controller's own service account may not read Leases.
+    leases: Api<Lease>,
     policy: Policy,
     /// Our own writes of nodes. With an older view an eviction would seem to begin twice.
     written: Arc<Freshness<String>>,
@@ -68,6 +70,7 @@ impl Monitor {
             heard: Arc::default(),
             away: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
+            leases: Api::namespaced(informers.client.clone(), NODE_LEASES),
             policy: policy.clone(),
             written: Arc::default(),
             queue: queue.clone(),
@@ -199,8 +202,7 @@ impl Monitor {
     /// Reads the Lease live, because the cache may be stale or renewals impossible. Returns whether the API server
     /// responded. During an outage and after it, every node gets a full grace period.
     async fn read_lease(&self, name: &str) -> kube::Result<bool> {
-        let leases: Api<Lease> = Api::namespaced(self.context.client.clone(), NODE_LEASES);
-        let answered = match leases.get_opt(name).await {
+        let answered = match crate::live::get(&self.leases, name).await {
             Ok(lease) => {
                 self.see_lease(name, lease.as_ref());
                 true

@@ -159,7 +159,7 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         // Live: everything that was charged up to this revision has to be in what is counted.
-        let Some(quota) = api.get_opt(&key.name).await? else { return Ok(Next::Done) };
+        let Some(quota) = crate::live::get(&api, &key.name).await? else { return Ok(Next::Done) };
         let revision =
             quota.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
         let parsed = Quota::of(&wire(&quota)?);

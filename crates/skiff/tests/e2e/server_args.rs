@@ -37,6 +37,7 @@ kube-controller-manager-arg:
 - use-service-account-credentials=true
 - terminated-pod-gc-threshold=1
 - node-cidr-mask-size=26
+- node-startup-grace-period=1s
 - controllers=*,-job,-ttl
 kube-scheduler-arg:
 - tls-min-version=VersionTLS13
@@ -83,6 +84,7 @@ fn control_plane_args_take_effect() {
     listeners_follow_their_flags(&cluster);
     admission_and_tokens_follow_their_flags(&cluster);
     controllers_follow_their_flags(&cluster);
+    controllers_work_within_their_roles(&cluster);
 
     cluster.inside(&format!("kill {}", cluster.process("skiff server").expect("a server")));
     until(60, "/readyz fails", || cluster.try_kubectl("get --raw /readyz").is_err());
@@ -158,4 +160,18 @@ fn controllers_follow_their_flags(cluster: &Cluster) {
     until(60, "only the newer pod is left, and none of the Job", || {
         cluster.kubectl("get pods -o name").trim() == "pod/b"
     });
+}
+
+/// Each controller acts as its own service account, which has upstream's role.
+fn controllers_work_within_their_roles(cluster: &Cluster) {
+    cluster.kubectl("create namespace team");
+    cluster.kubectl("-n team create quota q --hard=pods=5");
+    cluster.kubectl("-n team create deployment web --image=i:1");
+    cluster.wait_for(60, "-n team quota q", ".status.used.pods", |used| used == "1");
+    cluster.wait_for(60, "-n team deployment web", ".metadata.annotations", |all| all.contains("revision"));
+    cluster.wait_for(120, "node other", ".status.conditions[*].status", |all| all.contains("Unknown"));
+    cluster.kubectl("delete namespace team --timeout=120s");
+    cluster.kubectl("-n kube-public get configmap cluster-info");
+    let log = std::fs::read_to_string(cluster.state().join("server.log")).expect("a log");
+    assert_eq!(log.lines().find(|line| line.contains("is forbidden: User")), None);
 }

@@ -16,34 +16,46 @@ use super::field_flags::Override;
 const MAX_ENTRIES: usize = 1000;
 
 /// The merged configuration. Objects merge field by field, and any other value replaces the earlier one.
-pub(super) fn load(file: Option<&Path>, directory: Option<&Path>, flags: Vec<Override>) -> Result<KubeletConfiguration> {
-    let mut merged = file.map_or_else(|| Ok(json!({})), |path| read("--config", path))?;
+pub(super) fn load(
+    file: Option<&Path>,
+    directory: Option<&Path>,
+    flags: Vec<Override>,
+) -> Result<KubeletConfiguration> {
+    let base = file.map(|path| read("--config", path)).transpose()?;
+    let (mut configuration, mut merged) =
+        base.unwrap_or_else(|| (KubeletConfiguration::default(), json!({})));
     let has_default_thresholds = merged["evictionHard"].is_null();
     let drop_ins = directory.map(drop_ins).transpose()?.unwrap_or_default();
     for path in &drop_ins {
-        merged = merge::apply(&merged, &read("--config-dir", path)?);
+        merged = merge::apply(&merged, &read("--config-dir", path)?.1);
     }
     // Upstream applies its defaults before the drop-ins, so that these add to the default thresholds.
     if has_default_thresholds && !merged["evictionHard"].is_null() {
         merged["mergeDefaultEvictionSettings"] = true.into();
     }
+    let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
         serde_json::from_value::<KubeletConfiguration>(document.clone()).context(flag)?;
         merged = merge::apply(&merged, &document);
     }
-    // Read as YAML, so that a number is accepted where a quantity is expected.
-    let configuration: KubeletConfiguration = yaml::from_str(&merged.to_string())?;
+    // A file alone keeps its unquoted scalars as they are written, such as a taint's value `yes`.
+    if is_layered {
+        // Read as YAML, so that a number is accepted where a quantity is expected.
+        configuration = yaml::from_str(&merged.to_string())?;
+    }
     configuration.validated().with_context(|| {
         let files = file.into_iter().chain(drop_ins.iter().map(PathBuf::as_path));
-        let sources: Vec<_> = files.map(|path| path.display().to_string()).chain(["flags".to_owned()]).collect();
+        let sources: Vec<_> =
+            files.map(|path| path.display().to_string()).chain(["flags".to_owned()]).collect();
         format!("invalid kubelet configuration (from {})", sources.join(", "))
     })
 }
 
-fn read(flag: &str, path: &Path) -> Result<Value> {
+fn read(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {
     let text = read_yaml(flag, path)?;
-    <KubeletConfiguration as ConfigFile>::parse(&text).with_context(|| format!("{flag}: {}", path.display()))?;
-    Ok(yaml::from_str(&text)?)
+    let alone = <KubeletConfiguration as ConfigFile>::parse(&text)
+        .with_context(|| format!("{flag}: {}", path.display()))?;
+    Ok((alone, yaml::from_str(&text)?))
 }
 
 /// The `.conf` files below a directory, in lexical order.
@@ -62,7 +74,10 @@ fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
             } else if entry.path().extension().is_some_and(|extension| extension == "conf") {
                 files.push(entry.path());
             } else {
-                tracing::warn!("--config-dir: {} is skipped: its name does not end in .conf", entry.path().display());
+                tracing::warn!(
+                    "--config-dir: {} is skipped: its name does not end in .conf",
+                    entry.path().display()
+                );
             }
         }
     }

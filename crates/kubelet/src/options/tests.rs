@@ -36,19 +36,24 @@ fn nothing_changes_without_settings() {
 #[test]
 fn drop_ins_override_the_file_in_order_and_flags_override_both() {
     let files = [
-        ("base.yaml", "maxPods: 1\npodPidsLimit: 1\nseccompDefault: true\nkubeReserved: {cpu: 1, memory: 1Gi}\nallowedUnsafeSysctls: [a, b]"),
+        (
+            "base.yaml",
+            "maxPods: 1\npodPidsLimit: 1\nseccompDefault: true\nkubeReserved: {cpu: 1, memory: 1Gi}\nallowedUnsafeSysctls: [a, b]",
+        ),
         ("d/20-b.conf", "maxPods: 3\nshutdownGracePeriodCriticalPods: 5s\nallowedUnsafeSysctls: [c]"),
         ("d/10-a/x.conf", "maxPods: 2\npodPidsLimit: 2\nkubeReserved: {cpu: 2}\nshutdownGracePeriod: 9s"),
         ("d/15.conf", "evictionHard: {pid.available: 5%}"),
         ("d/30-skipped.yaml", "maxPods: 4"),
     ];
-    let config = configure(&files, "config=DIR/base.yaml config-dir=DIR/d seccomp-default=false").expect("valid");
+    let config =
+        configure(&files, "config=DIR/base.yaml config-dir=DIR/d seccomp-default=false").expect("valid");
     assert_eq!((config.max_pods, config.pod_pids_limit, config.seccomp_default), (3, Some(2), false));
     assert_eq!((config.reserved.cpu_millis, config.reserved.memory), (2000, 1 << 30));
     assert_eq!(config.allowed_unsafe_sysctls, ["c"]);
     let threshold = |config: &Config| config.pressure.kept_back(Signal::MemoryAvailable, 1 << 40);
     assert_eq!(threshold(&config), threshold(&Config::new("n", "/d")));
-    let args = "max-pods=8 config-dir=DIR/d --max-pods=9 pod-max-pids=-1 eviction-hard= allowed-unsafe-sysctls=";
+    let args =
+        "max-pods=8 config-dir=DIR/d --max-pods=9 pod-max-pids=-1 eviction-hard= allowed-unsafe-sysctls=";
     let config = configure(&files, args).expect("valid");
     assert_eq!((config.max_pods, config.pod_pids_limit, threshold(&config)), (9, None, 0));
     assert!(config.allowed_unsafe_sysctls.is_empty());
@@ -64,8 +69,11 @@ fn a_hardened_configuration_takes_effect() {
                 kubeReservedCgroup: /kube.slice\nkubeReserved: {cpu: 100m, memory: 256Mi, pid: '1000'}\n\
                 systemReservedCgroup: /system.slice\nsystemReserved: {cpu: 500m, memory: 512Mi, pid: 1000}\n\
                 memorySwap: {swapBehavior: LimitedSwap}\ncrashLoopBackOff: {maxContainerRestartPeriod: 30s}";
-    let config = configure(&[("k", file)], "config=DIR/k anonymous-auth=false registry-qps=2").expect("valid");
-    assert!(config.host.protect_kernel_defaults && config.host.fail_swap_on && config.host.iptables_util_chains);
+    let config =
+        configure(&[("k", file)], "config=DIR/k anonymous-auth=false registry-qps=2").expect("valid");
+    assert!(
+        config.host.protect_kernel_defaults && config.host.fail_swap_on && config.host.iptables_util_chains
+    );
     assert_eq!(config.host.kubelet_cgroup.as_deref(), Some("/system.slice/kubelet.service"));
     assert_eq!((config.swap_behavior, config.reserved.pids), (Some(SwapBehavior::LimitedSwap), 2000));
     assert_eq!(config.static_pod_path.as_deref(), None::<&Path>);
@@ -82,18 +90,26 @@ fn a_hardened_configuration_takes_effect() {
     assert_eq!(config.timing, timing);
     let kube = Reserved { cpu_millis: 100, memory: 256 << 20, pids: 1000, ephemeral_storage: 0 };
     let system = Reserved { cpu_millis: 500, ..Reserved::default() };
-    assert_eq!(config.enforcement.reserved_cgroups, [("/kube.slice".to_owned(), kube), ("/system.slice".to_owned(), system)]);
+    assert_eq!(
+        config.enforcement.reserved_cgroups,
+        [("/kube.slice".to_owned(), kube), ("/system.slice".to_owned(), system)]
+    );
 }
 
 #[test]
 fn reserved_cpus_replace_the_cpu_reservations() {
-    let config = configure(&[], "kube-reserved=cpu=500m reserved-cpus=0-2,2,7 enforce-node-allocatable=").expect("valid");
+    let config = configure(&[], "kube-reserved=cpu=500m reserved-cpus=0-2,2,7 enforce-node-allocatable=")
+        .expect("valid");
     assert_eq!((config.reserved.cpu_millis, config.enforcement.limits_pods()), (4000, false));
 }
 
 #[test]
 fn errors_name_the_flag_or_the_file_line_and_field() {
-    let files = [("d/a.conf", "maxPods: 1\noomScoreAdj: 2000"), ("k", "maxPods: 1\nreadOnlyPort: 1"), ("c", "cgroupRoot: /x")];
+    let files = [
+        ("d/a.conf", "maxPods: 1\noomScoreAdj: 2000"),
+        ("k", "maxPods: 1\nreadOnlyPort: 1"),
+        ("c", "cgroupRoot: /x"),
+    ];
     for (args, expected) in [
         ("config-dir=DIR/d", &["a.conf", "line 4", "oomScoreAdj", "between -1000 and 1000"][..]),
         ("config=DIR/k", &["/k: ", "line 4", "readOnlyPort: not supported"]),
@@ -114,4 +130,11 @@ fn errors_name_the_flag_or_the_file_line_and_field() {
         let error = configure(&files, args).expect_err(args);
         assert!(expected.iter().all(|part| error.contains(part)), "{args}: {error}");
     }
+}
+
+#[test]
+fn a_single_file_keeps_its_scalars_as_written() {
+    let file = "registerWithTaints: [{key: a, value: 1.10, effect: NoSchedule}]";
+    let config = configure(&[("k", file)], "config=DIR/k").expect("valid");
+    assert_eq!(config.taints[0].value.as_deref(), Some("1.10"));
 }

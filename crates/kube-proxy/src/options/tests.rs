@@ -28,7 +28,7 @@ fn in_agent(args: &str) -> Result<ProxySettings, String> {
 fn unsupported_fields_are_errors_that_name_them() {
     for (text, words) in [
         ("iptables: {localhostNodePorts: true}", "iptables"),
-        ("conntrack: {maxPerCore: -1}", "conntrack"),
+        ("conntrack: {maxPerCore: -1}", "maxPerCore"),
         ("healthzBindAddress: here", "\"here\" is not of the form ADDRESS:PORT"),
         ("ipvs: {tcpTimeout: 1s}", "tcpTimeout"),
         ("bindAddress: 192.0.2.1", "bindAddress: not supported"),

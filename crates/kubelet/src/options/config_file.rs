@@ -61,6 +61,9 @@ pub struct KubeletConfiguration {
     pub(super) eviction_soft_grace_period: BTreeMap<String, String>,
     pub(super) eviction_minimum_reclaim: BTreeMap<String, String>,
     pub(super) merge_default_eviction_settings: bool,
+    /// `evictionHard` comes from drop-ins only. Upstream applies its defaults before those, so they add to them.
+    #[serde(skip)]
+    pub(super) extends_default_thresholds: bool,
     pub(super) eviction_pressure_transition_period: Option<String>,
     pub(super) eviction_max_pod_grace_period: Option<u32>,
     #[serde(rename = "imageGCHighThresholdPercent")]

@@ -76,7 +76,8 @@ impl EvictionFlags {
             soft: either(&self.eviction_soft, &file.eviction_soft),
             soft_grace,
             minimum_reclaim: either(&self.eviction_minimum_reclaim, &file.eviction_minimum_reclaim),
-            merge_defaults: file.merge_default_eviction_settings,
+            merge_defaults: file.merge_default_eviction_settings
+                || (file.extends_default_thresholds && self.eviction_hard.is_none()),
         })?;
         let transition = file.eviction_pressure_transition_period.as_deref();
         let transition = transition.map(|text| time("evictionPressureTransitionPeriod", text)).transpose()?;

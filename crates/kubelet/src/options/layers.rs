@@ -29,10 +29,6 @@ pub(super) fn load(
     for path in &drop_ins {
         merged = merge::apply(&merged, &read("--config-dir", path)?.1);
     }
-    // Upstream applies its defaults before the drop-ins, so that these add to the default thresholds.
-    if has_default_thresholds && !merged["evictionHard"].is_null() {
-        merged["mergeDefaultEvictionSettings"] = true.into();
-    }
     let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
         serde_json::from_value::<KubeletConfiguration>(document.clone()).context(flag)?;
@@ -43,6 +39,7 @@ pub(super) fn load(
         // Read as YAML, so that a number is accepted where a quantity is expected.
         configuration = yaml::from_str(&merged.to_string())?;
     }
+    configuration.extends_default_thresholds = has_default_thresholds;
     configuration.validated().with_context(|| {
         let files = file.into_iter().chain(drop_ins.iter().map(PathBuf::as_path));
         let sources: Vec<_> =

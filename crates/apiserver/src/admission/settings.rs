@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::decode::yaml;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::PLUGINS;
 use super::event_rate_limit::EventLimit;
@@ -73,10 +72,17 @@ struct AdmissionConfiguration {
     plugins: Option<Vec<PluginEntry>>,
 }
 
+#[derive(Clone, Copy, Debug, Deserialize)]
+enum ConfigurablePlugin {
+    PodSecurity,
+    EventRateLimit,
+    PodNodeSelector,
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PluginEntry {
-    name: String,
+    name: ConfigurablePlugin,
     path: Option<PathBuf>,
     configuration: Option<PluginConfiguration>,
 }
@@ -128,16 +134,7 @@ impl AdmissionSettings {
 
     fn read(&mut self, path: &Path) -> Result<()> {
         let text = read_text(path)?;
-        let untyped: Value = yaml::from_str(&text)?;
         let mut seen = BTreeSet::new();
-        for (index, entry) in untyped["plugins"].as_array().into_iter().flatten().enumerate() {
-            let name = entry["name"].as_str().unwrap_or_default();
-            ensure!(
-                ["PodSecurity", "EventRateLimit", "PodNodeSelector"].contains(&name),
-                "plugins[{index}].name: {name:?} cannot be configured; PodSecurity, EventRateLimit and PodNodeSelector can"
-            );
-            ensure!(seen.insert(name), "plugins[{index}].name: {name} is configured twice");
-        }
         let file: AdmissionConfiguration = yaml::from_str(&text)?;
         let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
         ensure!(
@@ -148,6 +145,8 @@ impl AdmissionSettings {
         for (index, PluginEntry { name, path: other, configuration }) in
             file.plugins.into_iter().flatten().enumerate()
         {
+            let (plugin, name) = (name, format!("{name:?}"));
+            ensure!(seen.insert(name.clone()), "plugins[{index}].name: {name} is configured twice");
             if !self.runs(&name) {
                 tracing::warn!(
                     "the configuration of the {name} admission plugin has no effect: it is not enabled"
@@ -156,10 +155,10 @@ impl AdmissionSettings {
             let other = other.filter(|other| !other.as_os_str().is_empty());
             let configured = match (configuration, other) {
                 (Some(_), Some(_)) => Err(anyhow!("set either path or configuration")),
-                (Some(configuration), None) => self.configure(&name, configuration),
+                (Some(configuration), None) => self.configure(plugin, configuration),
                 (None, Some(other)) => {
                     let other = path.with_file_name("").join(other);
-                    self.configure_from(&name, &other).with_context(|| other.display().to_string())
+                    self.configure_from(plugin, &other).with_context(|| other.display().to_string())
                 }
                 (None, None) => Ok(()),
             };
@@ -168,7 +167,7 @@ impl AdmissionSettings {
         Ok(())
     }
 
-    fn configure_from(&mut self, plugin: &str, path: &Path) -> Result<()> {
+    fn configure_from(&mut self, plugin: ConfigurablePlugin, path: &Path) -> Result<()> {
         let text = read_text(path)?;
         // kubespray writes a file with only a comment for a plugin that keeps its defaults.
         if text.lines().map(str::trim).all(|line| line.is_empty() || line == "---" || line.starts_with('#')) {
@@ -177,25 +176,24 @@ impl AdmissionSettings {
         self.configure(plugin, yaml::from_str(&text)?)
     }
 
-    fn configure(&mut self, plugin: &str, mut file: PluginConfiguration) -> Result<()> {
+    fn configure(&mut self, plugin: ConfigurablePlugin, mut file: PluginConfiguration) -> Result<()> {
         let expect = |group: &str, kind: &str| {
             let is_right = file.api_version.split_once('/').is_some_and(|(found, _)| found == group)
                 && file.kind == kind;
             is_right.then_some(()).with_context(|| format!("expected kind {kind} of the API group {group}"))
         };
         match plugin {
-            "PodSecurity" => {
+            ConfigurablePlugin::PodSecurity => {
                 expect("pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
                 let (defaults, exemptions) = (file.defaults.take(), file.exemptions.take());
-                let settings =
+                self.pod_security =
                     PodSecuritySettings::new(&defaults.unwrap_or_default(), exemptions.unwrap_or_default());
-                self.pod_security = settings.map_err(anyhow::Error::msg)?;
             }
-            "EventRateLimit" => {
+            ConfigurablePlugin::EventRateLimit => {
                 expect("eventratelimit.admission.k8s.io", "Configuration")?;
                 self.event_limits = file.limits.take().unwrap_or_default();
             }
-            _ => {
+            ConfigurablePlugin::PodNodeSelector => {
                 for (key, selector) in file.pod_node_selector_plugin_config.take().into_iter().flatten() {
                     let parsed = pod_node_selector::parse(&selector.unwrap_or_default());
                     let parsed = parsed.map_err(|why| anyhow!("podNodeSelectorPluginConfig.{key}: {why}"))?;

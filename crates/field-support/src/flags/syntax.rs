@@ -49,7 +49,9 @@ pub(super) fn word(flag: &Arg, name: &str, value: &OsStr) -> Option<OsString> {
     if value.is_empty() && is_list(flag) && flag.get_num_args().is_some_and(|range| range.min_values() == 0) {
         return Some(format!("--{name}").into());
     }
-    if value.is_empty() && (is_list(flag) || is_path_that_cannot_be_empty(flag)) {
+    // An empty list replaces a default, so it must reach clap.
+    let is_plain_list = is_list(flag) && flag.get_default_values().is_empty();
+    if value.is_empty() && (is_plain_list || is_path_that_cannot_be_empty(flag)) {
         return None;
     }
     let mut word = OsString::from(format!("--{name}="));

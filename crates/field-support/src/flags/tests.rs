@@ -55,6 +55,14 @@ fn go_syntax_is_read() {
 }
 
 #[test]
+fn an_empty_list_does_not_fall_back_to_its_default() {
+    let headers =
+        clap::Arg::new("headers").long("headers").action(clap::ArgAction::Append).default_value("X");
+    let line = EXAMPLE.translate(&Command::new("example").arg(headers), &["--headers=".into()]);
+    assert_eq!(line.expect("valid").words, ["--headers="]);
+}
+
+#[test]
 fn what_skiff_does_anyway_passes_silently() {
     let line = "--workers 5.0 --period=60s --profiling=0 --audit-path= --logging-format text --feature-gates= \
                 --feature-gates=kube:SidecarContainers=false --feature-gates SidecarContainers=true,";

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::levels::{Policy, Standard};
+use super::levels::{Level, Policy, Standard, Version};
 use crate::references::text;
 use crate::types::AdmissionRequest;
 
@@ -11,12 +11,12 @@ use crate::types::AdmissionRequest;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Defaults {
-    enforce: String,
-    enforce_version: String,
-    audit: String,
-    audit_version: String,
-    warn: String,
-    warn_version: String,
+    enforce: Option<Level>,
+    enforce_version: Option<Version>,
+    audit: Option<Level>,
+    audit_version: Option<Version>,
+    warn: Option<Level>,
+    warn_version: Option<Version>,
 }
 
 /// The section `exemptions`.
@@ -36,16 +36,13 @@ pub struct PodSecuritySettings {
 }
 
 impl PodSecuritySettings {
-    pub fn new(defaults: &Defaults, exemptions: Exemptions) -> Result<Self, String> {
-        let standard = |mode, level, version| {
-            Standard::parse(level, version).map_err(|why| format!("defaults.{mode}{why}"))
-        };
+    pub fn new(defaults: &Defaults, exemptions: Exemptions) -> Self {
         let defaults = Policy {
-            enforce: standard("enforce", &defaults.enforce, &defaults.enforce_version)?,
-            audit: standard("audit", &defaults.audit, &defaults.audit_version)?,
-            warn: standard("warn", &defaults.warn, &defaults.warn_version)?,
+            enforce: Standard::or_default(defaults.enforce, defaults.enforce_version),
+            audit: Standard::or_default(defaults.audit, defaults.audit_version),
+            warn: Standard::or_default(defaults.warn, defaults.warn_version),
         };
-        Ok(Self { defaults, exemptions })
+        Self { defaults, exemptions }
     }
 
     pub(super) fn exempts_namespace(&self, name: &str) -> bool {

@@ -4,9 +4,11 @@ use std::fmt;
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
+use serde::Deserialize;
 use serde_json::Value;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Level {
     Privileged,
     /// Prevents known privilege escalations.
@@ -34,17 +36,25 @@ impl Default for Standard {
 }
 
 impl Standard {
-    /// Parses a level and a version of the configuration file. The error continues the name of the mode.
-    pub(super) fn parse(level: &str, version: &str) -> Result<Standard, &'static str> {
-        let mut standard = Standard::default();
-        if !level.is_empty() {
-            let known = LEVELS.iter().find(|(name, _)| *name == level);
-            standard.level = known.ok_or(": must be one of privileged, baseline, restricted")?.1;
+    pub(super) fn or_default(level: Option<Level>, version: Option<Version>) -> Standard {
+        Standard {
+            level: level.unwrap_or(Level::Privileged),
+            minor: version.map_or(LATEST, |version| version.0),
         }
-        if !version.is_empty() {
-            standard.minor = minor(version).ok_or("-version: must be \"latest\" or \"v1.x\"")?;
-        }
-        Ok(standard)
+    }
+}
+
+/// A minor version in the configuration file.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Version(u32);
+
+impl TryFrom<String> for Version {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Version, &'static str> {
+        let known = if text.is_empty() { Some(LATEST) } else { minor(&text) };
+        known.map(Version).ok_or("a Pod Security version must be \"latest\" or \"v1.x\"")
     }
 }
 

@@ -187,14 +187,25 @@ pub async fn join(
     let context = base.context(client.clone());
 
     let names = Purpose::Serving(vec![name.clone()], vec![node.address]);
+    let host = server
+        .parse::<http::Uri>()
+        .ok()
+        .and_then(|url| url.host()?.trim_matches(['[', ']']).parse::<std::net::IpAddr>().ok());
+    let has_server_address = host == Some(node.address);
     let bootstrap = flags.bootstrap_client(server, &authority);
     for (purpose, path, identity) in [
         (Purpose::Client, path, identity.clone()),
         (Purpose::Network, network_path, network_identity),
         (names, serving_path, serving.clone()),
     ] {
-        let rotator =
-            CertificateRotator { node: name.clone(), purpose, path, identity, bootstrap: bootstrap.clone() };
+        let rotator = CertificateRotator {
+            node: name.clone(),
+            purpose,
+            path,
+            identity,
+            bootstrap: bootstrap.clone(),
+            has_server_address,
+        };
         context.tasks.spawn(rotator.rotate(context.clone()));
     }
 

@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use retry::Backoff;
+use x509_parser::extensions::GeneralName;
 
 const RETRY: Backoff = Backoff::from_millis(200, 60_000);
 /// The longest sleep before the clock is read again: machines are suspended and clocks are set.
@@ -199,6 +200,8 @@ pub struct CertificateRotator {
     pub identity: Arc<Identity>,
     /// A client with the join token, to replace a client certificate that expired during an outage.
     pub bootstrap: Option<kube::Client>,
+    /// Whether the node's address is the API server's, which is never approved automatically.
+    pub has_server_address: bool,
 }
 
 impl CertificateRotator {
@@ -269,16 +272,24 @@ impl CertificateRotator {
         }
     }
 
-    /// Whether the serving certificate is still the one of [`CertificateRotator::serve_by_name`].
+    /// Whether the serving certificate is the one of [`CertificateRotator::serve_by_name`], or for an earlier address.
     fn lacks_addresses(&self) -> bool {
         let Purpose::Serving(_, wanted) = &self.purpose else { return false };
-        let has_address = || {
+        let lacks_one = || {
             let block = pem::parse(CertificatePair::read(&self.path).ok()??.certificate).ok()?;
             let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
             let names = &parsed.subject_alternative_name().ok()??.value.general_names;
-            Some(names.iter().any(|name| matches!(name, x509_parser::extensions::GeneralName::IPAddress(_))))
+            let has = |address: &IpAddr| {
+                let octets = match address {
+                    IpAddr::V4(address) => address.octets().to_vec(),
+                    IpAddr::V6(address) => address.octets().to_vec(),
+                };
+                let is_it = |name: &GeneralName<'_>| matches!(name, GeneralName::IPAddress(found) if **found == octets[..]);
+                names.iter().any(is_it)
+            };
+            Some(wanted.iter().any(|address| !address.is_loopback() && !has(address)))
         };
-        wanted.iter().any(|address| !address.is_loopback()) && has_address() == Some(false)
+        lacks_one() == Some(true)
     }
 
     fn has_expired(&self, context: &Context) -> bool {
@@ -291,9 +302,9 @@ impl CertificateRotator {
     async fn serve_by_name(&self, context: &Context) -> Result<()> {
         let Purpose::Serving(names, _) = &self.purpose else { return std::future::pending().await };
         let nodes: Api<Node> = Api::all(context.client.clone());
-        let mut registered = false;
-        while !registered {
-            registered = nodes.get_opt(&self.node).await?.is_some();
+        let mut is_stuck = self.has_server_address;
+        while !is_stuck {
+            is_stuck = nodes.get_opt(&self.node).await?.is_some();
             tokio::time::sleep(AUTO_APPROVAL_TIMEOUT).await;
         }
         tracing::warn!(

@@ -116,6 +116,7 @@ impl Bootstrapped {
 
     fn rotate(&self, purpose: Purpose, file: &str, identity: Arc<Identity>, base: &BaseContext) {
         let rotator = CertificateRotator {
+            has_server_address: false,
             node: self.node.clone(),
             purpose,
             path: self.directory.join(file),

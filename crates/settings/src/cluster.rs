@@ -39,8 +39,17 @@ const STORAGE_PATH: &str = "default-local-storage-path";
 /// How long a start waits for the server, with and without a copy of the settings.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
+
+/// Parses `--cluster-domain`.
+pub fn domain(text: &str) -> Result<String, String> {
+    let name = text.trim_matches('.').to_ascii_lowercase();
+    if !name.is_empty() && !api_machinery::names::is_dns1123_subdomain(&name).is_empty() {
+        return Err("must be a DNS name such as cluster.local".to_owned());
+    }
+    Ok(text.to_owned())
+}
 
 /// Values by flag name. A list is separated by commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
 use crate::{agent, server};
 
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
-    let line = cli::stock_command_line(flags.command_line().into_iter());
+    let (line, _) = cli::stock_command_line(flags.command_line().into_iter());
     line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let (settings, setup, node) = match Flags::parse_from(line.words).command {
         Command::Server(flags) => {

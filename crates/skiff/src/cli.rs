@@ -70,7 +70,7 @@ static PROGRAMS: &[&Program] = &[
 ];
 
 /// Rewrites a component's stock flags for clap, and adds those of config.yaml. Exits if one is refused, and after `--version`.
-pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine {
+pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine, command_line::CommandLine) {
     let line = field_support::flags::translate(
         PROGRAMS,
         <Flags as clap::CommandFactory>::command,
@@ -91,7 +91,8 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine 
         let message = api_machinery::terminal::escape(&format!("{error:#}"));
         clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
     });
-    CommandLine { words: complete.words(), warnings: [line.warnings, complete.warnings].concat(), ..line }
+    let warnings = [line.warnings, complete.warnings.clone()].concat();
+    (CommandLine { words: complete.words(), warnings, ..line }, complete)
 }
 
 #[derive(Subcommand)]

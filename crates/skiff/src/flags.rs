@@ -99,7 +99,7 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub addressing: AddressingFlags,
     /// Cluster DNS domain
-    #[arg(long, default_value = "cluster.local")]
+    #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::domain)]
     pub cluster_domain: String,
     /// CRI socket of an external container runtime; by default Skiff runs containerd
     #[arg(long)]

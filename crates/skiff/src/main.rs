@@ -34,7 +34,7 @@ use tracing_subscriber::EnvFilter;
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
-    let line = cli::stock_command_line(std::env::args_os());
+    let (line, sources) = cli::stock_command_line(std::env::args_os());
     let flags = Flags::parse_from(line.words);
     log(&flags.log_level);
     component::options::extend_log_filter(&line.log_directives);
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            log_output::fatal(&error);
+            log_output::fatal(&sources.locate(error));
             ExitCode::FAILURE
         }
     }

@@ -13,6 +13,13 @@ use crate::config_file::ConfigFile;
 /// The most values of one flag.
 const MAX_VALUES: usize = 1000;
 
+/// A flag's value, and its file, line and key.
+#[derive(Clone, Debug)]
+pub(super) struct FileValue {
+    pub text: String,
+    pub place: String,
+}
+
 /// The flag with this name, alias or letter.
 pub(super) fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| {
@@ -27,8 +34,8 @@ pub(super) fn merge(
     command: &Command,
     files: &[ConfigFile],
     mut skip: impl FnMut(&str, &str) -> bool,
-) -> Result<BTreeMap<String, Vec<String>>> {
-    let mut merged: BTreeMap<String, Vec<String>> = BTreeMap::new();
+) -> Result<BTreeMap<String, Vec<FileValue>>> {
+    let mut merged: BTreeMap<String, Vec<FileValue>> = BTreeMap::new();
     let mut parser = command.clone().no_binary_name(true);
     for (file, setting) in files.iter().flat_map(|file| file.settings.iter().map(move |one| (file, one))) {
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
@@ -51,7 +58,8 @@ pub(super) fn merge(
         // As in k3s, an empty string leaves a flag unset.
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
             let text = validate(&mut parser, flag, name, value);
-            values.push(text.map_err(|problem| anyhow!("{}: {problem}", place(value.line)))?);
+            let text = text.map_err(|problem| anyhow!("{}: {problem}", place(value.line)))?;
+            values.push(FileValue { text, place: place(value.line) });
         }
     }
     Ok(merged)

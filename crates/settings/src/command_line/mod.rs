@@ -76,6 +76,8 @@ pub struct CommandLine {
     pub warnings: Vec<String>,
     /// The last value of each flag that was typed or is set in the environment, by its long name.
     given: BTreeMap<String, OsString>,
+    /// The values behind `from_files`, by their flags' names.
+    file_values: BTreeMap<String, Vec<file_flags::FileValue>>,
     /// The index in `typed` after the subcommand.
     flags_start: usize,
 }
@@ -113,6 +115,23 @@ impl CommandLine {
     /// The value of a flag that was typed or is set in the environment, and not in a file.
     pub fn given(&self, name: &str) -> Option<&str> {
         self.given.get(name)?.to_str()
+    }
+
+    /// Adds the file and line to an error that names a flag from a file. Some values are only validated together.
+    pub fn locate(&self, error: anyhow::Error) -> anyhow::Error {
+        let message = format!("{error:#}");
+        let is_about = |name: &str| {
+            message.contains(&format!("--{name}:")) || message.starts_with(&format!("--{name} "))
+        };
+        let Some((_, values)) = self.file_values.iter().find(|(name, _)| is_about(name.as_str())) else {
+            return error;
+        };
+        let is_named =
+            |text: &str| message.contains(text.trim_start_matches('-').split('=').next().unwrap_or(text));
+        match values.iter().find(|value| is_named(&value.text)).or(values.first()) {
+            Some(value) => error.context(value.place.clone()),
+            None => error,
+        }
     }
 
     /// The whole command line.
@@ -194,7 +213,9 @@ impl CommandLine {
             if typed.iter().any(|other| *other == flag || excludes(flag, other) || excludes(other, flag)) {
                 continue;
             }
-            for (name, value) in file_flags::arguments(flag, name, values) {
+            self.file_values.insert(name.clone(), values.clone());
+            let values: Vec<String> = values.iter().map(|value| value.text.clone()).collect();
+            for (name, value) in file_flags::arguments(flag, name, &values) {
                 let value = value.map(|value| paths::absolute(flag, value.as_ref(), &origin.directory));
                 self.from_files.push(argument(&name, value.as_deref()));
             }

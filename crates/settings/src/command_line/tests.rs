@@ -127,6 +127,18 @@ fn an_agent_skips_the_settings_of_a_server() {
 }
 
 #[test]
+fn a_later_error_is_traced_to_its_line() {
+    let root = tempfile::tempdir().expect("a directory");
+    std::fs::write(root.path().join("c.yaml"), "kubelet-arg:\n- max-pods=1\n- foo=2\n").expect("written");
+    let origin = Origin { environment: BTreeMap::new(), directory: root.path().to_owned(), root: "/".into() };
+    let words = ["skiff", "agent", "-c", "c.yaml"].map(OsString::from).to_vec();
+    let line = CommandLine::complete(Program::command(), words, &origin).expect("valid");
+    let locate = |message: &'static str| format!("{:#}", line.locate(anyhow::anyhow!(message)));
+    assert!(locate("--kubelet-arg: no flag foo").contains("c.yaml: line 3: kubelet-arg: --kubelet-arg"));
+    assert_eq!(locate("--label: invalid"), "--label: invalid");
+}
+
+#[test]
 fn errors_name_the_file_the_line_and_the_key() {
     for (text, expected) in [
         ("quiet: true\nlabels:\n- a", "config.yaml: line 2: labels: unknown setting; did you mean label?"),

@@ -82,7 +82,7 @@ fn files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for directory in DIRECTORIES.map(|name| data_dir.join(PARENT).join(name)) {
         let found = crate::files::list(&directory).with_context(|| directory.display().to_string())?;
-        let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         files.extend(
             found.into_iter().filter(|path| name(path).ends_with(".toml") && !name(path).starts_with('.')),
         );

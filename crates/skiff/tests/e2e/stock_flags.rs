@@ -15,13 +15,14 @@ use crate::machine::{installed, repository};
 
 const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p skiff stock_flags";
 
-/// Deprecated flags, which the stock programs accept without listing them.
-const HIDDEN: [&str; 5] = [
+/// Flags that a stock program does not list: deprecated ones, and one that the kubelet has only in its configuration file.
+const HIDDEN: [&str; 6] = [
     "apiserver-count",
     "audit-webhook-batch-initial-backoff",
     "default-watch-cache-size",
     "kubelet-port",
     "kubelet-read-only-port",
+    "show-hidden-metrics-for-version",
 ];
 
 fn programs() -> [(&'static Program, Command); 6] {
@@ -48,7 +49,10 @@ fn listed(help: &str) -> BTreeMap<&str, bool> {
         .lines()
         .filter_map(|line| line.strip_prefix("      --").or_else(|| line.strip_prefix("  -v, --")));
     let flags = flags.map(|line| line.split_once(' ').unwrap_or((line, " ")));
-    flags.map(|(name, rest)| (name, rest.starts_with(' ') || name == "version")).collect()
+    // These two are listed with a placeholder all the same.
+    flags
+        .map(|(name, rest)| (name, rest.starts_with(' ') || ["version", "seccomp-default"].contains(&name)))
+        .collect()
 }
 
 #[test]
@@ -80,6 +84,8 @@ fn every_stock_flag_and_gate_is_classed() {
             unknown.filter(|entry| !stock.contains_key(entry.name) && !HIDDEN.contains(&entry.name));
         problems.extend(unknown.map(|entry| format!("{name} --{}: not a stock flag", entry.name)));
         let stock_gates = help.split_whitespace().filter_map(|word| word.strip_suffix("=true|false"));
+        // The help of --runtime-config has the same form.
+        let stock_gates = stock_gates.filter(|gate| gate.contains(char::is_uppercase));
         let missing = stock_gates
             .filter(|gate| !gates::all().any(|known| known.name == gate.trim_start_matches("kube:")));
         problems.extend(missing.map(|gate| format!("{name}: the gate {gate} is not classed")));

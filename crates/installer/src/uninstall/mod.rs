@@ -20,6 +20,7 @@ use kubelet::containerd::{Containerd, Layout};
 use kubelet::log_links::{self, POD_LOGS};
 use kubelet::podspec::PodGroups;
 use serde_json::Value;
+use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
 
 use crate::environment;
@@ -71,7 +72,14 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     terminate_all(|process| mentions(process, &data_dir)).await?;
     on_disk.unmount_own()?;
     cgroups(&flags.cgroup_root, Layout::under(&data_dir).cgroup_driver()).await?;
-    network(&flags.cluster_cidr).await?;
+    // An agent may have its pod CIDRs from the server.
+    let adopted = ClusterSettings::read_copy(&data_dir);
+    let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
+    let mut cidrs: Vec<&str> = flags.cluster_cidr.split(',').collect();
+    cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
+    cidrs.sort_unstable();
+    cidrs.dedup();
+    network(&cidrs.join(",")).await?;
     if let Some(directory) =
         Layout::under(&data_dir).socket.parent().filter(|directory| directory.starts_with("/run/skiff"))
     {

@@ -57,6 +57,10 @@ impl Upstreams {
         match self {
             Upstreams::Fixed(servers) => servers.clone(),
             Upstreams::File { path, except } => match ResolvConf::read(path) {
+                // A file that only sets the pods' search domains or options.
+                Ok(file) if file.name_servers.is_empty() && path.as_os_str() != DEFAULT_PATH => {
+                    Upstreams::File { path: DEFAULT_PATH.into(), except: except.clone() }.now()
+                }
                 Ok(file) => name_servers(&file, except),
                 Err(error) => {
                     tracing::debug!(path = %path.display(), %error, "failed to read the upstream name servers");
@@ -297,6 +301,14 @@ mod tests {
         let first = |text: &str| name_servers(&ResolvConf::parse(text), &[])[0].to_string();
         assert_eq!(first("nameserver 192.0.2.1 # office"), "192.0.2.1:53");
         assert_eq!(first("search example.org"), "127.0.0.1:53");
+    }
+
+    #[test]
+    fn another_file_without_name_servers_leaves_those_of_the_host() {
+        let (file, own) = (tempfile::NamedTempFile::new().unwrap(), IpAddr::from([10, 43, 0, 10]));
+        std::fs::write(file.path(), "search example.org\n").unwrap();
+        let upstreams = Upstreams::File { path: file.path().to_owned(), except: vec![own] };
+        assert_eq!(upstreams.now(), Upstreams::of_this_machine(own).now());
     }
 
     #[test]

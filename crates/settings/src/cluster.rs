@@ -22,6 +22,8 @@ const NAMESPACE: &str = "kube-system";
 const NAME: &str = "skiff-cluster-settings";
 /// The agent's copy, below the data directory.
 const COPY: &str = "agent/cluster-settings.json";
+/// What a server has published last.
+const RECORD: &str = "server/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
 /// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
 const SHARED: [&[&str]; 8] = [
@@ -99,8 +101,16 @@ impl ClusterSettings {
 
     /// The copy in an agent's data directory. A damaged one is replaced from the server.
     pub fn read_copy(data_dir: &Path) -> Option<Self> {
-        let path = data_dir.join(COPY);
-        let copy = serde_json::from_slice::<Value>(&std::fs::read(&path).ok()?).ok();
+        Self::read(&data_dir.join(COPY))
+    }
+
+    /// Refuses, before a server changes anything, CIDRs that replace those of its last start.
+    pub fn check_restart(&self, data_dir: &Path) -> Result<()> {
+        Self::read(&data_dir.join(RECORD)).map_or(Ok(()), |earlier| self.check_change(&earlier))
+    }
+
+    fn read(path: &Path) -> Option<Self> {
+        let copy = serde_json::from_slice::<Value>(&std::fs::read(path).ok()?).ok();
         let copy = copy.filter(|copy| copy["format"] == COPY_FORMAT);
         let values = copy.and_then(|mut copy| serde_json::from_value(copy["settings"].take()).ok());
         if values.is_none() {
@@ -109,10 +119,9 @@ impl ClusterSettings {
         values.map(Self)
     }
 
-    fn write_copy(&self, data_dir: &Path) -> Result<()> {
-        let (path, text) =
-            (data_dir.join(COPY), json!({"format": COPY_FORMAT, "settings": self.0}).to_string());
-        host::files::write_atomic(&path, text.as_bytes(), 0o600)
+    fn save(&self, path: &Path) -> Result<()> {
+        let text = json!({"format": COPY_FORMAT, "settings": self.0}).to_string();
+        host::files::write_atomic(path, text.as_bytes(), 0o600)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
@@ -120,10 +129,21 @@ impl ClusterSettings {
     /// returned future retries until shutdown: an admission webhook may refuse the write until this server has started its pod.
     ///
     /// Fails if the cluster has addresses that these settings would strand.
-    pub async fn publish(self, context: Context) -> Result<impl Future<Output = Result<()>> + use<>> {
+    pub async fn publish(
+        self,
+        context: Context,
+        data_dir: &Path,
+    ) -> Result<impl Future<Output = Result<()>> + use<>> {
         // A store that does not respond must not keep the server from starting.
         if let Ok(Some(earlier)) = fetch_within(&context.client, REFRESH_TIMEOUT).await {
             self.check_change(&earlier)?;
+        }
+        // A full disk must not keep it from starting either.
+        let record = data_dir.join(RECORD);
+        if Self::read(&record).as_ref() != Some(&self)
+            && let Err(error) = self.save(&record)
+        {
+            tracing::warn!("{error:#}");
         }
         let api = Api::<ConfigMap>::namespaced(context.client.clone(), NAMESPACE);
         let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api)).await;
@@ -159,7 +179,8 @@ impl ClusterSettings {
             if let Some((_, old)) = ranges(earlier).into_iter().enumerate().find(|old| !is_kept(old)) {
                 bail!(
                     "--{name}: this cluster uses {old}, which cannot be replaced while it has addresses from it; pass \
-                     --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME}",
+                     --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME} \
+                     and {RECORD} in the data directory",
                     earlier.get(name).unwrap_or_default().escape_debug()
                 );
             }
@@ -260,7 +281,7 @@ impl<T: Args + Clone> Adoption<T> {
             self.own
                 .with(found.missing_from(&self.own).0)
                 .context("this version cannot use the server's settings")?;
-            found.write_copy(&self.data_dir)?;
+            found.save(&self.data_dir.join(COPY))?;
             self.known = Some(found);
         }
         Ok(())

@@ -81,8 +81,11 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let own = server.client(apiserver::loopback::identity());
     components.spawn(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
-    components
-        .spawn(ClusterSettings::of(&flags.node, &flags.node.addressing).publish(context.clone()).await?);
+    components.spawn(
+        ClusterSettings::of(&flags.node, &flags.node.addressing)
+            .publish(context.clone(), &plan.directory)
+            .await?,
+    );
     let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
         .await?;
@@ -144,6 +147,7 @@ struct ServerConfig {
 impl ServerConfig {
     fn of(flags: &ServerFlags) -> Result<ServerConfig> {
         flags.node.addressing.check()?;
+        ClusterSettings::of(&flags.node, &flags.node.addressing).check_restart(&flags.node.data_dir)?;
         let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
         flags.node.addressing.check_advertised(advertise_address)?;
         let service_cidr = flags.node.addressing.service_cidrs()[0];

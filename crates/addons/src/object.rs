@@ -37,13 +37,15 @@ impl ObjectRef {
         self.is_crd() || (self.api_version == "v1" && self.kind == "Namespace")
     }
 
-    /// Objects are applied in this order. Webhooks and APIServices come last, because they fail requests until their
-    /// pods run.
+    /// Objects are applied in this order. Admission reads classes and limits only when it admits an object, so they come
+    /// early. Webhooks and APIServices come last, because they fail requests until their pods run.
     pub fn rank(&self) -> u8 {
-        match self.group() {
+        match (self.group(), self.kind.as_str()) {
             _ if self.holds_others() => 0,
-            "admissionregistration.k8s.io" | "apiregistration.k8s.io" => 2,
-            _ => 1,
+            (_, "IngressClass" | "StorageClass" | "PriorityClass" | "RuntimeClass") => 1,
+            ("", "LimitRange" | "ResourceQuota" | "ServiceAccount") => 1,
+            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => 3,
+            _ => 2,
         }
     }
 }
@@ -51,5 +53,25 @@ impl ObjectRef {
 impl fmt::Display for ObjectRef {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {:?}", self.kind.escape_debug(), self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_others_depend_on_is_applied_first() {
+        let in_order = [
+            ("v1", "Namespace"),
+            ("networking.k8s.io/v1", "IngressClass"),
+            ("networking.k8s.io/v1", "Ingress"),
+            ("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
+        ];
+        let ranks = in_order.map(|(api_version, kind)| {
+            let (namespace, name) = (String::new(), String::new());
+            ObjectRef { api_version: api_version.to_owned(), kind: kind.to_owned(), namespace, name }.rank()
+        });
+        assert!(ranks.is_sorted_by(|earlier, later| earlier < later), "{ranks:?}");
     }
 }

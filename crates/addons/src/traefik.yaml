@@ -62,8 +62,8 @@ spec:
             - {name: web, containerPort: 8000}
             - {name: websecure, containerPort: 8443}
             - {name: traefik, containerPort: 8080}
-          readinessProbe: {httpGet: {path: /ping, port: traefik}, periodSeconds: 2, timeoutSeconds: 5}
-          livenessProbe: {httpGet: {path: /ping, port: traefik}, timeoutSeconds: 5, failureThreshold: 12}
+          readinessProbe: {httpGet: {path: /ping, port: traefik}, initialDelaySeconds: 2, periodSeconds: 2, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /ping, port: traefik}, initialDelaySeconds: 10, timeoutSeconds: 5, failureThreshold: 12}
           resources:
             requests: {cpu: 50m, memory: 64Mi}
           securityContext:

@@ -163,7 +163,7 @@ fn serves(network: &Cluster, host: &Neighbour<'_>) -> String {
     for (name, address) in [("shop.default.svc.cluster.local", service.as_str()), (REGISTRY_NAME, NODE)] {
         until(60, name, || lookup(name).is_ok_and(|found| found.contains(&format!("Address: {address}"))));
     }
-    let outside = format!("exec deployment/shop -- timeout 20 wget -q -O - http://{NODE}:5000/v2/");
+    let outside = format!("exec deployment/shop -- busybox timeout 20 wget -q -O - http://{NODE}:5000/v2/");
     assert_eq!(kubectl(network, host, &outside).as_deref(), Ok("{}"), "pods reach the host's network");
     page
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cri::messages::PodSandboxState;
 use host::ip_family::IpFamily;
@@ -13,6 +14,7 @@ use host::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use retry::Backoff;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use crate::files;
@@ -20,6 +22,8 @@ use crate::network::{CNI_VERSION, NAME};
 use crate::runtime::Runtime;
 
 const TABLE: &str = "nat";
+/// A sandbox that is being created during a reload is listed only later, so each change is checked a second time.
+const RECHECK_DELAY: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 #[derive(Debug, thiserror::Error)]
@@ -107,6 +111,8 @@ pub(crate) struct HostPortRestorer {
     pub plugins: PathBuf,
     /// The IPAM plugin's allocations.
     pub addresses: PathBuf,
+    /// The node's pod CIDRs, separated by commas.
+    pub pod_cidr: watch::Receiver<Option<String>>,
 }
 
 impl HostPortRestorer {
@@ -119,6 +125,7 @@ impl HostPortRestorer {
             }
         };
         let (mut known, mut backoff, mut reported) = (BTreeMap::new(), RETRY, None);
+        let mut recheck = true;
         loop {
             let error = self.sync(&mut known).await.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != reported) {
@@ -126,7 +133,8 @@ impl HostPortRestorer {
             }
             reported = error;
             tokio::select! {
-                () = monitor.changed() => {}
+                () = monitor.changed() => recheck = true,
+                () = tokio::time::sleep(RECHECK_DELAY), if recheck => recheck = false,
                 () = backoff.wait(), if reported.is_some() => {}
             }
         }
@@ -211,8 +219,13 @@ impl HostPortRestorer {
     }
 
     async fn portmap(&self, verb: &str, id: &str, ports: &HostPorts) -> Result<(), Error> {
+        let cidrs = self.pod_cidr.borrow().clone().unwrap_or_default();
         let entry = |address: &IpAddr| {
-            let (version, length) = IpFamily::of(*address).select(("4", 32), ("6", 128));
+            let (version, whole) = IpFamily::of(*address).select(("4", 32), ("6", 128));
+            // The plugin masquerades clients in the pod's own subnet.
+            let subnet =
+                cidrs.split(',').filter_map(host::network::parse_cidr).find(|net| net.contains(address));
+            let length = subnet.map_or(whole, |subnet| subnet.prefix_len());
             json!({"version": version, "address": format!("{address}/{length}")})
         };
         let addresses: Vec<Value> = ports.addresses.iter().map(entry).collect();

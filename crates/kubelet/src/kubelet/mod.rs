@@ -197,7 +197,8 @@ impl Kubelet {
         let (events, external_cni) = (self.events.clone(), self.config.external_cni);
         if !external_cni {
             let (runtime, plugins) = (self.runtime.clone(), self.config.cni_plugins.clone());
-            let restorer = HostPortRestorer { runtime, plugins, addresses: containerd.layout().addresses() };
+            let (addresses, pod_cidr) = (containerd.layout().addresses(), range.clone());
+            let restorer = HostPortRestorer { runtime, plugins, addresses, pod_cidr };
             let (mut imported, tasks) = (imported.clone(), self.context.tasks.clone());
             self.spawn(async move {
                 if imported.wait_for(|done| *done).await.is_ok() {

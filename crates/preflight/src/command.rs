@@ -1,8 +1,9 @@
 //! Runs the checks: for `skiff check-config`, at a start, and for `skiff cluster`.
 
 use std::ffi::OsString;
+use std::io::{ErrorKind, Write};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::Args;
 
@@ -53,8 +54,9 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
     };
     let mut topics = vec![("settings", vec![settings])];
     topics.extend(run(setup).await);
+    let mut report = String::new();
     for (topic, findings) in topics.iter().filter(|(_, findings)| !findings.is_empty()) {
-        println!("{topic}");
+        report += &format!("{topic}\n");
         for finding in findings {
             let mark = match finding.status {
                 Status::Passed => "ok",
@@ -62,15 +64,20 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
                 Status::Warning => "WARNING",
                 Status::Failure => "FAILED",
             };
-            println!("  {mark:<8} {}", escape(&finding.message));
-            finding.remedy.iter().for_each(|remedy| println!("  {:<8} -> {}", "", escape(remedy)));
+            report += &format!("  {mark:<8} {}\n", escape(&finding.message));
+            report.extend(finding.remedy.iter().map(|remedy| format!("  {:<8} -> {}\n", "", escape(remedy))));
         }
     }
     let count = |status| topics.iter().flat_map(|(_, all)| all).filter(|one| one.status == status).count();
-    match (count(Status::Failure), count(Status::Warning)) {
-        (0, warnings) => println!("This machine can run skiff {role}. Warnings: {warnings}."),
-        (failures, warnings) => bail!("failed checks: {failures}, warnings: {warnings}"),
+    let (failures, warnings) = (count(Status::Failure), count(Status::Warning));
+    if failures == 0 {
+        report += &format!("This machine can run skiff {role}. Warnings: {warnings}.\n");
     }
+    // A reader such as `head` may leave early.
+    if let Err(error) = std::io::stdout().write_all(report.as_bytes()) {
+        ensure!(error.kind() == ErrorKind::BrokenPipe, "cannot write the report: {error}");
+    }
+    ensure!(failures == 0, "failed checks: {failures}, warnings: {warnings}");
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! The command `skiff why`.
 
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
@@ -52,42 +53,61 @@ pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<(
     if let Some(problem) = names::is_dns1123_label(&namespace).first() {
         bail!("invalid namespace {namespace:?}: {problem}");
     }
-    if flags.object.is_empty() {
-        return list(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output).await;
+    let output = match flags.object.as_slice() {
+        [] => list(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output).await,
+        words => one(&client, &namespace, &words.join("/"), flags.output).await,
+    };
+    let output = match output {
+        Err(error @ Error::Api(kube::Error::Service(_))) => {
+            bail!("cannot reach {}: {error}", address(&config.endpoint.server))
+        }
+        output => output?,
+    };
+    match std::io::stdout().write_all(output.as_bytes()) {
+        // The reader, such as `head`, has seen enough.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => Ok(written?),
     }
-    let explanation = match ask(&client, &namespace, &ObjectQuery::parse(&flags.object.join("/"))?).await {
+}
+
+/// A server's URL without any credentials.
+fn address(url: &str) -> &str {
+    url.rsplit('@').next().unwrap_or_default()
+}
+
+async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> Result<String, Error> {
+    let explanation = match ask(client, namespace, &ObjectQuery::parse(object)?).await {
         Err(error) if error.is_not_found() => {
-            require_namespace(&client, &namespace).await?;
-            return Err(error.into());
+            require_namespace(client, namespace).await?;
+            return Err(error);
         }
         outcome => outcome?,
     };
-    match flags.output {
-        Output::Json => println!("{}", terminal::json(&explanation.to_object(&namespace))),
-        Output::Text => print!("{explanation}"),
-    }
-    Ok(())
+    Ok(match output {
+        Output::Json => terminal::json(&explanation.to_object(namespace)) + "\n",
+        Output::Text => explanation.to_string(),
+    })
 }
 
-async fn list(client: &Client, namespace: Option<&str>, output: Output) -> Result<()> {
+async fn list(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
     let (found, unseen) = survey(client, namespace).await?;
-    if found.is_empty() {
-        if let Some(namespace) = namespace {
-            require_namespace(client, namespace).await?;
-        }
-        unseen.iter().for_each(|unseen| eprintln!("Could not list {}.", terminal::escape(unseen)));
+    if found.is_empty()
+        && let Some(namespace) = namespace
+    {
+        require_namespace(client, namespace).await?;
     }
-    match (output, namespace) {
+    for unseen in unseen.iter().filter(|unseen| !found.iter().any(|one| one.unseen.contains(unseen))) {
+        eprintln!("Could not list {}.", terminal::escape(unseen));
+    }
+    Ok(match (output, namespace) {
         (Output::Json, _) => {
-            let items: Vec<Value> =
-                found.iter().map(|one: &Explanation| one.to_object(&one.namespace)).collect();
-            println!("{}", terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})));
+            let items: Vec<Value> = found.iter().map(|one| one.to_object(&one.namespace)).collect();
+            terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})) + "\n"
         }
-        _ if !found.is_empty() => found.iter().for_each(|explanation| print!("{explanation}")),
-        (_, Some(namespace)) => println!("No problems found in namespace {namespace}."),
-        (_, None) => println!("No problems found."),
-    }
-    Ok(())
+        _ if !found.is_empty() => found.iter().map(Explanation::to_string).collect(),
+        (_, Some(namespace)) => format!("No problems found in namespace {namespace}.\n"),
+        (_, None) => "No problems found.\n".to_owned(),
+    })
 }
 
 /// Fails if the namespace is known not to exist. The user need not be allowed to read it.

@@ -87,7 +87,10 @@ fn waits_for(
         };
         return cause.because(vec![Cause::new(*who).because(because)]);
     }
-    let kind = text("/kind").to_lowercase();
+    let kind = match (text("/kind").to_lowercase(), text("/metadata/namespace")) {
+        (kind, "" | "default") => kind,
+        (kind, namespace) => format!("-n {namespace} {kind}"),
+    };
     cause.because(vec![Cause::new("the controller that added it has not removed it yet; check that it is running")]).fix(format!(
         "If that controller is permanently gone, remove the finalizer: kubectl edit {kind} {}. Its cleanup is then skipped.",
         text("/metadata/name")

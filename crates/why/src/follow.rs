@@ -118,8 +118,8 @@ impl<'a> Follower<'a> {
                 match read {
                     Err(error) if error.is_not_found() => {
                         let missing =
-                            Cause::new("does not exist").fix("Create it, or correct the reference to it.");
-                        Ok(vec![missing.about(label(&place.kind, namespace, name))])
+                            Cause::new(format!("{} does not exist", label(&place.kind, namespace, name)));
+                        Ok(vec![missing.fix("Create it, or correct the reference to it.")])
                     }
                     read => Ok(self.problems(read?.as_slice()).await),
                 }

@@ -33,10 +33,15 @@ pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                     .because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect())
             }
             None => {
-                Cause::new("does not exist").fix("Create it in the pod's namespace, or correct claimName.")
+                let missing = Cause::new(format!("its PVC {} does not exist", used.claim));
+                return Some(missing.fix("Create it in the pod's namespace, or correct claimName."));
             }
             Some(claim) if claim.metadata.deletion_timestamp.is_some() => {
-                Reference::object("persistentvolumeclaims", namespace.unwrap_or_default(), &used.claim)
+                let because =
+                    Reference::object("persistentvolumeclaims", namespace.unwrap_or_default(), &used.claim);
+                return Some(
+                    Cause::new(format!("its PVC {} is being deleted", used.claim)).because(vec![because]),
+                );
             }
             Some(claim) => match of_claim(snapshot, claim) {
                 Some((_, causes)) if causes.is_empty() => return None,
@@ -46,10 +51,7 @@ pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                     .fix("Select the node with a nodeSelector instead."),
             },
         };
-        Some(match cause.reference {
-            Some(_) => Cause::new(format!("its PVC {} is being deleted", used.claim)).because(vec![cause]),
-            None => cause.about(format!("PersistentVolumeClaim {}", used.claim)),
-        })
+        Some(cause.about(format!("PersistentVolumeClaim {}", used.claim)))
     });
     causes.collect()
 }
@@ -107,7 +109,8 @@ fn unbound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<
 fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name: &str) -> Cause {
     let cause = match volume_named(snapshot, name) {
         None if snapshot.has_listed("persistentvolumes") => {
-            Cause::new("does not exist").fix("Create it, or create the PVC without volumeName.")
+            let missing = Cause::new(format!("its PersistentVolume {name} does not exist"));
+            return missing.fix("Create it, or create the PVC without volumeName.");
         }
         volume => volume
             .and_then(|volume| unsuitable(claim, volume))

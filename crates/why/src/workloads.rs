@@ -105,8 +105,11 @@ fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, wanted: i64) -> V
     let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < wanted);
     let message = workload.condition("ReplicaFailure", "True").or_else(|| refused?.message.as_deref());
     causes.extend(message.map(|message| {
-        Cause::new(format!("only {active} of its pods could be created"))
-            .because(vec![admission::explained(message)])
+        let what = match i64::try_from(active).unwrap_or(i64::MAX) < wanted {
+            true => format!("only {active} of its pods could be created"),
+            false => "its new pods cannot be created".to_owned(),
+        };
+        Cause::new(what).because(vec![admission::explained(message)])
     }));
     causes.extend(pod_problems(snapshot, &pods));
     if causes.is_empty() {

@@ -496,7 +496,7 @@ says: |
     PersistentVolumeClaim b: is not bound
       PersistentVolume disk: is still reserved for the deleted PVC shop/old
       -> Remove its spec.claimRef to reuse it with its data.
-    PersistentVolumeClaim c: does not exist
+    its PVC c does not exist
     -> Create it in the pod's namespace, or correct claimName.
 ---
 # A bound volume is on a node that is gone.

@@ -12,6 +12,7 @@ use component::events::EventType;
 use host::notify::Watch;
 use host::process::{LinuxRunner, Runner as _};
 use retry::Backoff;
+use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::Containerd;
@@ -137,10 +138,9 @@ fn warn_not_watching(error: &io::Error) {
     tracing::warn!(%error, "cannot watch the images directory; new archives are imported at the next start");
 }
 
-/// Whether the name has one of the suffixes and is not hidden.
 fn has_suffix(path: &Path, suffixes: &[&str]) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    !name.starts_with('.') && suffixes.iter().any(|suffix| name.ends_with(suffix))
+    suffixes.iter().any(|suffix| name.ends_with(suffix))
 }
 
 fn is_link(path: &Path) -> bool {
@@ -161,6 +161,10 @@ async fn import_file(containerd: &Containerd, path: &Path) -> Result<()> {
     );
     ensure!(path.metadata()?.is_file(), "not a regular file");
     let Some(compression) = Compression::of(path)? else {
+        let input = io::BufReader::with_capacity(1 << 16, std::fs::File::open(path)?);
+        if let Some(digest) = tokio::task::spawn_blocking(|| damaged_blob(input)).await? {
+            bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
+        }
         LinuxRunner.run(&containerd.import(&path.to_string_lossy()).limit(IMPORT_TIMEOUT)).await?;
         return Ok(());
     };
@@ -177,6 +181,23 @@ async fn import_file(containerd: &Containerd, path: &Path) -> Result<()> {
     }
 }
 
+/// The digest of the first blob whose content does not match it. containerd would notice only after it has moved the
+/// image's name to the unusable version. Errors of the tar format are left to containerd, which finds them in time.
+fn damaged_blob(input: impl io::Read) -> Option<String> {
+    let mut archive = tar::Archive::new(input);
+    archive.entries().ok()?.map_while(Result::ok).find_map(|mut entry| {
+        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        let digest = path.trim_start_matches("./").strip_prefix("blobs/sha256/")?;
+        let is_digest = digest.len() == 64 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_digest || !entry.header().entry_type().is_file() {
+            return None;
+        }
+        let mut hash = Sha256::new();
+        let is_intact = io::copy(&mut entry, &mut hash).is_ok() && format!("{:x}", hash.finalize()) == digest;
+        (!is_intact).then(|| digest.to_owned())
+    })
+}
+
 /// The archives that were imported. The file is beside containerd's data, so both are removed together.
 fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
     let text = std::fs::read(path).unwrap_or_default();
@@ -185,4 +206,21 @@ fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
 
 fn write_marks(path: &Path, marks: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     host::files::write_atomic(path, &serde_json::to_vec(marks).map_err(io::Error::other)?, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_or_truncated_blob_is_found() {
+        let archive = crate::archive::pause_image("amd64").expect("packed");
+        assert_eq!(damaged_blob(&archive[..]), None);
+        let mut entries = tar::Archive::new(&archive[..]);
+        let layer = entries.entries().expect("a tar archive").nth(2).expect("a layer").expect("readable");
+        let inside = usize::try_from(layer.raw_file_position()).expect("small") + 100;
+        let mut changed = archive.clone();
+        changed[inside] ^= 1;
+        assert!(damaged_blob(&changed[..]).is_some() && damaged_blob(&archive[..inside]).is_some());
+    }
 }

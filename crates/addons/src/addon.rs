@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use tokio::time::Instant;
 
 use crate::api::{ADDON_KEY, Location, ObjectClient};
@@ -131,8 +131,14 @@ impl Addon {
         } else if let Some(metadata) = metadata.as_object_mut() {
             metadata.remove("namespace");
         }
-        let version = client.apply(&at.path, &document.body).await?.resource_version;
-        self.applied.insert(at.path, version);
+        let applied = client.apply(&at.path, &document.body).await.map_err(|error| {
+            // A type error quotes the value, which must not reach logs and events.
+            match error.to_string().split_once(", got ") {
+                Some((problem, _)) if document.reference.kind == "Secret" => anyhow!("{problem}"),
+                _ => error,
+            }
+        });
+        self.applied.insert(at.path, applied?.resource_version);
         Ok(())
     }
 

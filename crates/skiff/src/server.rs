@@ -57,8 +57,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !flags.disable_agent {
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
-    let (disabled, built_in) = (&flags.packaged.disable, &settings::packaged::COMPONENTS);
-    let addons = flags.addons.config(&plan.directory, &flags.node.name()?, disabled, built_in)?;
+    let addons = addons_config(&flags)?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
@@ -121,7 +120,12 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
 /// Validates the flags as a start does.
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     flags.ha.check()?;
-    ServerConfig::of(flags).map(drop)
+    ServerConfig::of(flags).and_then(|_| addons_config(flags)).map(drop)
+}
+
+fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {
+    let (node, disabled) = (&flags.node, &flags.packaged.disable);
+    flags.addons.config(&node.data_dir, &node.name()?, disabled, &settings::packaged::COMPONENTS)
 }
 
 /// The validated flags of a server.

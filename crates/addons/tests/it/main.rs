@@ -198,6 +198,10 @@ async fn only_a_valid_file_deletes_objects() {
         assert!(cluster.has_map("dropped").await, "{error}");
     }
 
+    let secret = "{apiVersion: v1, kind: Secret, metadata: {name: s}, stringData: {pin: [hunter2]}}";
+    cluster.write("s/a.yaml", secret);
+    assert!(!cluster.event("pin: expected string").await.contains("hunter2"));
+
     // What a file had survives a restart.
     server.stop().await;
     cluster.write("s/a.yaml", &first);

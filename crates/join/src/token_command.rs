@@ -198,7 +198,10 @@ pub async fn create_node_token(
     entropy: &Entropy,
 ) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
-    if path.exists() {
+    if let Ok(found) = path.metadata() {
+        if found.len() == 0 {
+            tracing::warn!(path = %path.display(), "the node token is empty; remove the file to have a new one created");
+        }
         return Ok(());
     }
     let token = generate(entropy);

@@ -29,7 +29,11 @@ pub(super) fn unmet(
         None => programs.push(config.containerd.clone()),
         Some(status) => {
             programs.extend(runtime_programs(&info(status, "config"), &config.containerd));
-            problems.extend(missing_plugins(&info(status, "cniconfig"), is_executable));
+            // Until another pod network has installed itself, the runtime's condition says that it is missing.
+            let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
+            if !config.external_cni || conditions.any(|one| one.r#type == "NetworkReady" && one.status) {
+                problems.extend(missing_plugins(&info(status, "cniconfig"), is_executable));
+            }
             if !imported && !images.iter().any(|image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE)) {
                 problems.push("the sandbox image has not been imported yet".to_owned());
                 programs.push("ctr".into());

@@ -105,9 +105,8 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
     everything_works();
 
     // A reload, and then a second firewall that is set up while Skiff runs.
-    cluster.inside(
-        "nft flush ruleset && iptables-nft -P INPUT DROP && iptables-nft -A INPUT ! -i skiff-pods -j ACCEPT",
-    );
+    cluster.inside("nft flush ruleset && iptables-nft -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT");
+    cluster.inside("iptables-nft -A INPUT ! -i skiff-pods -j ACCEPT && iptables-nft -P INPUT DROP");
     cluster.inside("iptables-legacy -P FORWARD DROP && ip6tables-legacy -A FORWARD -j REJECT");
     everything_works();
     let lookup = format!("{client} busybox nslookup -type=aaaa web.default.svc.cluster.local 10.43.0.10");
@@ -160,6 +159,7 @@ fn an_ipv6_only_node_without_a_default_route_runs_pods_and_then_another_cni_plug
     wait_until_reached(&cluster, &web, &service, 80);
     cluster.inside(&format!("{web} curl -skfg --max-time 30 'https://[fd00:43::1]/readyz'"));
     cluster.kubectl("delete pod web");
+    until(60, "the pod's network is removed", || cluster.inside("ip link show type veth").is_empty());
 
     // Skiff's own links now have addresses too, one of them lower than the node's.
     cluster.inside("ip address add fd00::1/128 dev skiff-services nodad");
@@ -171,8 +171,7 @@ fn an_ipv6_only_node_without_a_default_route_runs_pods_and_then_another_cni_plug
     assert_eq!(addresses(&cluster, "node skiff-node", own), [NODE_V6]);
     assert!(cluster.try_inside("ip link show skiff-vxlan").is_err());
     cluster.inside(&format!(
-        "ln -s /usr/lib/cni /opt/cni/bin && mkdir -p /etc/cni/net.d && echo '{OTHER_NETWORK}' > /etc/cni/other && \
-         mv /etc/cni/other /etc/cni/net.d/10-other.conflist && touch /etc/cni/net.d/README && echo > /etc/cni/net.d/README"
+        "ln -s /usr/lib/cni /opt/cni/bin && echo '{OTHER_NETWORK}' > /etc/cni/net.d/10-other.conflist"
     ));
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=120s");
     cluster.apply(&pod("web", ""));

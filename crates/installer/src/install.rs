@@ -4,16 +4,21 @@
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use component::options::refuse_url_credentials;
+use data_dir::layout::ADMIN_KUBECONFIG;
 use settings::command_line::Origin;
 
 use crate::service::{
     BINARY, ParseService, Service, UNITS, install_binary, is_packaged, systemctl, systemd_runs, unit_name,
 };
 use crate::{environment, secrets};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `skiff install`.
 #[derive(Args, Clone, Debug)]
@@ -30,7 +35,7 @@ pub struct InstallFlags {
 pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::own() };
-    let Service { role, token, line, .. } = parse(&flags.command, &origin)?;
+    let Service { role, token, line, data_dir, .. } = parse(&flags.command, &origin)?;
     line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     // The service has another working directory, so it gets absolute paths.
     let typed = line.typed.iter().skip(1).map(|word| word.to_str().map(str::to_owned));
@@ -66,12 +71,34 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         systemctl(&["enable", &name]).await?;
         systemctl(&["restart", &name]).await?;
         println!("{name} is enabled and started");
+        if role == "server" {
+            wait_for_server(&data_dir, &name).await;
+        }
     } else {
         println!(
             "the service was not started; under systemd, run: systemctl daemon-reload && systemctl enable --now {name}"
         );
     }
     Ok(())
+}
+
+/// Waits for the API server, so that kubectl works next. A timeout is no failure: a server may be waiting for etcd.
+async fn wait_for_server(data_dir: &Path, unit: &str) {
+    let probe = async || -> Result<String> {
+        let client = component::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
+        Ok(client.request_text(http::Request::get("/readyz").body(Vec::new())?).await?)
+    };
+    let ready = async {
+        while probe().await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    match tokio::time::timeout(READY_TIMEOUT, ready).await {
+        Ok(()) => println!("the API server is ready"),
+        Err(_) => eprintln!(
+            "warning: the API server is not ready after {READY_TIMEOUT:?}; see `journalctl -u {unit}`"
+        ),
+    }
 }
 
 /// The unit's text. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.

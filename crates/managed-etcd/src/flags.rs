@@ -1,10 +1,14 @@
 //! The flags with which a server creates or joins a cluster of several servers.
 
+use std::ffi::{OsStr, OsString};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use component::options::refuse_url_credentials;
+use data_dir::checks::has_embedded_store;
+use data_dir::layout::MARKER;
 use join::server_token::ServerToken;
 
 use crate::files::Files;
@@ -32,13 +36,44 @@ pub struct HaFlags {
 impl HaFlags {
     /// Whether a server with these flags and this data directory runs an etcd member.
     pub fn runs_etcd(&self, data_dir: &Path) -> bool {
-        self.cluster_init || self.server.is_some() || Files::new(data_dir).has_data()
+        let has_store = has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(MARKER).exists();
+        self.cluster_init || (self.server.is_some() && !has_store) || Files::new(data_dir).has_data()
+    }
+
+    /// Drops what the environment holds for agents, which earlier versions ignored: a URL if this server has a store
+    /// already, and a token that is not a server's unless it joins.
+    pub(crate) fn without_agent_variables(
+        &self,
+        has_store: bool,
+        variable: impl Fn(&str) -> Option<OsString>,
+    ) -> HaFlags {
+        let mut flags = self.clone();
+        let is_from =
+            |name: &str, value: Option<&OsStr>| value.is_some() && variable(name).as_deref() == value;
+        if is_from("SKIFF_URL", self.server.as_ref().map(OsStr::new))
+            && (has_store || self.server.as_deref() == Some(""))
+        {
+            tracing::warn!("ignoring SKIFF_URL: it is empty, or this server has a cluster already");
+            flags.server = None;
+        }
+        let is_inherited = is_from("SKIFF_TOKEN", self.token.as_ref().map(OsStr::new))
+            || is_from("SKIFF_TOKEN_FILE", self.token_file.as_ref().map(|path| path.as_os_str()));
+        if is_inherited
+            && flags.server.is_none()
+            && let Err(error) = self.server_token()
+        {
+            tracing::warn!(why = format!("{error:#}"), "ignoring SKIFF_TOKEN and SKIFF_TOKEN_FILE");
+            (flags.token, flags.token_file) = (None, None);
+        }
+        flags
     }
 
     /// Validates what needs no file and no server.
     pub fn check(&self) -> Result<()> {
-        component::options::refuse_url_credentials(&self.server).context("--server")?;
-        HaFlags { token_file: None, ..self.clone() }.server_token().map(drop)
+        let flags = HaFlags { token_file: None, ..self.clone() };
+        let flags = flags.without_agent_variables(true, |name| std::env::var_os(name));
+        refuse_url_credentials(&flags.server).context("--server")?;
+        flags.server_token().map(drop)
     }
 
     /// The token of `--token` or `--token-file`.
@@ -61,5 +96,32 @@ impl HaFlags {
                  the first server's --token, or the contents of its DATA_DIR/server/token"
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_server_ignores_the_variables_of_agents() {
+        let kept = |token: &str, has_store, is_inherited: bool| {
+            let (url, token) = ("https://192.0.2.1:6443".to_owned(), token.to_owned());
+            let flags =
+                HaFlags { server: Some(url.clone()), token: Some(token.clone()), ..HaFlags::default() };
+            let variable =
+                |name: &str| is_inherited.then(|| if name == "SKIFF_URL" { &url } else { &token }.into());
+            let flags = flags.without_agent_variables(has_store, variable);
+            (flags.server.is_some(), flags.token.is_some())
+        };
+        let bootstrap = "abcdef.0123456789abcdef";
+        assert_eq!(kept(bootstrap, true, true), (false, false));
+        assert_eq!(kept("secret", true, true), (false, true));
+        assert_eq!(
+            kept(bootstrap, false, true),
+            (true, true),
+            "a new server must not create a cluster instead"
+        );
+        assert_eq!(kept(bootstrap, true, false), (true, true), "flags are never ignored");
     }
 }

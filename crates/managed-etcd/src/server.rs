@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use apiserver::join::JoinHandler;
-use component::options::BaseContext;
+use component::options::{BaseContext, refuse_url_credentials};
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
@@ -60,9 +60,14 @@ impl HighAvailability {
     }
 
     fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<Start> {
-        flags.check()?;
-        let (files, token) = (Files::new(data_dir), flags.server_token()?);
-        let start = plan::start(situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?);
+        let files = Files::new(data_dir);
+        let found = situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?;
+        let is_single = found.has_embedded_store && found.marker != Some(StoreKind::Etcd);
+        let flags = flags
+            .without_agent_variables(is_single || found.has_external_etcd, |name| std::env::var_os(name));
+        refuse_url_credentials(&flags.server).context("--server")?;
+        let token = flags.server_token()?;
+        let start = plan::start(Situation { has_server_url: flags.server.is_some(), ..found });
         let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
         let is_managed = start != Start::Unmanaged;
         ensure!(

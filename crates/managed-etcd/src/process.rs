@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use host::process::{Command, Daemon, Identity, LinuxRunner, Runner as _};
+use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner as _};
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -133,7 +133,11 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
     if cfg!(target_arch = "aarch64") {
         daemon = daemon.env(ARM64.0, ARM64.1);
     }
-    let started = daemon.spawn().context("cannot start etcd")?;
+    let started = daemon.spawn().map_err(|error| match error {
+        // It did start, and has exited already.
+        ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::Other => exit_error(files),
+        error => anyhow!(error).context("cannot start etcd"),
+    })?;
     tracing::info!(pid = started.pid, "started etcd");
     Ok(started)
 }

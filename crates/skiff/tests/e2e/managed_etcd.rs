@@ -245,7 +245,8 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
 
     // After an interrupted conversion the embedded store still holds the cluster, and what it gains is converted too.
     let broken = format!("PATH={}:$PATH", broken_etcd(&cluster).display());
-    assert!(refused(&cluster, &broken, &format!("{alone} --cluster-init")).contains("disk on fire"));
+    let error = refused(&cluster, &broken, &format!("{alone} --cluster-init"));
+    assert!(error.contains("disk on fire"), "{error}");
     start_server(&cluster, "--disable-agent");
     cluster.kubectl("create configmap between");
     kill_server(&cluster);

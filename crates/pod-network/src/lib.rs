@@ -60,8 +60,12 @@ impl Config {
     ) -> Result<Self, Error> {
         let has =
             |family: IpFamily| [primary].into_iter().chain(secondary).any(|own| IpFamily::of(own) == family);
-        if let Some(family) = families.iter().find(|family| mode == Mode::Direct && !has(**family)) {
-            return Err(Error::NoAddress(*family));
+        for family in families.iter().filter(|family| mode == Mode::Direct && !has(**family)) {
+            match family {
+                IpFamily::V6 => return Err(Error::NoAddress(*family)),
+                // A single node works like this, and always has.
+                IpFamily::V4 => tracing::warn!("{}", Error::NoAddress(*family)),
+            }
         }
         let secondary = match secondary {
             Some(address) if mode != Mode::Vxlan && families.contains(&IpFamily::of(address)) => {

@@ -1,7 +1,9 @@
 //! The addresses of a node and the CIDRs of its cluster. Each flag takes one value per IP family, the primary family
 //! first, and a flag that is not set is derived from the others.
 
+use std::ffi::OsString;
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::range::Range;
@@ -13,6 +15,8 @@ use host::network::NodeRanges;
 /// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
 const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
 const SERVICE_CIDRS: [&str; 2] = ["10.43.0.0/16", "fd00:43::/112"];
+/// The CNI configuration of the last start, below the data directory. It has a default route for each family.
+const CNI_CONFIG: &str = "agent/cni/net.d/10-skiff.conflist";
 /// The offset of the cluster DNS address in a Service CIDR.
 const DNS_OFFSET: u128 = 10;
 /// Used in any Service CIDR that contains it, since existing clusters with such a CIDR have it.
@@ -65,6 +69,15 @@ impl AddressingFlags {
              host an IPv6 address, set --node-ip or --advertise-address, or put the IPv4 CIDRs first"
         );
         Ok(())
+    }
+
+    /// The argument that keeps an existing IPv4 cluster IPv4 on a host that has only IPv6, where a new one would be IPv6.
+    pub fn kept_family(&self, data_dir: &Path) -> Option<OsString> {
+        let network = std::fs::read_to_string(data_dir.join(CNI_CONFIG)).unwrap_or_default();
+        let is_derived = self.cluster_cidr.is_empty() && self.service_cidr.is_empty();
+        let would_change =
+            is_derived && network.contains("\"0.0.0.0/0\"") && !self.cluster_cidrs()[0].is_v4();
+        would_change.then(|| format!("--cluster-cidr={}", POD_CIDRS[0]).into())
     }
 
     /// What a node routes locally.
@@ -158,4 +171,42 @@ fn one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {
     let (v4, v6): (Vec<bool>, Vec<bool>) = is_v4.partition(|is_v4| *is_v4);
     ensure!(v4.len() <= 1 && v6.len() <= 1, "{flag}: at most one value per IP family is allowed");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flags(node_ip: &str, cluster_cidr: &[&str], service_cidr: &[&str]) -> AddressingFlags {
+        let ranges =
+            |texts: &[&str]| -> Vec<Range> { texts.iter().map(|text| text.parse().unwrap()).collect() };
+        AddressingFlags {
+            node_ip: vec![node_ip.parse().unwrap()],
+            cluster_cidr: ranges(cluster_cidr),
+            service_cidr: ranges(service_cidr),
+            cluster_dns: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn families_must_agree() {
+        let both = flags("192.0.2.1", &["fd42::/56", "10.42.0.0/16"], &[]);
+        both.check().unwrap();
+        assert_eq!(both.node_ranges().services, "fd00:43::/112,10.43.0.0/16");
+        assert!(both.check_advertised(both.api_server_ip()).is_err());
+        let error =
+            flags("192.0.2.1", &["10.42.0.0/16", "fd42::/56"], &["10.43.0.0/16"]).check().unwrap_err();
+        assert!(error.to_string().contains("same IP families"), "{error}");
+    }
+
+    #[test]
+    fn an_existing_ipv4_cluster_stays_ipv4_on_an_ipv6_host() {
+        let (directory, ipv6) = (tempfile::tempdir().unwrap(), flags("fd30::2", &[], &[]));
+        assert!(ipv6.kept_family(directory.path()).is_none());
+        let file = directory.path().join(CNI_CONFIG);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, r#"{"routes": [{"dst": "0.0.0.0/0"}]}"#).unwrap();
+        assert_eq!(ipv6.kept_family(directory.path()).unwrap(), "--cluster-cidr=10.42.0.0/16");
+        assert!(flags("192.0.2.1", &[], &[]).kept_family(directory.path()).is_none());
+    }
 }

@@ -41,6 +41,9 @@ use crate::{load_balancers, local_storage, node_process};
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
+    if let Some(argument) = flags.node.addressing.kept_family(&flags.node.data_dir) {
+        flags.node = flags.node.with(vec![argument])?;
+    }
     // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
     let ha = HighAvailability::prepare(

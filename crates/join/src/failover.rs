@@ -120,9 +120,9 @@ async fn probe(client: kube::Client, failover: Arc<Failover>, mut several: watch
         *request.uri_mut() = http::Uri::from_static("/readyz");
         let response = tokio::time::timeout(PROBE_TIMEOUT, client.send(request)).await;
         let is_ready = matches!(response, Ok(Ok(response)) if !response.status().is_server_error());
-        failures = if is_ready { 0 } else { failures + 1 };
-        if failures == FAILURE_THRESHOLD {
-            failures = 0;
+        failures = if is_ready { 0 } else { FAILURE_THRESHOLD.min(failures + 1) };
+        // The next server gets one probe, since it may be the same one under another name.
+        if failures >= FAILURE_THRESHOLD {
             failover.switch_to_next();
         }
     }

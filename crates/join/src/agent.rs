@@ -187,11 +187,7 @@ pub async fn join(
     let context = base.context(client.clone());
 
     let names = Purpose::Serving(vec![name.clone()], vec![node.address]);
-    let host = server
-        .parse::<http::Uri>()
-        .ok()
-        .and_then(|url| url.host()?.trim_matches(['[', ']']).parse::<std::net::IpAddr>().ok());
-    let has_server_address = host == Some(node.address);
+    let has_server_address = literal_address(server) == Some(node.address);
     let bootstrap = flags.bootstrap_client(server, &authority);
     for (purpose, path, identity) in [
         (Purpose::Client, path, identity.clone()),
@@ -210,6 +206,11 @@ pub async fn join(
     }
 
     Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority, servers }))
+}
+
+/// The host of a URL, if it is an IP address.
+fn literal_address(url: &str) -> Option<std::net::IpAddr> {
+    url.parse::<http::Uri>().ok()?.host()?.trim_matches(['[', ']']).parse().ok()
 }
 
 /// A client that fails over from `server` to the known ones.

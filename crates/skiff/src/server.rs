@@ -46,12 +46,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
-    let ha = HighAvailability::prepare(
-        &flags.ha,
-        &flags.datastore,
-        &flags.node.data_dir,
-        BaseContext::new(&shutdown),
-    );
+    let base = BaseContext::new(&shutdown);
+    let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let joins = crate::high_availability::configure(&mut ha, &mut flags)?;
     let mut plan = ServerConfig::of(&flags)?;

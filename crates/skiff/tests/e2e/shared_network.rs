@@ -106,7 +106,7 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
 
     // A reload, and then a second firewall that is set up while Skiff runs.
     cluster.inside("nft flush ruleset && iptables-nft -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT");
-    cluster.inside("iptables-nft -A INPUT ! -i skiff-pods -j ACCEPT && iptables-nft -P INPUT DROP");
+    cluster.inside("iptables-nft -A INPUT ! -s 10.42.0.0/16 -j ACCEPT && iptables-nft -P INPUT DROP");
     cluster.inside("iptables-legacy -P FORWARD DROP && ip6tables-legacy -A FORWARD -j REJECT");
     everything_works();
     let lookup = format!("{client} busybox nslookup -type=aaaa web.default.svc.cluster.local 10.43.0.10");

@@ -13,6 +13,7 @@ use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
 use installer::upgrade::UpgradeFlags;
+use join::server_token::ServerToken;
 use join::token_command::TokenFlags;
 use kube_proxy::options::KubeProxyFlags;
 use kubelet::options::KubeletFlags;
@@ -158,7 +159,13 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
             _ => bail!("only `server` and `agent` can be installed"),
         };
     let name = has_node.then(|| node.name()).transpose()?;
-    let token = line.given("token").map(str::to_owned);
+    let mut token = line.given("token").map(str::to_owned);
+    if role == "server"
+        && line.variables.contains_key(OsStr::new("SKIFF_TOKEN"))
+        && token.take_if(|token| !matches!(ServerToken::parse(token, None), Ok(Some(_)))).is_some()
+    {
+        tracing::warn!("ignoring SKIFF_TOKEN, which is not a server token");
+    }
     Ok(Service { role, node: name, data_dir: node.data_dir.clone(), server: join.server, token, line })
 }
 

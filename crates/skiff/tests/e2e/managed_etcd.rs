@@ -247,7 +247,10 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
     let broken = format!("PATH={}:$PATH", broken_etcd(&cluster).display());
     let error = refused(&cluster, &broken, &format!("{alone} --cluster-init"));
     assert!(error.contains("disk on fire"), "{error}");
-    start_server(&cluster, "--disable-agent");
+    // An agent's variables do not disturb an existing server.
+    let variables = format!("SKIFF_URL=https://{NODE}:6443 SKIFF_TOKEN=abcdef.0123456789abcdef");
+    cluster.start_skiff_with(&variables, "server.log", &alone);
+    cluster.wait_for_server();
     cluster.kubectl("create configmap between");
     kill_server(&cluster);
     start_server(&cluster, "--disable-agent --cluster-init --kube-apiserver-arg anonymous-auth=false");

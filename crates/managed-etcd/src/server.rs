@@ -59,7 +59,8 @@ impl HighAvailability {
         Self::decide(flags, datastore, data_dir).map(drop)
     }
 
-    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<Start> {
+    /// Also returns the flags that apply.
+    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<(Start, HaFlags)> {
         let files = Files::new(data_dir);
         let found = situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?;
         let is_single = found.has_embedded_store && found.marker != Some(StoreKind::Etcd);
@@ -80,7 +81,7 @@ impl HighAvailability {
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
         );
-        Ok(start)
+        Ok((start, flags))
     }
 
     /// Decides how to start, and contacts the server to join. Writes nothing. `None` if shutdown comes first.
@@ -90,7 +91,7 @@ impl HighAvailability {
         data_dir: &Path,
         base: BaseContext,
     ) -> Result<Option<HighAvailability>> {
-        let start = Self::decide(flags, datastore, data_dir)?;
+        let (start, flags) = Self::decide(flags, datastore, data_dir)?;
         let (files, token, is_managed) =
             (Files::new(data_dir), flags.server_token()?, start != Start::Unmanaged);
         let mut this = HighAvailability {

@@ -50,7 +50,7 @@ struct Node {
     kubelet_arg: Vec<String>,
 }
 
-/// Completes a line in `/work`, with these files below `/etc/skiff`. Words such as `A=b` before the command are variables.
+/// Completes a line in `/home`, with these files below `/etc/skiff`. Words such as `A=b` before the command are variables.
 fn complete(files: &[(&str, &str)], line: &str) -> Result<(String, Vec<String>), String> {
     let root = tempfile::tempdir().expect("a directory");
     let directory = root.path().join("etc/skiff");
@@ -63,7 +63,7 @@ fn complete(files: &[(&str, &str)], line: &str) -> Result<(String, Vec<String>),
         variables.map(|(name, value)| (name.into(), value.into())).collect();
     let words =
         ["skiff"].into_iter().chain(line.split(' ').skip(environment.len())).map(OsString::from).collect();
-    let origin = Origin { environment, directory: "/work".into(), root: root.path().to_owned() };
+    let origin = Origin { environment, directory: "/home".into(), root: root.path().to_owned() };
     let short = |text: &str| text.replace(&format!("{}/", directory.display()), "");
     let line = CommandLine::complete(Program::command(), words, &origin)
         .map_err(|error| short(&format!("{error:#}")))?;
@@ -98,7 +98,7 @@ fn the_command_line_wins_and_then_the_environment() {
     let files = [("config.yaml", "label: [a, b]\ndata-dir: /file\ntoken: secret\nlog-level: debug")];
     assert_eq!(
         words(&files, "TEST_DATA_DIR=env --log-level warn agent --label c --token-file /t"),
-        "--log-level warn agent --data-dir=/work/env --label c --token-file /t"
+        "--log-level warn agent --data-dir=/home/env --label c --token-file /t"
     );
     assert!(words(&files, "TEST_DATA_DIR=env agent -d/typed").ends_with("--token=secret -d/typed"));
     assert_eq!(words(&files, "token"), "token --data-dir=/file");
@@ -112,7 +112,7 @@ fn paths_become_absolute() {
             &[("config.yaml", "token-file: ./t")],
             "agent -d=../data --mode x --kubelet-arg config=k.yaml --kubelet-arg=max-pods=9 --kubelet-arg=log-file=-"
         ),
-        "agent --token-file=/work/t -d=/data --mode x --kubelet-arg config=/work/k.yaml --kubelet-arg=max-pods=9 \
+        "agent --token-file=/home/t -d=/data --mode x --kubelet-arg config=/home/k.yaml --kubelet-arg=max-pods=9 \
          --kubelet-arg=log-file=-"
     );
 }
@@ -156,6 +156,6 @@ fn errors_name_the_file_the_line_and_the_key() {
         assert!(error.contains(expected), "{text}: {error}");
     }
     assert!(
-        complete(&[], "server -c none.yaml").expect_err("missing").contains("cannot read /work/none.yaml")
+        complete(&[], "server -c none.yaml").expect_err("missing").contains("cannot read /home/none.yaml")
     );
 }

@@ -42,6 +42,8 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The timeout of a health check.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same, including the wait for a concurrent check. Load balancers take a slower server for dead.
+const HEALTH_CHECK_LIMIT: Duration = Duration::from_millis(2100);
 
 /// A store in etcd. Dropping it closes all connections.
 #[derive(Debug)]
@@ -259,6 +261,32 @@ impl Store for EtcdStore {
     }
 
     async fn check(&self) -> Result<(), StoreError> {
-        self.0.newest.get(&self.0.cluster, HEALTH_CHECK_TIMEOUT).await.map(|_| ())
+        let reading = self.0.newest.get(&self.0.cluster, HEALTH_CHECK_TIMEOUT);
+        match tokio::time::timeout(HEALTH_CHECK_LIMIT, reading).await {
+            Ok(newest) => newest.map(|_| ()),
+            Err(_) => Err(StoreError::Unavailable(format!("no response within {HEALTH_CHECK_LIMIT:.1?}"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_concurrent_health_check_does_not_double_the_timeout() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
+        let store =
+            EtcdStore(Arc::new(Inner::new(&EtcdOptions::new(vec![endpoint], "test")).expect("valid")));
+        let second = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let began = Instant::now();
+            store.check().await.expect_err("no response");
+            began.elapsed()
+        };
+        let (first, elapsed) = tokio::join!(store.check(), second);
+        first.expect_err("no response");
+        assert!(elapsed < Duration::from_millis(2500), "{elapsed:?}");
     }
 }

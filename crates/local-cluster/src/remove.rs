@@ -20,7 +20,14 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     let first = processes(layout, |words| words.get(1).is_some_and(|word| word == "cluster"))?;
     let networks = host::machines::networks_of(&first);
     end(&first).await?;
-    end(&processes(layout, |_| true)?).await?;
+    // A parent may fork between the search and its own end, so search until nothing is left.
+    loop {
+        let rest = processes(layout, |_| true)?;
+        if rest.is_empty() {
+            break;
+        }
+        end(&rest).await?;
+    }
     // Commands that were entering a node when their parent was killed.
     end(&host::machines::in_networks(&networks).context("cannot read /proc")?).await?;
     remove_cgroups(layout).await?;

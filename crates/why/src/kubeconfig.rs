@@ -24,8 +24,11 @@ const FILE_FIELDS: [&str; 5] = [
 /// kubectl's flags that select a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub struct KubeconfigFlags {
-    /// Kubeconfig to use; by default the files in KUBECONFIG, ~/.kube/config, or that of a server on this machine
-    #[arg(long)]
+    // Not read by clap: the variable holds a list of files, and the flag only one.
+    #[arg(
+        long,
+        help = "Kubeconfig to use; by default ~/.kube/config, or that of a server on this machine [env: KUBECONFIG]"
+    )]
     kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use instead of the current one
     #[arg(long)]

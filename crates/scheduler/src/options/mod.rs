@@ -190,10 +190,11 @@ mod tests {
 
     #[test]
     fn unsupported_fields_are_errors_that_name_them() {
+        KubeSchedulerConfiguration::parse(&format!("{SCHEDULER}clientConnection: {{qps: 50}}"))
+            .expect("tuning of client-go is only a warning");
         for (text, words) in [
             ("extenders: [{urlPrefix: 'http://there'}]", "extenders"),
             ("profiles: [{plugins: {score: {enabled: [{name: Mine}]}}}]", "Mine"),
-            ("clientConnection: {qps: 50}", "qps"),
             ("leaderElection: {leaseDuration: soon}", "not a duration"),
         ] {
             let error = KubeSchedulerConfiguration::parse(&format!("{SCHEDULER}{text}")).expect_err(text);

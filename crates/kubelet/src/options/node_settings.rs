@@ -54,7 +54,11 @@ fn timing(file: &KubeletConfiguration) -> Result<Timing> {
     Ok(Timing {
         node_status_update: update.unwrap_or(default.node_status_update),
         // As upstream, an explicit update frequency is also the default of the report frequency.
-        node_status_report: file.node_status_report_frequency.0.or(update).unwrap_or(default.node_status_report),
+        node_status_report: file
+            .node_status_report_frequency
+            .0
+            .or(update)
+            .unwrap_or(default.node_status_report),
         node_lease: if lease == 0 { default.node_lease } else { Duration::from_secs(lease.into()) },
         stream_idle: file.streaming_connection_idle_timeout.0,
         runtime_request: file.runtime_request_timeout.0,

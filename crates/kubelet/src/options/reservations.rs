@@ -14,7 +14,12 @@ const MAX_CPU: u32 = 8191;
 type Amounts = BTreeMap<String, String>;
 
 /// Applies `kubeReserved` and `systemReserved`, which flags may have replaced, and the file's fields about them.
-pub(super) fn apply(file: &KubeletConfiguration, kube: &Amounts, system: &Amounts, config: &mut crate::Config) -> Result<()> {
+pub(super) fn apply(
+    file: &KubeletConfiguration,
+    kube: &Amounts,
+    system: &Amounts,
+    config: &mut crate::Config,
+) -> Result<()> {
     let (mut kube, mut system) = (parse("kubeReserved", kube)?, parse("systemReserved", system)?);
     let (kube_cgroup, system_cgroup) = (&file.kube_reserved_cgroup.0, &file.system_reserved_cgroup.0);
     if !file.reserved_system_cpus.is_empty() {
@@ -22,7 +27,8 @@ pub(super) fn apply(file: &KubeletConfiguration, kube: &Amounts, system: &Amount
             bail!("reservedSystemCPUs: cannot be used with kubeReservedCgroup or systemReservedCgroup");
         }
         let count = count_cpus(&file.reserved_system_cpus);
-        let count = count.ok_or_else(|| anyhow!("reservedSystemCPUs: must be a list of CPUs such as 0-1,4"))?;
+        let count =
+            count.ok_or_else(|| anyhow!("reservedSystemCPUs: must be a list of CPUs such as 0-1,4"))?;
         (kube.cpu_millis, system.cpu_millis) = (0, count * 1000);
     }
     config.reserved = Reserved {

@@ -14,8 +14,11 @@ use super::field_flags::FieldFlags;
 use super::values::{non_empty, set, size, socket};
 
 /// Upstream's kubelet, and its flags that have no effect here.
-pub static PROGRAM: Program =
-    Program { name: "kubelet", table: include_str!("flags.txt"), log_targets: &["kubelet", "cri", "component"] };
+pub static PROGRAM: Program = Program {
+    name: "kubelet",
+    table: include_str!("flags.txt"),
+    log_targets: &["kubelet", "cri", "component"],
+};
 
 /// The flags that do not concern the node's identity, addresses or credentials.
 #[derive(Args, Clone, Debug, Default)]
@@ -56,7 +59,8 @@ pub(super) struct SharedFlags {
 impl SharedFlags {
     /// Reads the files and merges the flags that stand for a field. Also applies `logging.verbosity`.
     pub fn configuration(&self) -> Result<KubeletConfiguration> {
-        let file = super::layers::load(self.config.as_deref(), self.config_dir.as_deref(), self.fields.overrides())?;
+        let file =
+            super::layers::load(self.config.as_deref(), self.config_dir.as_deref(), self.fields.overrides())?;
         let verbosity = format!("v={}", file.logging.verbosity);
         component::options::extend_log_filter(&PROGRAM.log_directives(&[verbosity]));
         Ok(file)

@@ -129,7 +129,8 @@ fn acceptor(tls: &ServerTls, options: &TlsOptions) -> Result<TlsAcceptor, String
         .allow_unauthenticated()
         .build()
         .map_err(|error| error.to_string())?;
-    let mut config = options.builder()
+    let mut config = options
+        .builder()
         .map_err(text)?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(tls.identity.clone());

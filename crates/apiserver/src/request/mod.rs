@@ -3,6 +3,7 @@
 //!
 //! No kind is named here, and no stage knows the pipeline.
 
+mod observe;
 mod path;
 mod route;
 mod timeout;
@@ -18,8 +19,10 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 
+use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
+use crate::body::held;
 use crate::call::query::Query;
 use crate::call::{ResourceCall, negotiate};
 use crate::computed::{self, ComputedResources};
@@ -30,7 +33,9 @@ use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Answer, Registry};
 use crate::response::{self, Responder, encode, websocket};
-use crate::types::{ANONYMOUS, Body, Gate, InProcessUser, RequestBody, UntrustedCertificate, UserInfo};
+use crate::types::{
+    ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, UntrustedCertificate, UserInfo,
+};
 use crate::{authz, decode};
 
 /// The stages of a request.
@@ -50,6 +55,15 @@ pub struct RequestHandler {
     pub request_timeout: Duration,
 }
 
+/// What the stages leave for the response, including that of an error.
+struct RequestState {
+    observation: Observation,
+    /// The deprecation warning of the requested resource.
+    deprecation: Option<String>,
+    /// Present if the client requests a protocol upgrade.
+    upgrade: Option<UpgradeSlot>,
+}
+
 impl RequestHandler {
     /// Serves a request. Every error becomes a `Status`.
     pub fn handle(self: &Arc<Self>, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
@@ -59,31 +73,33 @@ impl RequestHandler {
     async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let head = parts.method == http::Method::HEAD;
-        let upgrade = parts.headers.contains_key(UPGRADE);
         let accept = parts.headers.get(ACCEPT).cloned();
-        let (method, path) = (parts.method.clone(), parts.uri.path().to_owned());
-        let mut deprecation = None;
-        let mut response = self.serve(parts, body, &mut deprecation).await.unwrap_or_else(|error| {
+        let method = parts.method.clone();
+        let mut state = RequestState {
+            observation: Observation::received(&parts),
+            deprecation: None,
+            upgrade: parts.headers.contains_key(UPGRADE).then(UpgradeSlot::default),
+        };
+        let mut response = self.serve(parts, body, &mut state).await.unwrap_or_else(|error| {
             let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
-            encode::warn(&mut response, deprecation.as_slice());
+            encode::warn(&mut response, state.deprecation.as_slice());
             response
         });
-        if upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        if state.upgrade.is_some() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             // Bytes that the client sent after a failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        tracing::debug!(%method, path, code = response.status().as_u16(), "request completed");
         self.non_resource.metrics.count(&method, response.status());
-        if head { encode::without_body(response) } else { response }
+        let response = if head { encode::without_body(response) } else { response };
+        state.observation.responded(response, state.upgrade)
     }
 
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
-    /// Sets `deprecation` to the warning of the requested resource, which errors carry too.
     async fn serve(
         self: &Arc<Self>,
         parts: Parts,
         body: RequestBody,
-        deprecation: &mut Option<String>,
+        state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
         if let Some(handler) = self.join.as_deref().filter(|_| parts.uri.path().starts_with(JOIN_PATH)) {
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
@@ -94,8 +110,13 @@ impl RequestHandler {
             false => Query::parse(parts.uri.query().unwrap_or_default())?,
         };
         let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
+        state.observation.parsed(&parsed.info);
         let user = self.authenticate(&parts).await?;
-        let permit = self.gate.enter(&user, &parsed.info).await?;
+        state.observation.authenticated(&user, &parsed.info);
+        let mut permit = self.gate.enter(&user, &parsed.info).await?;
+        if let Some(slot) = &state.upgrade {
+            permit = Permit::holding((permit, slot.clone()));
+        }
         authz::require(&*self.gate, &user, &parsed.info).await?;
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
@@ -112,30 +133,48 @@ impl RequestHandler {
                 let passing = ProxyRequest { call, tail, parts, body, permit };
                 Box::pin(proxy::pass(&self.proxy, passing)).await
             }
-            Route::Read(call) => {
-                deprecation.clone_from(&call.deprecation);
-                let upgrade = websocket::Upgrade::of(&call, parts)?;
-                let answer = self.read(&call).await?;
-                let response = response::send(&self.responder, &call, answer, permit).await?;
-                Ok(match upgrade {
-                    Some(upgrade) => upgrade.accept(&self.lifecycle, response),
-                    None => response,
-                })
-            }
-            Route::Write(call) => {
-                deprecation.clone_from(&call.deprecation);
-                let reading = decode::read(&parts.headers, body, self.max_body);
-                let body = tokio::time::timeout(self.request_timeout, reading).await;
-                let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
-                let this = self.clone();
-                // A task of the server does the rest, so a client that disconnects cannot leave it half done.
-                let work = async move {
-                    let answer = registry::write(&this.registry, &call, &body).await?;
-                    response::send(&this.responder, &call, answer, permit).await
-                };
-                self.detach(Box::pin(work)).await
-            }
+            Route::Read(call) => self.serve_read(call, parts, permit, state).await,
+            Route::Write(call) => self.serve_write(call, body, permit, state).await,
         }
+    }
+
+    async fn serve_read(
+        self: &Arc<Self>,
+        call: ResourceCall,
+        parts: Parts,
+        permit: Permit,
+        state: &mut RequestState,
+    ) -> Result<Response<Body>, ApiError> {
+        state.deprecation.clone_from(&call.deprecation);
+        let upgrade = websocket::Upgrade::of(&call, parts)?;
+        let answer = self.read(&call).await?;
+        let response = response::send(&self.responder, &call, answer, permit).await?;
+        Ok(match upgrade {
+            Some(upgrade) => {
+                upgrade.accept(&self.lifecycle, response.map(|body| held(body, state.upgrade.clone())))
+            }
+            None => response,
+        })
+    }
+
+    async fn serve_write(
+        self: &Arc<Self>,
+        call: ResourceCall,
+        body: RequestBody,
+        permit: Permit,
+        state: &mut RequestState,
+    ) -> Result<Response<Body>, ApiError> {
+        state.deprecation.clone_from(&call.deprecation);
+        let reading = decode::read(&call.headers, body, self.max_body);
+        let body = tokio::time::timeout(self.request_timeout, reading).await;
+        let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
+        let this = self.clone();
+        // A task of the server does the rest, so a client that disconnects cannot leave it half done.
+        let work = async move {
+            let answer = registry::write(&this.registry, &call, &body).await?;
+            response::send(&this.responder, &call, answer, permit).await
+        };
+        self.detach(Box::pin(work)).await
     }
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.

@@ -1,0 +1,114 @@
+//! Follows a request from its arrival to the end of its response, for metrics, the audit log and traces.
+//!
+//! The pipeline lends the request's attributes to each step, so an observer copies only what it needs.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Response, StatusCode, Uri};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::time::Instant;
+
+use crate::types::{Body, BoxError, RequestInfo, UserInfo};
+
+/// What is known about a request so far. It is dropped when the request ends, which includes a client that disconnects
+/// before the response, and the end of a watch, a streamed list or an upgraded connection.
+pub struct Observation {
+    pub started: Instant,
+    pub method: Method,
+    pub target: Uri,
+    /// `None` until the response's headers are ready.
+    pub status: Option<StatusCode>,
+    /// The bytes of the response body that were handed to the transport.
+    pub response_bytes: u64,
+}
+
+/// Keeps the [`Observation`] of an upgraded connection. The request ends when the last clone is dropped.
+pub type UpgradeSlot = Arc<OnceLock<Observation>>;
+
+impl Observation {
+    /// The request has arrived.
+    pub fn received(parts: &Parts) -> Observation {
+        Observation {
+            started: Instant::now(),
+            method: parts.method.clone(),
+            target: parts.uri.clone(),
+            status: None,
+            response_bytes: 0,
+        }
+    }
+
+    /// The path and the query are valid.
+    pub fn parsed(&mut self, info: &RequestInfo) {
+        tracing::trace!(verb = info.verb, path = info.path, "request received");
+    }
+
+    /// The user is known, after impersonation. Flow control and authorization follow.
+    pub fn authenticated(&mut self, user: &UserInfo, info: &RequestInfo) {
+        tracing::trace!(user = user.name, path = info.path, "request authenticated");
+    }
+
+    /// The response's headers are ready. A response of known length ends the request now.
+    pub fn responded(mut self, response: Response<Body>, upgrade: Option<UpgradeSlot>) -> Response<Body> {
+        self.status = Some(response.status());
+        if let Some(slot) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+            slot.get_or_init(|| self);
+            return response;
+        }
+        if let Some(length) = response.body().size_hint().exact() {
+            self.response_bytes = length;
+            return response;
+        }
+        response.map(|body| ObservedBody { body, observation: Some(self) }.boxed_unsync())
+    }
+}
+
+impl Drop for Observation {
+    fn drop(&mut self) {
+        tracing::debug!(
+            method = %self.method,
+            path = self.target.path(),
+            code = self.status.map(|status| status.as_u16()),
+            bytes = self.response_bytes,
+            elapsed = ?self.started.elapsed(),
+            "request completed"
+        );
+    }
+}
+
+/// A streamed response body, which ends the request when it ends or is dropped.
+struct ObservedBody {
+    body: Body,
+    observation: Option<Observation>,
+}
+
+impl http_body::Body for ObservedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(context));
+        match (&frame, &mut self.observation) {
+            (Some(Ok(frame)), Some(observation)) => {
+                observation.response_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+            }
+            (_, observation) => *observation = None,
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -50,7 +50,7 @@ async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Resu
     let Some(spec) = request.object.as_deref().and_then(|pod| pod.get("spec")) else { return Ok(()) };
     let asked = text(spec, "/priorityClassName").to_owned();
     let given = spec.get("priority").and_then(Value::as_i64);
-    let given_policy = text(spec, "/preemptionPolicy").to_owned();
+    let given_policy = spec.get("preemptionPolicy").and_then(Value::as_str).map(str::to_owned);
     let resolved = match resolve(lookup, &asked).await? {
         Some(resolved) => resolved,
         None => return Err(forbidden(request, format_args!("no PriorityClass with name {asked} was found"))),
@@ -64,7 +64,7 @@ async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Resu
             ),
         ));
     }
-    if !given_policy.is_empty() && given_policy != resolved.policy {
+    if let Some(given_policy) = given_policy.filter(|given| *given != resolved.policy) {
         return Err(forbidden(
             request,
             format_args!(
@@ -167,6 +167,13 @@ mod tests {
                 &some,
                 json!({"priorityClassName": "high", "priority": 1000}),
                 Ok(json!({"priorityClassName": "high", "priority": 1000, "preemptionPolicy": "Never"})),
+            ),
+            (
+                &some,
+                json!({"preemptionPolicy": ""}),
+                Err(
+                    "the string value of PreemptionPolicy () must not be provided in pod spec; priority admission controller computed Never from the given PriorityClass name",
+                ),
             ),
             (&some, json!({"priorityClassName": "x"}), Err("no PriorityClass with name x was found")),
             (

@@ -74,12 +74,11 @@ async fn find(lookup: &dyn Lookup, namespace: &str, name: &str) -> Result<Option
 }
 
 fn missing(request: &AdmissionRequest<'_>, namespace: &str, name: &str) -> ApiError {
-    forbidden(
-        request,
-        format_args!(
-            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
-        ),
-    )
+    let cause = match api_machinery::names::is_path_segment(name).as_slice() {
+        [] => format!("serviceaccount {name:?} not found"),
+        problems => format!("invalid resource name {name:?}: [{}]", problems.join(" ")),
+    };
+    forbidden(request, format_args!("error looking up service account {namespace}/{name}: {cause}"))
 }
 
 /// Mounts the token, the cluster's CA and the namespace into every container that has nothing else there.

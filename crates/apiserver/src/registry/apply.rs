@@ -23,27 +23,31 @@ use crate::decode::{self, Body, redact};
 /// The media type of an applied object. JSON is YAML.
 pub const MEDIA: &str = "application/apply-patch+yaml";
 
-pub async fn apply(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn apply(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse_patch(&call.query, true)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let mut warnings = Vec::new();
-    let applied = read(call, &lens, body, options.field_validation, &mut warnings)?;
+    let applied = read(call, &lens, body, options.field_validation, warnings)?;
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let told = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(told);
-        let changed = to_existing(registry, call, &lens, &owner, &applied, &options, &mut warnings).await;
+        let changed = to_existing(registry, call, &lens, &owner, &applied, &options, warnings).await;
         match changed {
             Err(error)
                 if error.code() == 404
                     && lens == Lens::Main
                     && current(&registry.backend, call).await?.is_none() => {}
-            changed => return Ok(changed?.with_warnings(warnings)),
+            changed => return changed,
         }
-        match to_new(registry, call, &owner, &applied, &options, &mut warnings).await {
+        match to_new(registry, call, &owner, &applied, &options, warnings).await {
             // Created concurrently.
             Err(error) if error.reason() == Reason::AlreadyExists => {}
-            made => return Ok(made?.with_warnings(warnings)),
+            made => return made,
         }
     }
     let (group, plural) = call.names();

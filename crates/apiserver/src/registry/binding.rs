@@ -32,7 +32,12 @@ const BINDING_FIELDS: [&str; 8] = [
     "/status/conditions",
 ];
 
-pub async fn bind(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn bind(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut binding = decode::untyped(body)?;
     let kind = (meta::api_version(&binding), meta::kind(&binding));
@@ -56,15 +61,14 @@ pub async fn bind(registry: &Registry, call: &ResourceCall, body: &Body) -> Resu
     meta::set_name(&mut binding, &name);
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
-    let mut warnings = Vec::new();
-    registry.admission.mutate(&admission, Some(&mut binding), &mut warnings).await?;
-    registry.admission.check(&admission, Some(&mut binding), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut binding), warnings).await?;
+    registry.admission.check(&admission, Some(&mut binding), warnings).await?;
     let mut pod = call.about(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.
     pod.stored = registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
     pod.resource = pod.stored.clone();
     store(registry, &pod, &binding, options.dry_run).await?;
-    Ok(Answer::created().with_warnings(warnings))
+    Ok(Answer::created())
 }
 
 /// Writes a binding into its pod, retrying on conflicts.

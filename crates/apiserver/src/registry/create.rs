@@ -43,12 +43,16 @@ impl From<Value> for DesiredObject {
     }
 }
 
-pub async fn create(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn create(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let mut warnings = Vec::new();
-    let object = decode::object(call, body, options.field_validation, &mut warnings)?;
-    let made = create_object(registry, call, object.into(), &options, &mut warnings).await?;
-    Ok(Answer::object(made.into()).with_code(StatusCode::CREATED).with_warnings(warnings))
+    let object = decode::object(call, body, options.field_validation, warnings)?;
+    let made = create_object(registry, call, object.into(), &options, warnings).await?;
+    Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
 }
 
 /// Creates a decoded object, also for an apply or a PUT to a new name.

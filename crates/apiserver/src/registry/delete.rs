@@ -24,10 +24,15 @@ use crate::watch::{Cached, Found};
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
-pub async fn delete(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn delete(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
-    let mut warnings = propagation_warning(call, &options);
-    let (removed, object) = match delete_object(registry, call, &options, &mut warnings).await {
+    warnings.extend(propagation_warning(call, &options));
+    let (removed, object) = match delete_object(registry, call, &options, warnings).await {
         Err(error) if error.reason() == Reason::StorageReadError => {
             return Box::pin(unreadable::delete(registry, call, &options, error)).await;
         }
@@ -35,16 +40,16 @@ pub async fn delete(registry: &Registry, call: &ResourceCall, body: &Body) -> Re
     };
     if removed && !call.stored.rules.return_deleted_object {
         let value = object.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
-        return Ok(Answer::value(success(call, &value)).with_warnings(warnings));
+        return Ok(Answer::value(success(call, &value)));
     }
     let accepted = !removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok(Answer::object(object.into()).with_code(code).with_warnings(warnings))
+    Ok(Answer::object(object.into()).with_code(code))
 }
 
-fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Vec<String> {
+fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<String> {
     let warning = call.stored.rules.warnings.default_propagation.filter(|_| options.policy.is_none());
-    warning.into_iter().map(str::to_owned).collect()
+    warning.map(str::to_owned)
 }
 
 fn success(call: &ResourceCall, object: &Value) -> Value {
@@ -240,18 +245,19 @@ pub async fn delete_collection(
     registry: &Registry,
     call: &ResourceCall,
     body: &Body,
+    warnings: &mut Vec<String>,
 ) -> Result<Answer, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
     let selection = call.selection()?;
     registry.cache.catch_up().await?;
     let Found { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
-    let mut warnings = propagation_warning(call, &options);
+    warnings.extend(propagation_warning(call, &options));
     let mut deleted = Vec::new();
     let mut read_error = None;
     for object in registry.converter.selected(call, &selection, objects).await? {
         let one = call.about(object.namespace(), object.name());
-        match delete_object(registry, &one, &options, &mut warnings).await {
+        match delete_object(registry, &one, &options, warnings).await {
             Ok((_, object)) => deleted.push(object.into()),
             // Already deleted.
             Err(error) if error.code() == 404 => {}
@@ -259,5 +265,5 @@ pub async fn delete_collection(
             Err(error) => return Err(error),
         }
     }
-    read_error.map_or_else(|| Ok(Answer::list(Page::whole(deleted, revision)).with_warnings(warnings)), Err)
+    read_error.map_or_else(|| Ok(Answer::list(Page::whole(deleted, revision))), Err)
 }

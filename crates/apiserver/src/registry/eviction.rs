@@ -24,7 +24,12 @@ use crate::types::Lookup;
 /// The limit on `status.disruptedPods`: evictions that the disruption controller has not yet seen.
 const MAX_DISRUPTED_PODS: usize = 2000;
 
-pub async fn evict(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn evict(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut eviction = decode::untyped(body)?;
     if !matches!(meta::kind(&eviction), "" | "Eviction") {
@@ -36,20 +41,19 @@ pub async fn evict(registry: &Registry, call: &ResourceCall, body: &Body) -> Res
     }
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
-    let mut warnings = Vec::new();
-    registry.admission.mutate(&admission, Some(&mut eviction), &mut warnings).await?;
-    registry.admission.check(&admission, Some(&mut eviction), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut eviction), warnings).await?;
+    registry.admission.check(&admission, Some(&mut eviction), warnings).await?;
     let mut delete = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
     delete.dry_run |= options.dry_run;
     delete.admitted = true;
     let mut rounds = MAX_ATTEMPTS;
-    while !attempt(registry, call, &delete, &mut warnings).await? {
+    while !attempt(registry, call, &delete, warnings).await? {
         rounds -= 1;
         if rounds == 0 {
             return Err(ApiError::stale("", "pods", &call.info.name));
         }
     }
-    Ok(Answer::created().with_warnings(warnings))
+    Ok(Answer::created())
 }
 
 /// Checks the pod's budget and deletes the pod. Returns `false` if the pod changed meanwhile.

@@ -78,19 +78,26 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
 }
 
 /// Serves a create, update, patch or delete. Large and rare futures are boxed.
-pub async fn write(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+///
+/// `warnings` are for the client whether the write succeeds or not.
+pub async fn write(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     if call.resource.storage == Storage::Review {
-        return Box::pin(review::review(registry, call, body)).await;
+        return Box::pin(review::review(registry, call, body, warnings)).await;
     }
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
-        ("binding", "create") => binding::bind(registry, call, body).await,
-        ("eviction", "create") => Box::pin(eviction::evict(registry, call, body)).await,
-        ("token", "create") => Box::pin(review::token(registry, call, body)).await,
-        ("", "create") => create::create(registry, call, body).await,
-        ("", "delete") => delete::delete(registry, call, body).await,
-        ("", "deletecollection") => Box::pin(delete::delete_collection(registry, call, body)).await,
-        (_, "update") => update::replace(registry, call, body).await,
-        (_, "patch") => patch::patch(registry, call, body).await,
+        ("binding", "create") => binding::bind(registry, call, body, warnings).await,
+        ("eviction", "create") => Box::pin(eviction::evict(registry, call, body, warnings)).await,
+        ("token", "create") => Box::pin(review::token(registry, call, body, warnings)).await,
+        ("", "create") => create::create(registry, call, body, warnings).await,
+        ("", "delete") => delete::delete(registry, call, body, warnings).await,
+        ("", "deletecollection") => Box::pin(delete::delete_collection(registry, call, body, warnings)).await,
+        (_, "update") => update::replace(registry, call, body, warnings).await,
+        (_, "patch") => patch::patch(registry, call, body, warnings).await,
         (subresource, _) => match Lens::of(&call.stored, subresource) {
             Ok(_) => Err(ApiError::method_not_allowed()),
             Err(error) => Err(error),

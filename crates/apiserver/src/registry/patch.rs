@@ -38,13 +38,17 @@ enum Patch {
     Strategic(Value),
 }
 
-pub async fn patch(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn patch(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     if body.media == apply::MEDIA {
-        return apply::apply(registry, call, body).await;
+        return apply::apply(registry, call, body, warnings).await;
     }
     let options = WriteOptions::parse_patch(&call.query, false)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let mut warnings = Vec::new();
     let (patch, findings) = Patch::read(call, body)?;
     let read = ParsedPatch { patch, findings, validation: options.field_validation };
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
@@ -63,9 +67,9 @@ pub async fn patch(registry: &Registry, call: &ResourceCall, body: &Body) -> Res
         *unknown.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = found;
         lens.put(view, old).map(DesiredObject::from)
     };
-    let changed = change.run(registry, &mut warnings, &patched).await?;
+    let changed = change.run(registry, warnings, &patched).await;
     warnings.extend(unknown.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner));
-    answer(registry, call, &lens, changed.into_object()).await.map(|answer| answer.with_warnings(warnings))
+    answer(registry, call, &lens, changed?.into_object()).await
 }
 
 impl Patch {

@@ -15,19 +15,23 @@ use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
 
-pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn review(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     if call.resource.group.is_empty() && call.resource.plural == "bindings" {
-        return super::binding::bind(registry, call, body).await;
+        return super::binding::bind(registry, call, body, warnings).await;
     }
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let mut warnings = Vec::new();
-    let mut object = decode::object(call, body, options.field_validation, &mut warnings)?;
+    let mut object = decode::object(call, body, options.field_validation, warnings)?;
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     create::wipe_and_default(call, &mut object)?;
     let owners = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
-    registry.admission.mutate(&admission, Some(&mut object), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut object), warnings).await?;
     let mut errors = Errors::new();
     (call.resource.rules.validate)(&object, &mut errors);
     if !errors.is_empty() {
@@ -38,7 +42,7 @@ pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Re
             errors,
         ));
     }
-    registry.admission.check(&admission, Some(&mut object), &mut warnings).await?;
+    registry.admission.check(&admission, Some(&mut object), warnings).await?;
     registry.gate.review(&call.user, &call.resource, &call.namespace, &mut object).await?;
     // These two return a new object that has only the status.
     match &*call.resource.kind {
@@ -52,10 +56,15 @@ pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Re
                 serde_json::from_str(&owners.json).map_err(ApiError::internal)?
         }
     }
-    Ok(Answer::value(object).with_code(StatusCode::CREATED).with_warnings(warnings))
+    Ok(Answer::value(object).with_code(StatusCode::CREATED))
 }
 
-pub async fn token(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn token(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut request = decode::untyped(body)?;
     let kind = (meta::api_version(&request), meta::kind(&request));
@@ -69,15 +78,14 @@ pub async fn token(registry: &Registry, call: &ResourceCall, body: &Body) -> Res
     request["kind"] = "TokenRequest".into();
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
-    let mut warnings = Vec::new();
     let stored = current(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
-    registry.admission.mutate(&admission, Some(&mut request), &mut warnings).await?;
-    registry.admission.check(&admission, Some(&mut request), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut request), warnings).await?;
+    registry.admission.check(&admission, Some(&mut request), warnings).await?;
     registry.gate.token(&call.user, &account, &mut request).await?;
     meta::set_name(&mut request, meta::name(&account));
     meta::set_namespace(&mut request, meta::namespace(&account));
     let now = registry.clock.now_rfc3339();
     meta::set_text(&mut request, "creationTimestamp", &now);
-    Ok(Answer::value(request).with_code(StatusCode::CREATED).with_warnings(warnings))
+    Ok(Answer::value(request).with_code(StatusCode::CREATED))
 }

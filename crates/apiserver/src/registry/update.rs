@@ -51,21 +51,24 @@ impl Changed {
     }
 }
 
-pub async fn replace(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn replace(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let mut warnings = Vec::new();
     let sent = match lens {
         Lens::Scale(_) => decode::untyped(body)?,
-        _ => decode::object(call, body, options.field_validation, &mut warnings)?,
+        _ => decode::object(call, body, options.field_validation, warnings)?,
     };
     check_name(call, &sent)?;
     if lens == Lens::Main
         && call.stored.rules.allow_create_on_update
         && current(&registry.backend, call).await?.is_none()
     {
-        let made = create_instead(registry, call, sent.into(), &options, &mut warnings).await?;
-        return Ok(made.with_warnings(warnings));
+        return create_instead(registry, call, sent.into(), &options, warnings).await;
     }
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
@@ -77,8 +80,8 @@ pub async fn replace(registry: &Registry, call: &ResourceCall, body: &Body) -> R
         owner: &owner,
     };
     let wanted = |old: &Value| lens.put(sent.clone(), old).map(DesiredObject::from);
-    let object = change.run(registry, &mut warnings, &wanted).await?.into_object();
-    answer(registry, call, &lens, object).await.map(|answer| answer.with_warnings(warnings))
+    let object = change.run(registry, warnings, &wanted).await?.into_object();
+    answer(registry, call, &lens, object).await
 }
 
 pub async fn answer(
@@ -227,12 +230,17 @@ impl Change<'_> {
             Lens::Finalize => {}
         }
         decode::default(resource, new);
+        Ok(())
+    }
+
+    /// Increments the generation if the spec has changed. This follows mutating admission, which may undo a change.
+    fn count_generation(&self, new: &mut Value, old: &Value) {
+        let resource = &*self.call.stored;
         let counted = resource.has_generation && *self.lens != Lens::Status;
         if counted && spec_changed(resource, new, old) {
             // The kind's own rules may have counted this change already.
             meta::set_generation(new, meta::generation(new).max(meta::generation(old) + 1));
         }
-        Ok(())
     }
 
     fn warnings(&self, new: &Value, old: &Value) -> Vec<String> {
@@ -273,6 +281,7 @@ impl Change<'_> {
             }
             decode::default(&call.stored, &mut new);
         }
+        self.count_generation(&mut new, old);
         (call.stored.rules.derive.on_update)(&mut new, old, &registry.clock.now_rfc3339());
         allocation::settle(&registry.allocator, call, Some(old), &mut new)?;
         match validate::updated(call, self.lens, &new, old) {

@@ -58,8 +58,8 @@ pub struct RequestHandler {
 /// What the stages leave for the response, including that of an error.
 struct RequestState {
     observation: Observation,
-    /// The deprecation warning of the requested resource.
-    deprecation: Option<String>,
+    /// The warnings of an error response: the resource's deprecation, and those of a write before it failed.
+    warnings: Vec<String>,
     /// Present if the client requests a protocol upgrade.
     upgrade: Option<UpgradeSlot>,
 }
@@ -77,12 +77,12 @@ impl RequestHandler {
         let method = parts.method.clone();
         let mut state = RequestState {
             observation: Observation::received(&parts),
-            deprecation: None,
+            warnings: Vec::new(),
             upgrade: parts.headers.contains_key(UPGRADE).then(UpgradeSlot::default),
         };
         let mut response = self.serve(parts, body, &mut state).await.unwrap_or_else(|error| {
             let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
-            encode::warn(&mut response, state.deprecation.as_slice());
+            encode::warn(&mut response, &state.warnings);
             response
         });
         if state.upgrade.is_some() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -145,7 +145,7 @@ impl RequestHandler {
         permit: Permit,
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
-        state.deprecation.clone_from(&call.deprecation);
+        state.warnings.extend(call.deprecation.clone());
         let upgrade = websocket::Upgrade::of(&call, parts)?;
         let answer = self.read(&call).await?;
         let response = response::send(&self.responder, &call, answer, permit).await?;
@@ -164,17 +164,25 @@ impl RequestHandler {
         permit: Permit,
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
-        state.deprecation.clone_from(&call.deprecation);
+        state.warnings.extend(call.deprecation.clone());
         let reading = decode::read(&call.headers, body, self.max_body);
         let body = tokio::time::timeout(self.request_timeout, reading).await;
         let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
         let this = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
-            let answer = registry::write(&this.registry, &call, &body).await?;
-            response::send(&this.responder, &call, answer, permit).await
+            let mut warnings = Vec::new();
+            Ok(match registry::write(&this.registry, &call, &body, &mut warnings).await {
+                Ok(answer) => {
+                    Ok(response::send(&this.responder, &call, answer.with_warnings(warnings), permit).await?)
+                }
+                Err(error) => Err((error, warnings)),
+            })
         };
-        self.detach(Box::pin(work)).await
+        self.detach(Box::pin(work)).await?.map_err(|(error, warnings)| {
+            state.warnings.extend(warnings);
+            error
+        })
     }
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.

@@ -68,6 +68,14 @@ async fn resizes(cluster: &Cluster, mut pod: Value) {
     assert_eq!(container["resources"], json!({"limits": {"cpu": "900m"}, "requests": {"cpu": "100m"}}));
     assert_eq!((&container["image"], &made["metadata"]["generation"]), (&json!("i"), &json!(2)));
     assert_eq!(made["metadata"]["labels"], Value::Null, "who may resize may not label");
+    let mut without_priority = made.clone();
+    without_priority["spec"]["priority"] = Value::Null;
+    let same =
+        cluster.must(&admin(), "PUT", &format!("{NAMESPACE}/pods/good"), Some(&without_priority)).await;
+    assert_eq!(
+        same["metadata"]["generation"], 2,
+        "admission restores the priority, so the spec is unchanged"
+    );
     let used = async || {
         let quota = cluster.must(&admin(), "GET", &format!("{NAMESPACE}/resourcequotas/q"), None).await;
         quota["status"]["used"]["limits.cpu"].clone()

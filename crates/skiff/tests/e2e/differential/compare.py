@@ -26,6 +26,7 @@ REWORDED = [
     for pattern, old in [
         (r"(must be no more than \d+) bytes", r"\1 characters"),
         (r"a valid label key must consist", "a qualified name must consist"),
+        (r"when pod `restartPolicy` is", "when `restartPolicy` is"),
     ]
 ]
 # Controllers inside the API server write the status of these kinds at any time.
@@ -38,6 +39,9 @@ SKEWED_FIELDS: dict[str, list[Location]] = {
 }
 POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)")
 SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
+# Go prints a list or map that was sent empty as such, and an absent one as null. Skiff's normal form has only absent ones.
+EMPTY_VALUE = re.compile(r"value: (\[\]|\{\}):")
+UNSUPPORTED_WARNING = re.compile(r"not supported by Skiff: |has no effect in Skiff: ")
 MAX_SIGNATURE_LENGTH = 150
 MISSING = "(absent)"
 
@@ -104,10 +108,12 @@ def errors(response: Response) -> set[str]:
         return set()
     causes = (response.body.get("details") or {}).get("causes") or []
     texts = [f"{cause.get('field', '')}: {cause.get('message', '')}" for cause in causes]
+    # After it has reported an invalid address, upstream fails to find out the address's family too.
+    texts = [text for text in texts if not re.search(r"Internal error: .*dual stack with error", text)]
     texts = texts or [response.body.get("message", "")]
     for pattern, old in REWORDED:
         texts = [pattern.sub(old, text) for text in texts]
-    return {masked(without_structure(text)) for text in texts}
+    return {EMPTY_VALUE.sub("value: null:", masked(without_structure(text))) for text in texts}
 
 
 def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
@@ -129,8 +135,10 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     differences = list(compare_texts("error", kind, ours, theirs))
     if skiff.ok:
         differences += compare_objects(kind, skiff.body, stock.body)
-    warnings = [set(map(masked, response.warnings)) for response in (skiff, stock)]
-    return [*differences, *compare_texts("warning", kind, *warnings)]
+    our_warnings, their_warnings = (set(map(masked, response.warnings)) for response in (skiff, stock))
+    unsupported = set(filter(UNSUPPORTED_WARNING.search, our_warnings))
+    differences += [Difference("warning+ a field or kind has no effect", text, MISSING) for text in sorted(unsupported)]
+    return [*differences, *compare_texts("warning", kind, our_warnings - unsupported, their_warnings)]
 
 
 def compare_texts(category: str, kind: str, ours: set[str], theirs: set[str]) -> Iterator[Difference]:

@@ -81,6 +81,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("settings", &["api-machinery", "component", "controllers", "host"]),
     ("skiff", &["*"]),
     ("fuzz", &["*"]),
+    ("instrumentation", &[]),
     ("retry", &[]),
     ("transport", &[]),
     ("unified", &[]),
@@ -88,7 +89,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 3] = ["field-support", "retry", "transport"];
+const SHARED: [&str; 4] = ["field-support", "instrumentation", "retry", "transport"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {

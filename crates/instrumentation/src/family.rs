@@ -1,0 +1,229 @@
+//! Counters, gauges and histograms with `N` labels.
+
+use std::sync::Once;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::page::Kind;
+use crate::registry::Registry;
+use crate::series::Family;
+
+/// The default buckets of Prometheus clients, in seconds.
+pub const DEFAULT_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+/// `N` upper bounds, each `factor` times the one before. Rounding matches Go's, so `le` labels match upstream's.
+pub const fn exponential_buckets<const N: usize>(start: f64, factor: f64) -> [f64; N] {
+    let (mut bounds, mut index) = ([start; N], 1);
+    while index < N {
+        bounds[index] = bounds[index - 1] * factor;
+        index += 1;
+    }
+    bounds
+}
+
+/// A family that joins its registry on first use.
+struct Registered {
+    family: Family,
+    registry: &'static Registry,
+    once: Once,
+}
+
+impl Registered {
+    const fn new(registry: &'static Registry, family: Family) -> Self {
+        Self { family, registry, once: Once::new() }
+    }
+
+    fn cells(&'static self, values: &[&str]) -> &'static [AtomicU64] {
+        self.once.call_once(|| self.registry.add_family(&self.family));
+        self.family.cells(values)
+    }
+}
+
+/// A count that only increases.
+pub struct Counter<const N: usize>(Registered);
+
+impl<const N: usize> Counter<N> {
+    /// Declares a counter. `name` is complete: no `_total` is appended.
+    pub const fn new(
+        registry: &'static Registry,
+        name: &'static str,
+        help: &'static str,
+        labels: &'static [&'static str; N],
+    ) -> Self {
+        Self(Registered::new(registry, Family::new((name, help), Kind::Counter, labels, &[])))
+    }
+
+    /// The series with these label values. It starts at zero.
+    pub fn with(&'static self, values: [&str; N]) -> CounterSeries {
+        CounterSeries(&self.0.cells(&values)[0])
+    }
+}
+
+/// One series of a [`Counter`].
+#[derive(Clone, Copy, Debug)]
+pub struct CounterSeries(&'static AtomicU64);
+
+impl CounterSeries {
+    /// Adds one.
+    pub fn inc(self) {
+        self.add(1);
+    }
+
+    /// Adds `count`.
+    pub fn add(self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
+    }
+}
+
+/// A value that goes up and down.
+pub struct Gauge<const N: usize>(Registered);
+
+impl<const N: usize> Gauge<N> {
+    /// Declares a gauge.
+    pub const fn new(
+        registry: &'static Registry,
+        name: &'static str,
+        help: &'static str,
+        labels: &'static [&'static str; N],
+    ) -> Self {
+        Self(Registered::new(registry, Family::new((name, help), Kind::Gauge, labels, &[])))
+    }
+
+    /// The series with these label values. It starts at zero.
+    pub fn with(&'static self, values: [&str; N]) -> GaugeSeries {
+        GaugeSeries(&self.0.cells(&values)[0])
+    }
+}
+
+/// One series of a [`Gauge`].
+#[derive(Clone, Copy, Debug)]
+pub struct GaugeSeries(&'static AtomicU64);
+
+impl GaugeSeries {
+    /// Replaces the value.
+    pub fn set(self, value: f64) {
+        self.0.store(value.to_bits(), Ordering::Relaxed);
+    }
+
+    /// Adds `amount`, which may be negative.
+    pub fn add(self, amount: f64) {
+        add_float(self.0, amount);
+    }
+
+    /// Adds one until the guard is dropped.
+    #[must_use]
+    pub fn track(self) -> GaugeGuard {
+        self.add(1.0);
+        GaugeGuard(self)
+    }
+}
+
+/// Subtracts one from a gauge when it is dropped.
+#[derive(Debug)]
+pub struct GaugeGuard(GaugeSeries);
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.add(-1.0);
+    }
+}
+
+/// Observations, counted in buckets.
+pub struct Histogram<const N: usize>(Registered);
+
+impl<const N: usize> Histogram<N> {
+    /// Declares a histogram. `buckets` are the upper bounds in ascending order, without `+Inf`.
+    pub const fn new(
+        registry: &'static Registry,
+        name: &'static str,
+        help: &'static str,
+        labels: &'static [&'static str; N],
+        buckets: &'static [f64],
+    ) -> Self {
+        Self(Registered::new(registry, Family::new((name, help), Kind::Histogram, labels, buckets)))
+    }
+
+    /// The series with these label values. It starts empty.
+    pub fn with(&'static self, values: [&str; N]) -> HistogramSeries {
+        HistogramSeries { cells: self.0.cells(&values), buckets: self.0.family.buckets }
+    }
+}
+
+/// One series of a [`Histogram`].
+#[derive(Clone, Copy, Debug)]
+pub struct HistogramSeries {
+    cells: &'static [AtomicU64],
+    buckets: &'static [f64],
+}
+
+impl HistogramSeries {
+    /// Records a value.
+    pub fn observe(self, value: f64) {
+        let bucket = self.buckets.iter().take_while(|bound| value > **bound).count();
+        self.cells[bucket + 1].fetch_add(1, Ordering::Relaxed);
+        add_float(&self.cells[0], value);
+    }
+
+    /// Records a duration in seconds.
+    pub fn observe_duration(self, duration: Duration) {
+        self.observe(duration.as_secs_f64());
+    }
+}
+
+fn add_float(cell: &AtomicU64, amount: f64) {
+    let mut bits = cell.load(Ordering::Relaxed);
+    loop {
+        let sum = (f64::from_bits(bits) + amount).to_bits();
+        match cell.compare_exchange_weak(bits, sum, Ordering::Relaxed, Ordering::Relaxed) {
+            Ok(_) => return,
+            Err(current) => bits = current,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MAX_SERIES;
+
+    #[test]
+    fn all_kinds_are_written_in_the_text_format() {
+        static REGISTRY: Registry = Registry::new();
+        static COUNTER: Counter<2> = Counter::new(&REGISTRY, "a", "A.", &["z", "b"]);
+        static GAUGE: Gauge<0> = Gauge::new(&REGISTRY, "b", "B.", &[]);
+        static HISTOGRAM: Histogram<1> = Histogram::new(&REGISTRY, "c", "C.", &["d"], &[0.5, 1e6]);
+        [0.5, 0.75, 2e6].into_iter().for_each(|value| HISTOGRAM.with(["e"]).observe(value));
+        COUNTER.with(["x", ""]).add(2);
+        COUNTER.with(["", "x"]).inc();
+        GAUGE.with([]).set(1.5);
+        drop(GAUGE.with([]).track());
+        let _tracked = GAUGE.with([]).track();
+        let expected = "# HELP a A.\n# TYPE a counter\na{b=\"\",z=\"x\"} 2\na{b=\"x\",z=\"\"} 1\n\
+            # HELP b B.\n# TYPE b gauge\nb 2.5\n# HELP c C.\n# TYPE c histogram\n\
+            c_bucket{d=\"e\",le=\"0.5\"} 1\nc_bucket{d=\"e\",le=\"1e+06\"} 2\nc_bucket{d=\"e\",le=\"+Inf\"} 3\n\
+            c_sum{d=\"e\"} 2000001.25\nc_count{d=\"e\"} 3\n";
+        let text = REGISTRY.page().text();
+        assert!(text.starts_with(expected), "{text}");
+    }
+
+    #[test]
+    fn series_are_bounded_and_concurrent_updates_are_not_lost() {
+        static REGISTRY: Registry = Registry::new();
+        static COUNTER: Counter<1> = Counter::new(&REGISTRY, "a", "A.", &["b"]);
+        const THREADS: usize = 4;
+        COUNTER.with([&"long".repeat(100)]).inc();
+        COUNTER.with(["other"]).inc();
+        std::thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope
+                    .spawn(|| (0..2 * MAX_SERIES).for_each(|value| COUNTER.with([&value.to_string()]).inc()));
+            }
+        });
+        let text = REGISTRY.page().text();
+        let values = text.lines().filter(|line| line.starts_with("a{"));
+        let values: Vec<usize> = values.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
+        assert!((MAX_SERIES..MAX_SERIES + THREADS).contains(&values.len()), "{}", values.len());
+        assert_eq!(values.iter().sum::<usize>(), 2 * MAX_SERIES * THREADS + 2);
+        assert_eq!((text.matches("other").count(), text.contains("long")), (1, false));
+    }
+}

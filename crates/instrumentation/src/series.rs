@@ -1,0 +1,148 @@
+//! The series of one metric family, in a hash trie that only grows: lookups take no lock, and an unused family takes no memory.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use crate::page::{Kind, Page};
+
+/// The most series in a family. Further label values are recorded in one series whose labels are all `other`.
+pub const MAX_SERIES: usize = 4096;
+/// Longer label values are recorded like those beyond [`MAX_SERIES`].
+const MAX_LABEL_BYTES: usize = 320;
+/// Ends each label value in a key. It cannot occur in UTF-8.
+const TERMINATOR: u8 = 0xff;
+
+type Slot = OnceLock<Box<Series>>;
+
+struct Series {
+    hash: u64,
+    key: Box<[u8]>,
+    /// A counter's value; a gauge's bits; or the bits of a histogram's sum, followed by the count of each bucket.
+    cells: Box<[AtomicU64]>,
+    children: [Slot; 4],
+}
+
+/// A metric's description and series.
+pub(crate) struct Family {
+    pub name: &'static str,
+    help: &'static str,
+    kind: Kind,
+    labels: &'static [&'static str],
+    pub buckets: &'static [f64],
+    root: Slot,
+    overflow: Slot,
+    len: AtomicUsize,
+}
+
+impl Family {
+    pub const fn new(
+        (name, help): (&'static str, &'static str),
+        kind: Kind,
+        labels: &'static [&'static str],
+        buckets: &'static [f64],
+    ) -> Self {
+        Self {
+            name,
+            help,
+            kind,
+            labels,
+            buckets,
+            root: OnceLock::new(),
+            overflow: OnceLock::new(),
+            len: AtomicUsize::new(0),
+        }
+    }
+
+    /// The cells of the series with these label values, which is created if necessary.
+    pub fn cells(&self, values: &[&str]) -> &[AtomicU64] {
+        let hash = hash(values);
+        let (mut slot, mut path) = (&self.root, hash);
+        loop {
+            let series = match slot.get() {
+                Some(series) => series,
+                None if self.has_capacity_for(values) => slot.get_or_init(|| self.series(hash, values)),
+                None => return self.overflow(),
+            };
+            if series.hash == hash && series.has(values) {
+                return &series.cells;
+            }
+            slot = &series.children[(path >> 62) as usize];
+            path = path.rotate_left(2);
+        }
+    }
+
+    fn has_capacity_for(&self, values: &[&str]) -> bool {
+        self.len.load(Ordering::Relaxed) < MAX_SERIES
+            && values.iter().all(|value| value.len() <= MAX_LABEL_BYTES)
+            && (values.is_empty() || values.iter().any(|value| *value != "other"))
+    }
+
+    #[cold]
+    fn overflow(&self) -> &[AtomicU64] {
+        &self.overflow.get_or_init(|| self.series(0, &vec!["other"; self.labels.len()])).cells
+    }
+
+    #[cold]
+    fn series(&self, hash: u64, values: &[&str]) -> Box<Series> {
+        self.len.fetch_add(1, Ordering::Relaxed);
+        let cells = if self.kind == Kind::Histogram { self.buckets.len() + 2 } else { 1 };
+        Box::new(Series {
+            hash,
+            key: values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect(),
+            cells: (0..cells).map(|_| AtomicU64::new(0)).collect(),
+            children: Default::default(),
+        })
+    }
+
+    /// Writes all series, with labels sorted by name as Go's client sorts them.
+    pub fn write(&self, page: &mut Page) {
+        let mut all: Vec<&Series> =
+            [&self.root, &self.overflow].into_iter().filter_map(|slot| Some(&**slot.get()?)).collect();
+        let mut visited = 0;
+        while let Some(&series) = all.get(visited) {
+            all.extend(series.children.iter().filter_map(|slot| Some(&**slot.get()?)));
+            visited += 1;
+        }
+        all.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        page.family(self.name, self.kind, self.help);
+        for series in all {
+            let values = series.key.split(|byte| *byte == TERMINATOR);
+            let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
+            let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
+            labels.sort_unstable();
+            let first = series.cells[0].load(Ordering::Relaxed);
+            match self.kind {
+                Kind::Counter => page.add(&labels, first as f64, None),
+                Kind::Gauge => page.add(&labels, f64::from_bits(first), None),
+                Kind::Histogram => {
+                    let counts: Vec<u64> =
+                        series.cells[1..].iter().map(|cell| cell.load(Ordering::Relaxed)).collect();
+                    page.add_histogram(&labels, self.buckets, &counts, f64::from_bits(first))
+                }
+            };
+        }
+    }
+}
+
+impl Series {
+    fn has(&self, values: &[&str]) -> bool {
+        let mut rest = &*self.key;
+        values.iter().all(|value| match rest.strip_prefix(value.as_bytes()) {
+            Some([TERMINATOR, tail @ ..]) => {
+                rest = tail;
+                true
+            }
+            _ => false,
+        })
+    }
+}
+
+/// FNV-1a, mixed at the end because the trie branches on the high bits.
+fn hash(values: &[&str]) -> u64 {
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    let mut hash = 0xcbf2_9ce4_8422_2325;
+    for value in values {
+        hash = step(value.bytes().fold(hash, step), TERMINATOR);
+    }
+    hash.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}

@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 use std::fmt::Debug;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
@@ -22,6 +23,7 @@ use serde_json::value::RawValue;
 use crate::packing::Packing;
 use crate::pool;
 use crate::undecodable::{self, Received};
+use crate::untyped::Untyped;
 
 /// The largest watch event, in bytes: several times the largest object that servers store.
 const MAX_EVENT_BYTES: usize = 16 << 20;
@@ -113,7 +115,7 @@ impl Decode for PartialPod {
             let checked = |text: &str| Self::decode(text).map(|_| text.to_owned());
             pool::shared(&serde_json::to_string(&pod.serializable()).ok()?, checked).ok()
         },
-        unpack: |text| Self::decode(text).expect("it was decoded when it was packed"),
+        unpack: |text| Arc::new(Self::decode(text).expect("it was decoded when it was packed")),
     });
 
     fn decode(json: &str) -> serde_json::Result<Self> {
@@ -153,8 +155,9 @@ impl Decode for () {
 type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
-fn shared<K: Object>(json: &str) -> serde_json::Result<Received<K>> {
-    undecodable::classify(json, pool::shared(json, K::decode_compact))
+fn shared<K: Object>(json: &str) -> serde_json::Result<Received> {
+    let decoded = pool::shared(json, K::decode_compact);
+    undecodable::classify(json, decoded.map(|object| object as Arc<dyn Untyped>))
 }
 
 /// Decodes one object from a response.
@@ -385,40 +388,43 @@ impl<K: Object> Api<K> {
 }
 
 /// The list and watch requests of an informer, for whole objects or their metadata.
-pub(crate) struct ListWatch<K> {
+pub(crate) struct ListWatch {
     client: Client,
     request: Request,
     only_metadata: bool,
-    kind: PhantomData<fn() -> K>,
+    decode: Decoder<Received>,
 }
 
-impl ListWatch<PartialObjectMeta<DynamicObject>> {
+impl ListWatch {
     pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
-        Self { client: api.into_client(), request, only_metadata: true, kind: PhantomData }
-    }
-}
-
-impl<K: Object> ListWatch<K> {
-    pub(crate) fn whole(api: Api<K>) -> Self {
-        Self { client: api.client, request: api.request, only_metadata: false, kind: PhantomData }
+        let decode = shared::<PartialObjectMeta<DynamicObject>>;
+        Self { client: api.into_client(), request, only_metadata: true, decode }
     }
 
-    pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received<K>>> {
+    pub(crate) fn whole<K: Object>(api: Api<K>) -> Self {
+        Self { client: api.client, request: api.request, only_metadata: false, decode: shared::<K> }
+    }
+
+    pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received>> {
         let request = if self.only_metadata { Request::list_metadata } else { Request::list };
         let text =
             self.client.request_text(accept_placeholders(built(request(&self.request, parameters))?)).await?;
-        list(&text, shared).map_err(Error::SerdeError)
+        list(&text, self.decode).map_err(Error::SerdeError)
     }
 
     pub(crate) async fn watch(
         &self,
         parameters: &WatchParams,
         from: &str,
-    ) -> Result<BoxStream<'static, Result<WatchEvent<Received<K>>>>> {
+    ) -> Result<BoxStream<'static, Result<WatchEvent<Received>>>> {
         let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
-        events(&self.client, accept_placeholders(built(request(&self.request, parameters, from))?), shared)
-            .await
+        events(
+            &self.client,
+            accept_placeholders(built(request(&self.request, parameters, from))?),
+            self.decode,
+        )
+        .await
     }
 }
 

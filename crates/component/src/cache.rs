@@ -10,15 +10,15 @@ use crate::packing::{Packer, Stored};
 
 /// One allocation of a key serves the cache and all its indices.
 type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Stored<K>>>;
-type Values<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
+pub(crate) type Values<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
 
 /// One index: objects by their index values.
-struct Entries<K> {
+struct Entries<K: ?Sized> {
     values: Values<K>,
     objects: BTreeMap<String, Objects<K>>,
 }
 
-impl<K> Entries<K> {
+impl<K: ?Sized> Entries<K> {
     fn change(&mut self, key: &Arc<ObjectKey>, old: Option<&K>, new: Option<&Arc<Stored<K>>>) {
         let [before, mut now] = [old, new.map(|new| new.get()).as_deref()]
             .map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
@@ -37,13 +37,13 @@ impl<K> Entries<K> {
     }
 }
 
-pub(crate) struct Cache<K> {
+pub(crate) struct Cache<K: ?Sized> {
     objects: Objects<K>,
     indices: Vec<Entries<K>>,
     packer: Arc<Packer<K>>,
 }
 
-impl<K> Cache<K> {
+impl<K: ?Sized> Cache<K> {
     pub(crate) fn new(packer: Arc<Packer<K>>) -> Self {
         Self { objects: BTreeMap::new(), indices: Vec::new(), packer }
     }

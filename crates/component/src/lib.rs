@@ -24,6 +24,7 @@ pub mod options;
 mod packing;
 mod pool;
 pub mod rate_limit;
+mod reflector;
 pub mod reload;
 pub mod reviews;
 pub mod service_account;
@@ -31,6 +32,7 @@ mod throttling;
 mod token_file;
 pub mod tunnel;
 mod undecodable;
+mod untyped;
 pub mod workqueue;
 
 pub use api::Api;

@@ -16,34 +16,34 @@ const MAX_RECENT: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts objects of one type to text and back.
-pub struct Packing<K> {
+pub struct Packing<K: ?Sized> {
     /// Returns `None` for an object that must stay decoded.
     pub pack: fn(&K) -> Option<Arc<String>>,
-    pub unpack: fn(&str) -> K,
+    pub unpack: fn(&str) -> Arc<K>,
 }
 
 /// One revision of an object, decoded or packed.
-pub(crate) struct Stored<K>(Mutex<Form<K>>);
+pub(crate) struct Stored<K: ?Sized>(Mutex<Form<K>>);
 
-enum Form<K> {
+enum Form<K: ?Sized> {
     Decoded {
         object: Arc<K>,
         /// Whether it was listed since the last sweep.
         wanted: bool,
     },
-    Text(Arc<String>, fn(&str) -> K),
+    Text(Arc<String>, fn(&str) -> Arc<K>),
 }
 
-impl<K> Form<K> {
+impl<K: ?Sized> Form<K> {
     fn object(&self) -> Arc<K> {
         match self {
             Form::Decoded { object, .. } => object.clone(),
-            Form::Text(text, unpack) => Arc::new(unpack(text)),
+            Form::Text(text, unpack) => unpack(text),
         }
     }
 }
 
-impl<K> Stored<K> {
+impl<K: ?Sized> Stored<K> {
     /// Returns the object without keeping it decoded.
     pub(crate) fn get(&self) -> Arc<K> {
         lock(&self.0).object()
@@ -55,7 +55,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Decides which objects of one cache are packed.
-pub(crate) struct Packer<K> {
+pub(crate) struct Packer<K: ?Sized> {
     /// Without one, all stay decoded.
     packing: Option<Packing<K>>,
     recent: Mutex<VecDeque<Weak<Stored<K>>>>,
@@ -64,7 +64,7 @@ pub(crate) struct Packer<K> {
     sweep_needed: Notify,
 }
 
-impl<K> Packer<K> {
+impl<K: ?Sized> Packer<K> {
     pub(crate) fn new(packing: Option<Packing<K>>) -> Self {
         Self { packing, recent: Mutex::default(), in_use: Mutex::default(), sweep_needed: Notify::new() }
     }
@@ -133,7 +133,7 @@ mod tests {
     async fn only_recent_or_listed_objects_stay_decoded() {
         let packer = Packer::new(Some(Packing {
             pack: |number: &usize| Some(Arc::new(number.to_string())),
-            unpack: |text| text.parse().expect("a number"),
+            unpack: |text| Arc::new(text.parse().expect("a number")),
         }));
         let all: Vec<_> = (0..2 * MAX_RECENT).map(|number| packer.hold(Arc::new(number))).collect();
         let decoded = || all.iter().filter(|held| matches!(*lock(&held.0), Form::Decoded { .. })).count();

@@ -8,9 +8,10 @@ use serde::de::Error as _;
 use serde_json::{Map, Value};
 
 use crate::ObjectKey;
+use crate::untyped::Untyped;
 
 /// An object of a list or a watch event.
-pub(crate) type Received<K> = Result<Arc<K>, Undecodable>;
+pub(crate) type Received = Result<Arc<dyn Untyped>, Undecodable>;
 
 /// An object that exists but cannot be decoded, here or by the API server.
 pub(crate) struct Undecodable {
@@ -36,12 +37,14 @@ struct Identity {
 }
 
 /// Classifies the result of decoding `json`. Fails only if the text does not even name an object.
-pub(crate) fn classify<K: kube::Resource>(
+pub(crate) fn classify(
     json: &str,
-    decoded: serde_json::Result<Arc<K>>,
-) -> serde_json::Result<Received<K>> {
+    decoded: serde_json::Result<Arc<dyn Untyped>>,
+) -> serde_json::Result<Received> {
     let reason = match decoded {
-        Ok(object) if object.meta().uid.is_some() || !identity(json)?.unreadable => return Ok(Ok(object)),
+        Ok(object) if object.object_meta().uid.is_some() || !identity(json)?.unreadable => {
+            return Ok(Ok(object));
+        }
         Ok(_) => "the API server cannot read it from its storage".to_owned(),
         Err(error) => error.to_string(),
     };

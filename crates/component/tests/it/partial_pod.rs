@@ -50,7 +50,7 @@ fn encode(pod: &PartialPod) -> Value {
 
 fn packed_and_unpacked(pod: &PartialPod) -> Option<PartialPod> {
     let packing = PartialPod::PACKING.expect("pods are packed");
-    Some((packing.unpack)(&(packing.pack)(pod)?))
+    Some(std::sync::Arc::unwrap_or_clone((packing.unpack)(&(packing.pack)(pod)?)))
 }
 
 #[test]

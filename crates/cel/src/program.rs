@@ -89,6 +89,30 @@ impl Program {
         self.variables.contains(variable)
     }
 
+    /// Whether it has `variable.field`, `variable.?field` or `has(variable.field)`.
+    pub fn selects(&self, variable: &str, field: &str) -> bool {
+        use ast::Node;
+        let mut pending = vec![&self.expr];
+        while let Some(expr) = pending.pop() {
+            match &expr.node {
+                Node::Literal(_) | Node::Ident(_) => {}
+                Node::Select(select) => match &select.operand.node {
+                    Node::Ident(name) if name == variable && select.field == field => return true,
+                    _ => pending.push(&select.operand),
+                },
+                Node::Call(call) => pending.extend(call.target.iter().chain(&call.arguments)),
+                Node::List(items) => pending.extend(items.iter().map(|(_, item)| item)),
+                Node::Map(entries) => {
+                    pending.extend(entries.iter().flat_map(|entry| [&entry.key, &entry.value]))
+                }
+                Node::Message(message) => pending.extend(message.fields.iter().map(|member| &member.value)),
+                Node::Fold(fold) => pending.extend(fold.filter.iter().chain([&fold.range, &fold.body])),
+                Node::Bind(bind) | Node::OptionalMap(bind, _) => pending.extend([&bind.value, &bind.body]),
+            }
+        }
+        false
+    }
+
     /// The estimated cost, from the schemas of its variables.
     pub fn estimated_cost(&self) -> Range {
         self.cost

@@ -34,7 +34,6 @@ mod dns_service;
 pub mod egress;
 mod endpoint;
 mod error;
-pub mod exchange;
 mod foreign;
 pub mod gate;
 pub mod join;
@@ -69,6 +68,7 @@ pub use computed::Explain;
 pub use config::Config;
 pub use error::StartError;
 pub use foreign::Foreign;
+pub use http_client::exchange;
 pub use server::{ApiServer, Dependencies};
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use api_machinery::field::go_quote;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, CONTENT_TYPE, HOST};
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use http_body_util::BodyExt;
-use rustls::{CertificateError, ClientConfig, RootCertStore};
+pub use http_client::tls_config;
+use http_client::{describe_tls_error, status_message};
 use rustls_pki_types::ServerName;
-use rustls_pki_types::pem::PemObject;
 use streaming::Stream;
 
 use super::service::{ServicePort, Trust};
@@ -117,54 +117,6 @@ async fn dial_host(routes: &Routes, host: &str, port: u16) -> Result<Stream, Str
     Err(why)
 }
 
-/// A TLS configuration that trusts these CAs, or the system's if there are none.
-pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    let unusable = |why: &dyn std::fmt::Display| format!("unable to load root certificates: {why}");
-    if authorities.is_empty() {
-        let file = "/etc/ssl/certs/ca-certificates.crt";
-        let certificates = rustls_pki_types::CertificateDer::pem_file_iter(file);
-        let certificates = certificates.map_err(|error| unusable(&format_args!("{file}: {error}")))?;
-        // Some system CAs may not parse.
-        roots.add_parsable_certificates(certificates.filter_map(Result::ok));
-    } else {
-        for certificate in rustls_pki_types::CertificateDer::pem_slice_iter(authorities) {
-            let certificate = certificate.map_err(|error| unusable(&error))?;
-            roots.add(certificate).map_err(|error| unusable(&error))?;
-        }
-    }
-    if roots.is_empty() {
-        return Err(unusable(&"unable to parse bytes as PEM block"));
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let mut config =
-        config.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
-}
-
-/// Describes a certificate error, in Go's wording where there is one.
-fn describe_tls_error(error: &ExchangeError) -> String {
-    let ExchangeError::Tls(io) = error else { return error.to_string() };
-    let inner = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let Some(rustls::Error::InvalidCertificate(why)) = inner else { return error.to_string() };
-    let why = match why {
-        // A bad signature means another CA of the same name.
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "certificate signed by unknown authority".to_owned()
-        }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "certificate has expired or is not yet valid".to_owned()
-        }
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "certificate has expired or is not yet valid".to_owned()
-        }
-        other => other.to_string(),
-    };
-    format!("tls: failed to verify certificate: x509: {why}")
-}
-
 /// Why a response body could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
@@ -215,33 +167,4 @@ async fn collect(mut body: Body, limit: usize, beginning: bool) -> Result<Bytes,
         bytes.extend_from_slice(&data);
     }
     Ok(bytes.freeze())
-}
-
-/// The message that upstream's client gives for a status.
-fn status_message(status: StatusCode, said: &str) -> String {
-    let known = match status.as_u16() {
-        400 => "the server rejected our request for an unknown reason",
-        401 => "the server has asked for the client to provide credentials",
-        403 => said,
-        404 => "the server could not find the requested resource",
-        405 => "the server does not allow this method on the requested resource",
-        422 => "the server rejected our request due to an error in our request",
-        429 => "the server has received too many requests and has asked us to try again later",
-        503 => "the server is currently unable to handle the request",
-        504 => {
-            "the server was unable to return a response in the time allotted, but may still be processing the request"
-        }
-        code if code >= 500 => {
-            return format!(
-                "an error on the server ({}) has prevented the request from succeeding",
-                go_quote(said)
-            );
-        }
-        code => {
-            return format!(
-                "the server responded with the status code {code} but did not return more information"
-            );
-        }
-    };
-    known.to_owned()
 }

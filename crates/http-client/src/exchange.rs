@@ -11,16 +11,19 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use http::{Request, Response, StatusCode};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use streaming::Stream;
 use tokio_rustls::TlsConnector;
 
-use crate::body::full;
-use crate::types::{Body, BoxError, RequestBody};
+/// Any error that a body can end with.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+/// The body of a request or a response.
+pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit on the status line and headers of a response.
@@ -64,7 +67,7 @@ pub async fn secure(
 }
 
 /// Like [`secure`], for callers that inspect the peer's certificate.
-pub(crate) async fn handshake(
+pub async fn handshake(
     stream: Stream,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -79,15 +82,12 @@ pub(crate) async fn handshake(
 /// Sends a request and waits up to `timeout` for the response headers. Both bodies stream concurrently.
 pub async fn exchange(
     stream: Stream,
-    request: Request<RequestBody>,
+    request: Request<Body>,
     timeout: Duration,
 ) -> Result<Exchanged, ExchangeError> {
     let asked = request.headers().contains_key(http::header::UPGRADE);
     let exchanging = async {
-        let mut builder = hyper::client::conn::http1::Builder::new();
-        let (mut sender, connection) =
-            builder.max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(stream)).await?;
-        let mut connection: Driver = (Box::pin(connection.with_upgrades()) as BoxFuture<'static, _>).fuse();
+        let (mut sender, mut connection) = open(stream).await?;
         let mut answer = pin!(sender.send_request(request));
         let answer = tokio::select! {
             answer = answer.as_mut() => answer?,
@@ -117,7 +117,22 @@ pub async fn exchange(
 }
 
 /// The future that moves the bytes of a connection.
-type Driver = Fuse<BoxFuture<'static, hyper::Result<()>>>;
+pub(crate) type Driver = Fuse<BoxFuture<'static, hyper::Result<()>>>;
+
+/// Starts HTTP on a connection. The future is boxed, so that hyper's client is compiled only here.
+#[inline(never)]
+pub(crate) fn open(stream: Stream) -> BoxFuture<'static, hyper::Result<(SendRequest<Body>, Driver)>> {
+    Box::pin(async move {
+        let mut builder = Builder::new();
+        let (sender, connection) =
+            builder.max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(stream)).await?;
+        Ok((sender, (Box::pin(connection.with_upgrades()) as BoxFuture<'static, _>).fuse()))
+    })
+}
+
+pub(crate) fn full(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
 
 /// A body that drives its connection while it is read: no task is needed, and dropping the body closes the connection.
 struct StreamedBody {

@@ -1,0 +1,156 @@
+//! Reads the kubeconfig of a webhook: its cluster is the remote service, and its user is the API server.
+
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::{HeaderValue, Uri};
+use serde_json::Value;
+
+use crate::dial::is_https;
+
+const UNSUPPORTED: [&str; 6] = ["exec", "auth-provider", "as", "as-uid", "as-groups", "as-user-extra"];
+
+/// The selected cluster and user, with the contents of the files that they name.
+#[derive(PartialEq)]
+pub struct Kubeconfig {
+    pub url: Uri,
+    pub authorities: Vec<u8>,
+    pub insecure: bool,
+    pub server_name: Option<String>,
+    pub proxy: Option<String>,
+    /// The client certificate and its key, in PEM; both empty if there is none.
+    pub certificate: (Vec<u8>, Vec<u8>),
+    pub authorization: Option<HeaderValue>,
+}
+
+impl Kubeconfig {
+    /// Selects the current context, or the first cluster and user if there is none.
+    pub fn read(path: &Path) -> Result<Kubeconfig, String> {
+        let bytes = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
+        let file = api_machinery::decode::yaml(&bytes, None).map_err(|error| error.to_string())?.value;
+        let context =
+            text(&file, "current-context").map(|name| entry(&file, "context", Some(name))).transpose()?;
+        let cluster = entry(&file, "cluster", context.and_then(|context| text(context, "cluster")))?;
+        let user = match context.map(|context| text(context, "user")) {
+            Some(None) => None,
+            // As in client-go, a context may name a user that does not exist.
+            name => entry(&file, "user", name.flatten()).ok(),
+        };
+        let user = user.unwrap_or(&Value::Null);
+        if let Some(field) = UNSUPPORTED.iter().find(|field| !user[**field].is_null() && user[**field] != "")
+        {
+            return Err(format!(
+                "user.{field} is not supported for webhooks: use a client certificate or a token"
+            ));
+        }
+        let config = Kubeconfig {
+            url: server(cluster)?,
+            authorities: contents(path, cluster, "certificate-authority")?,
+            insecure: cluster["insecure-skip-tls-verify"] == true,
+            server_name: text(cluster, "tls-server-name").map(str::to_owned),
+            proxy: text(cluster, "proxy-url").map(str::to_owned),
+            certificate: (contents(path, user, "client-certificate")?, contents(path, user, "client-key")?),
+            authorization: authorization(path, user)?,
+        };
+        if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
+            return Err(
+                "specifying a root certificates file with the insecure flag is not allowed".to_owned()
+            );
+        }
+        if config.proxy.as_ref().is_some_and(|proxy| !proxy.starts_with("http://") || !is_https(&config.url))
+        {
+            return Err("cluster.proxy-url must start with http://, and needs an https:// server".to_owned());
+        }
+        Ok(config)
+    }
+}
+
+fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
+    object[field].as_str().filter(|text| !text.is_empty())
+}
+
+/// The cluster, user or context of this name, or the first one.
+fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value, String> {
+    let mut entries = file[format!("{kind}s")].as_array().into_iter().flatten();
+    let found = entries.find(|entry| name.is_none() || text(entry, "name") == name);
+    let missing = || name.map_or(format!("no {kind} found"), |name| format!("{kind} {name:?} not found"));
+    found.map(|entry| &entry[kind]).ok_or_else(missing)
+}
+
+fn server(cluster: &Value) -> Result<Uri, String> {
+    let url = text(cluster, "server").ok_or("the cluster has no server")?.parse::<Uri>().ok();
+    let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    let url = url.ok_or("cluster.server must be an https:// or http:// URL")?;
+    if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+        return Err(
+            "cluster.server must not contain a password: set user.username and user.password".to_owned()
+        );
+    }
+    Ok(url)
+}
+
+/// The decoded `FIELD-data`, or the file that `FIELD` names, relative to the kubeconfig.
+fn contents(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>, String> {
+    if let Some(data) = text(object, &format!("{field}-data")) {
+        let data: String = data.split_whitespace().collect();
+        return STANDARD.decode(data).map_err(|_| format!("{field}-data is not valid base64"));
+    }
+    let Some(name) = text(object, field) else { return Ok(Vec::new()) };
+    let file = path.with_file_name("").join(name);
+    std::fs::read(&file).map_err(|error| format!("{field}: cannot read {}: {error}", file.display()))
+}
+
+fn authorization(path: &Path, user: &Value) -> Result<Option<HeaderValue>, String> {
+    if let Some(field) =
+        ["token", "password"].iter().find(|field| !user[**field].is_null() && !user[**field].is_string())
+    {
+        return Err(format!("user.{field} must be a string: put it in quotes"));
+    }
+    let from_file = String::from_utf8_lossy(&contents(path, user, "tokenFile")?).trim().to_owned();
+    let token = Some(from_file.as_str()).filter(|token| !token.is_empty()).or(text(user, "token"));
+    let header = match (token, text(user, "username")) {
+        (Some(token), _) => format!("Bearer {}", token.trim()),
+        (None, Some(name)) => {
+            format!(
+                "Basic {}",
+                STANDARD.encode(format!("{name}:{}", text(user, "password").unwrap_or_default()))
+            )
+        }
+        (None, None) => return Ok(None),
+    };
+    let mut header =
+        HeaderValue::from_str(&header).map_err(|_| "the user's token is not a valid header value")?;
+    header.set_sensitive(true);
+    Ok(Some(header))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selection_and_errors() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("kubeconfig");
+        std::fs::write(directory.path().join("token"), "secret\n").expect("written");
+        let read = |text: &str| {
+            std::fs::write(&path, text).expect("written");
+            Kubeconfig::read(&path).map(|config| (config.url.to_string(), config.authorization))
+        };
+        let two = "clusters: [{name: a, cluster: {server: 'http://a/x'}}, {name: b, cluster: {server: 'https://b/y'}}]\n\
+                   users: [{name: u, user: {tokenFile: token}}]\ncontexts: [{name: c, context: {cluster: b}}]\n";
+        assert_eq!(read(two), Ok(("http://a/x".to_owned(), Some(HeaderValue::from_static("Bearer secret")))));
+        assert_eq!(read(&format!("{two}current-context: c")), Ok(("https://b/y".to_owned(), None)));
+        for (text, message) in [
+            (format!("{two}current-context: d"), "context \"d\" not found"),
+            (two.replace("tokenFile: token", "exec: {command: a}"), "user.exec is not supported"),
+            (two.replace("tokenFile: token", "client-key: absent"), "client-key: cannot read"),
+            (two.replace("http://a/x", "a:80"), "must be an https://"),
+            (String::new(), "no cluster found"),
+        ] {
+            let error = read(&text).expect_err(message);
+            assert!(error.contains(message), "{error}");
+        }
+    }
+}

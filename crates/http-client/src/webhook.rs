@@ -1,0 +1,138 @@
+//! The client of a webhook that a kubeconfig describes, as for audit, authentication and authorization.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use http::{Method, Request, Response};
+use hyper_util::client::proxy::matcher::Matcher;
+use rustls::ClientConfig;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::dial::is_https;
+use crate::error::{CallError, status_message};
+use crate::kubeconfig::Kubeconfig;
+use crate::tls::{tls_config, unverified_config};
+
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// How much of an error response is quoted.
+const MAX_ERROR_BYTES: usize = 2048;
+/// The minimum time between two checks of the kubeconfig and the files that it names.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Posts JSON to the server of a kubeconfig. Changed files are reloaded; while they are invalid the old ones stay in use.
+pub struct Webhook {
+    path: PathBuf,
+    /// With the time of the last check.
+    loaded: Mutex<(Arc<Loaded>, Instant)>,
+}
+
+struct Loaded {
+    config: Kubeconfig,
+    client: Client,
+}
+
+impl std::fmt::Debug for Webhook {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Webhook({})", self.path.display())
+    }
+}
+
+impl Webhook {
+    /// Reads and validates a kubeconfig, without connecting. The error starts with the path.
+    pub fn from_kubeconfig(path: &Path) -> Result<Webhook, String> {
+        let loaded = Kubeconfig::read(path)
+            .and_then(Loaded::new)
+            .map_err(|why| format!("{}: {why}", path.display()))?;
+        let Kubeconfig { url, insecure, authorization, .. } = &loaded.config;
+        if !is_https(url) && authorization.is_some() {
+            tracing::warn!(kubeconfig = %path.display(), "credentials are not sent to an http:// webhook");
+        } else if is_https(url) && *insecure {
+            tracing::warn!(kubeconfig = %path.display(), "the webhook's certificate is not verified");
+        }
+        Ok(Webhook { path: path.to_owned(), loaded: Mutex::new((Arc::new(loaded), Instant::now())) })
+    }
+
+    /// Posts `body` once, and returns the body of a 2xx response: at most 1 MiB, and possibly empty.
+    pub fn post(&self, body: Bytes, timeout: Duration) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let loaded = self.current();
+            let Kubeconfig { url, authorization, .. } = &loaded.config;
+            let mut request = Request::new(body);
+            *request.method_mut() = Method::POST;
+            *request.uri_mut() = url.clone();
+            let headers = request.headers_mut();
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            headers.insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
+            if let Some(authorization) = authorization.as_ref().filter(|_| is_https(url)) {
+                headers.insert(AUTHORIZATION, authorization.clone());
+            }
+            let response = loaded.client.send(request, MAX_RESPONSE_BYTES, timeout).await?;
+            if response.status().is_success() {
+                Ok(response.into_body())
+            } else {
+                Err(status_error(&response))
+            }
+        })
+    }
+
+    fn current(&self) -> Arc<Loaded> {
+        let mut guard = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let (loaded, checked) = &mut *guard;
+        if checked.elapsed() >= RELOAD_INTERVAL {
+            *checked = Instant::now();
+            let changed = Kubeconfig::read(&self.path)
+                .and_then(|config| (config != loaded.config).then(|| Loaded::new(config)).transpose());
+            match changed {
+                Ok(None) => {}
+                Ok(Some(new)) => {
+                    tracing::info!(kubeconfig = %self.path.display(), "reloaded a webhook's kubeconfig");
+                    *loaded = Arc::new(new);
+                }
+                Err(error) => {
+                    tracing::error!(kubeconfig = %self.path.display(), error, "failed to reload; keeping the old kubeconfig")
+                }
+            }
+        }
+        loaded.clone()
+    }
+}
+
+impl Loaded {
+    fn new(config: Kubeconfig) -> Result<Loaded, String> {
+        let tls = is_https(&config.url).then(|| client_config(&config)).transpose()?;
+        let proxies =
+            config.proxy.clone().map_or_else(Matcher::from_env, |url| Matcher::builder().https(url).build());
+        Ok(Loaded { client: Client::with(tls, config.server_name.clone(), proxies), config })
+    }
+}
+
+fn client_config(config: &Kubeconfig) -> Result<ClientConfig, String> {
+    let mut tls = if config.insecure { unverified_config()? } else { tls_config(&config.authorities)? };
+    let (chain, key) = &config.certificate;
+    if !chain.is_empty() || !key.is_empty() {
+        let chain: Option<Vec<_>> = CertificateDer::pem_slice_iter(chain).map(Result::ok).collect();
+        let chain =
+            chain.filter(|chain| !chain.is_empty()).ok_or("client-certificate holds no PEM certificate")?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "client-key holds no PEM private key")?;
+        let identity = CertifiedKey::from_der(chain, key, tls.crypto_provider());
+        let identity = identity.map_err(|error| format!("client-certificate and client-key: {error}"))?;
+        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+    }
+    Ok(tls)
+}
+
+fn status_error(response: &Response<Bytes>) -> CallError {
+    let media =
+        response.headers().get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
+    let start = String::from_utf8_lossy(&response.body()[..response.body().len().min(MAX_ERROR_BYTES)]);
+    let quoted = if media.is_empty() || media.starts_with("text/") { start.trim() } else { "unknown" };
+    CallError::Status { code: response.status().as_u16(), message: status_message(response.status(), quoted) }
+}

@@ -1,0 +1,1 @@
+//! The authenticators and authorizers that flags and configuration files add to the built-in ones.

@@ -267,7 +267,8 @@ fn warn_of_unused_store(data_dir: &Path) {
     }
 }
 
-fn encryption(data_dir: &Path) -> Result<Encryption> {
+/// The data directory's encryption keys, which are created if they are missing.
+pub fn encryption(data_dir: &Path) -> Result<Encryption> {
     let random = store::system_random();
     Ok(Encryption::from_key_file(
         &data_dir.join(ENCRYPTION_KEYS),
@@ -277,7 +278,7 @@ fn encryption(data_dir: &Path) -> Result<Encryption> {
 }
 
 /// The cluster's ID: the hash of its CA certificate.
-fn identity(ca: &str) -> Result<String> {
+pub fn identity(ca: &str) -> Result<String> {
     let certificate =
         CertificateDer::from_pem_slice(ca.as_bytes()).context("invalid cluster CA certificate")?;
     Ok(format!("{:x}", Sha256::digest(&certificate)))

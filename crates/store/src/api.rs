@@ -233,6 +233,18 @@ impl std::fmt::Debug for Watch {
     }
 }
 
+/// How much more a store can hold. The texts say why, and what to do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Space {
+    /// No limit is near.
+    #[default]
+    Ample,
+    /// A limit is near.
+    Low(String),
+    /// Writes that add data are refused with [`StoreError::DiskFull`]. Deletes work.
+    Exhausted(String),
+}
+
 /// A revisioned, watchable map from keys to bytes.
 #[async_trait]
 pub trait Store: Send + Sync {
@@ -264,5 +276,10 @@ pub trait Store: Send + Sync {
     /// A quick health check that writes nothing.
     async fn check(&self) -> Result<(), StoreError> {
         Ok(())
+    }
+
+    /// The space as of the last write or [`check`](Store::check). Cheap enough for every request.
+    fn space(&self) -> Space {
+        Space::Ample
     }
 }

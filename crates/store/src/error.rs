@@ -21,8 +21,9 @@ pub enum StoreError {
         /// The current revision.
         current: Revision,
     },
-    /// The disk is full and nothing was written. Reads continue, and writes resume once there is space.
-    #[error("no space left on device: {0}")]
+    /// The disk is full or a quota is reached, and nothing was written. Reads and deletes continue, and other writes
+    /// resume once there is space.
+    #[error("no space left in the store: {0}")]
     DiskFull(String),
     /// The disk failed in another way; nothing was written.
     #[error("disk: {0}")]

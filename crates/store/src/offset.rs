@@ -8,7 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::stream;
 
-use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
+use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
@@ -156,6 +156,10 @@ impl Store for OffsetStore {
 
     async fn check(&self) -> Result<(), StoreError> {
         self.store.check().await
+    }
+
+    fn space(&self) -> Space {
+        self.store.space()
     }
 }
 

@@ -1,12 +1,13 @@
-//! A gRPC client for one unix socket. Each call has its own deadline and reconnects if needed, so a client survives
-//! restarts of the server.
+//! A gRPC client for one unix socket or TCP address. Each call has its own deadline and reconnects if needed, so a client
+//! survives restarts of the server.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic::Request;
 use tonic::client::Grpc;
@@ -20,6 +21,11 @@ use crate::error::Error;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// For errors of streams, which have no deadline.
 const NO_DEADLINE: Duration = Duration::ZERO;
+/// How long a TCP connection may take to open.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A connection to a gRPC server. Clones share it.
 #[derive(Clone, Debug)]
@@ -44,11 +50,19 @@ impl Connection {
     /// A client of `socket`; connects with the first call, so the socket need not exist yet.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
+        Self::lazy(socket, None)
+    }
+
+    /// A client of `HOST:PORT`, without TLS; connects with the first call.
+    #[must_use]
+    pub fn tcp(address: &str) -> Self {
+        Self::lazy(Path::new(address), Some(address.to_owned()))
+    }
+
+    /// One connector serves both transports, so that the client's code is instantiated once.
+    fn lazy(socket: &Path, tcp: Option<String>) -> Self {
         let path = socket.to_owned();
-        let connector = tower::service_fn(move |_: Uri| {
-            let path = path.clone();
-            async move { UnixStream::connect(path).await.map(TokioIo::new) }
-        });
+        let connector = tower::service_fn(move |_: Uri| connect(path.clone(), tcp.clone()));
         // The address is never dialled: the connector above decides.
         let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
         Self { channel, socket: socket.to_owned(), metadata: None }
@@ -134,6 +148,14 @@ impl Connection {
         };
         timeout(deadline, read).await.map_err(|_| Error::Deadline(deadline))?
     }
+}
+
+async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioIo<Box<dyn Io>>> {
+    let stream: Box<dyn Io> = match tcp {
+        Some(address) => Box::new(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??),
+        None => Box::new(UnixStream::connect(socket).await?),
+    };
+    Ok(TokioIo::new(stream))
 }
 
 /// An error with its causes, since tonic itself only says "transport error".

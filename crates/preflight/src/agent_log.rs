@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use host::notify::Watch;
+use serde_json::{Map, Value};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -100,7 +101,28 @@ impl AgentLog {
 }
 
 /// The message of an ERROR record, or a line that is no record: a panic, a usage error, or the rest of a fatal error.
-fn error_of(line: &str) -> Option<&str> {
+fn error_of(line: &str) -> Option<String> {
+    match serde_json::from_str::<Value>(line) {
+        Ok(Value::Object(record)) if record.contains_key("ts") => error_of_json(&record),
+        _ => error_of_text(line).map(str::to_owned),
+    }
+}
+
+/// The text that the record would have had in the text format.
+fn error_of_json(record: &Map<String, Value>) -> Option<String> {
+    let text = |key: &str| record.get(key).and_then(Value::as_str).unwrap_or_default();
+    let mut message = match (text("level"), text("logger")) {
+        ("error", "skiff") => text("msg").to_owned(),
+        ("error", logger) if logger != "preflight" => format!("{logger}: {}", text("msg")),
+        _ => return None,
+    };
+    let is_field = |key: &str| !["ts", "caller", "logger", "level", "msg"].contains(&key);
+    message
+        .extend(record.iter().filter(|(key, _)| is_field(key)).map(|(key, value)| format!(" {key}={value}")));
+    Some(message)
+}
+
+fn error_of_text(line: &str) -> Option<&str> {
     let record = line.split_once(' ').filter(|(time, _)| time.ends_with('Z'));
     match record.and_then(|(_, rest)| rest.trim_start().split_once(' ')) {
         // The server has run the same checks.
@@ -135,5 +157,17 @@ mod tests {
         assert_eq!(log.new_errors().expect("read"), ["no port", "thread 'main' panicked"]);
         std::fs::write(&path, "00:05Z ERROR dns: truncated\n").expect("written");
         assert_eq!(log.new_errors().expect("read"), ["dns: truncated"]);
+    }
+
+    #[test]
+    fn only_errors_of_a_json_log_are_repeated() {
+        let record = |level: &str, logger: &str| {
+            error_of(&format!(
+                r#"{{"ts":1.5,"logger":"{logger}","level":"{level}","msg":"failed","err":"no port"}}"#
+            ))
+        };
+        assert_eq!(record("error", "dns").as_deref(), Some(r#"dns: failed err="no port""#));
+        assert_eq!(record("error", "skiff").as_deref(), Some(r#"failed err="no port""#));
+        assert_eq!((record("warn", "dns"), record("error", "preflight")), (None, None));
     }
 }

@@ -31,9 +31,8 @@ use crate::flags::{AgentFlags, ServerFlags};
 #[derive(Parser)]
 #[command(version = api_machinery::VERSION)]
 pub struct Flags {
-    /// Log level (error, warn, info, debug, trace), or a filter such as `info,kubelet=debug`
-    #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
-    pub log_level: String,
+    #[command(flatten)]
+    pub logging: logging::LoggingFlags,
     #[command(subcommand)]
     pub command: Command,
 }

@@ -11,7 +11,6 @@ mod flags;
 mod high_availability;
 mod load_balancers;
 mod local_storage;
-mod log_output;
 mod node_process;
 mod policy_enforcement;
 mod server;
@@ -28,44 +27,23 @@ use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser};
 use cli::{Command, Flags};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());
-    let flags = Flags::parse_from(line.words);
-    log(&flags.log_level);
-    component::options::extend_log_filter(&line.log_directives);
-    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    let flags = Flags::parse_from(line.words.clone());
+    logging::init(&flags.logging, &line);
     host::memory::settle();
     host::nss::without_plugins();
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            log_output::fatal(&sources.locate(error));
+            logging::fatal(&sources.locate(error));
             ExitCode::FAILURE
         }
     }
-}
-
-fn log(level: &str) {
-    let filter =
-        EnvFilter::try_new(log_output::with_moved_targets(level)).unwrap_or_else(|_| EnvFilter::new("info"));
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| log_output::EscapedStderr)
-        .with_target(true)
-        .with_filter_reloading();
-    let handle = log.reload_handle();
-    log.init();
-    component::options::on_log_directives(move |directives| {
-        let added = directives.split(',').skip(1).filter_map(|directive| directive.parse().ok());
-        let extend =
-            |filter: &mut EnvFilter| *filter = added.fold(std::mem::take(filter), EnvFilter::add_directive);
-        handle.modify(extend).expect("the subscriber is global");
-    });
 }
 
 fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {

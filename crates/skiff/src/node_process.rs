@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use component::options::log_format;
 use host::process::Daemon;
 use retry::Backoff;
 use settings::supervised;
@@ -31,7 +32,8 @@ impl AgentContext {
     fn fingerprint(&self, flags: &AgentFlags) -> Result<String> {
         let node = format!("{} {:?}", flags.node.name()?, flags.node.addressing.node_ips());
         let drop_ins = kubelet::options::RegistryFlags::drop_in_digest(&flags.node.data_dir);
-        let derived = [node, drop_ins, self.log_level.clone(), self.connection.clone()];
+        let log = format!("{} {}", self.log_level, log_format().as_str());
+        let derived = [node, drop_ins, log, self.connection.clone()];
         Ok(supervised::fingerprint(&program_file()?, &flags.node.data_dir, &flags.to_arguments(), &derived))
     }
 }
@@ -78,6 +80,7 @@ fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path
     let daemon = Daemon::new(program, directory.join("agent.log")).args(flags.to_arguments()).stdin(lock);
     let daemon =
         daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
+    let daemon = daemon.env(logging::FORMAT_VARIABLE, log_format().as_str());
     let identity = daemon.spawn().context("cannot start the agent")?;
     tracing::info!(pid = identity.pid, "started the agent");
     Ok(())

@@ -92,6 +92,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("preflight", &["api-machinery", "host"]),
     ("settings", &["api-machinery", "component", "controllers", "host"]),
+    ("logging", &["api-machinery", "component"]),
     ("skiff", &["*"]),
     ("fuzz", &["*"]),
     ("instrumentation", &[]),

@@ -8,6 +8,7 @@ use api_machinery::decode::yaml;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::log_filter::{LogFormat, set_log_format};
 use super::values::read_yaml;
 
 /// A component configuration file.
@@ -27,6 +28,10 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         }
         if (is_version, is_kind) != Self::TYPE_META {
             bail!("found {is_version} {is_kind}, expected {version} {kind}");
+        }
+        // Before the warnings below. Generated files say `text`, so that value selects nothing.
+        if document["logging"]["format"] == "json" {
+            set_log_format(LogFormat::Json);
         }
         for warning in
             field_support::config::check_with_lines(kind, &document, &|path| yaml::line_of(text, path))
@@ -51,6 +56,8 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
 pub struct Logging {
     /// As `--v`.
     pub verbosity: u32,
+    /// As `--logging-format`. [`ConfigFile::parse`] applies it.
+    pub format: LogFormat,
 }
 
 /// The `clientConnection` section.

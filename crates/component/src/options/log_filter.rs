@@ -1,6 +1,8 @@
-//! Raises log levels after start, for a verbosity that comes from a file or from a flag such as `--kubelet-arg`.
+//! Changes the log after start, for a verbosity or a format that comes from a file or from a flag such as `--kubelet-arg`.
 
 use std::sync::OnceLock;
+
+use serde::Deserialize;
 
 type Extend = Box<dyn Fn(&str) + Send + Sync>;
 
@@ -15,5 +17,44 @@ pub fn on_log_directives(extend: impl Fn(&str) + Send + Sync + 'static) {
 pub fn extend_log_filter(directives: &str) {
     if let Some(extend) = EXTEND.get().filter(|_| !directives.is_empty()) {
         extend(directives);
+    }
+}
+
+/// The format of log records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// One line of text for each record
+    #[default]
+    #[serde(alias = "")]
+    Text,
+    /// One JSON object for each record, with upstream's keys
+    Json,
+}
+
+impl LogFormat {
+    /// The value of `--logging-format`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LogFormat::Text => "text",
+            LogFormat::Json => "json",
+        }
+    }
+}
+
+static FORMAT: OnceLock<LogFormat> = OnceLock::new();
+
+/// The format of this process's log.
+pub fn log_format() -> LogFormat {
+    FORMAT.get().copied().unwrap_or_default()
+}
+
+/// Selects the format of this process's log. The first selection counts, and a different later one is warned about.
+pub fn set_log_format(format: LogFormat) {
+    let (selected, ignored) = (FORMAT.get_or_init(|| format).as_str(), format.as_str());
+    if selected != ignored {
+        tracing::warn!(
+            "the logging format {ignored} has no effect: another setting of this process selects {selected}"
+        );
     }
 }

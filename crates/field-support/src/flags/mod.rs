@@ -1,8 +1,8 @@
 //! Classes the flags of upstream's programs as honoured, warned about or refused.
 //!
 //! A flag in a component's clap struct is honoured. The component's [table](table) lists the other stock flags, and drives
-//! the checks at start, `--help` and `docs/reference/stock-flags.md`. `--v`, `--feature-gates` and `--version` are handled here
-//! for all programs. Messages never quote a value, which may be secret.
+//! the checks at start, `--help` and `docs/reference/stock-flags.md`. `--v`, `--logging-format`, `--feature-gates` and
+//! `--version` are handled here for all programs. Messages never quote a value, which may be secret.
 
 pub mod gates;
 mod syntax;
@@ -18,7 +18,7 @@ pub use syntax::boolean;
 use table::{FlagClass, FlagEntry};
 
 /// The flags that every program honours without a field in its struct.
-pub const COMMON_FLAGS: [&str; 3] = ["v", "feature-gates", "version"];
+pub const COMMON_FLAGS: [&str; 4] = ["v", "logging-format", "feature-gates", "version"];
 
 /// One of upstream's programs.
 #[derive(Debug)]
@@ -40,6 +40,8 @@ pub struct CommandLine {
     pub warnings: Vec<String>,
     /// Text to append to the log filter: empty, or directives that each start with a comma.
     pub log_directives: String,
+    /// Whether `--logging-format` is `json`, if it is given.
+    pub json_log: Option<bool>,
     /// Whether to print the version and exit.
     pub version: bool,
 }
@@ -145,6 +147,12 @@ impl Program {
                 ("feature-gates", ..) => gates::parse(&text).map(|given| gates.extend(given)),
                 (_, _, flag) if is_overridden && !flag.is_some_and(syntax::is_list) => Ok(()),
                 ("v", ..) => self.verbosity(&text).map(|directives| line.log_directives = directives),
+                ("logging-format", ..) if text.is_empty() => Ok(()),
+                ("logging-format", ..) if text == "text" || text == "json" => {
+                    line.json_log = Some(text == "json");
+                    Ok(())
+                }
+                ("logging-format", ..) => Err("must be text or json".to_owned()),
                 ("version", ..) => {
                     syntax::boolean(&text.replace("raw", "true")).map(|asked| line.version = asked)
                 }
@@ -223,12 +231,11 @@ pub fn translate(
     root: impl FnOnce() -> Command,
     words: Vec<OsString>,
 ) -> Result<CommandLine, String> {
-    // Only `--log-level` can precede the subcommand.
-    let at = match words.get(1).and_then(|word| syntax::split(word)) {
-        Some((_, None)) => 3,
-        Some((_, Some(_))) => 2,
-        None => 1,
-    };
+    // Only the logging flags can precede the subcommand, and each has a value.
+    let mut at = 1;
+    while let Some((_, value)) = words.get(at).and_then(|word| syntax::split(word)) {
+        at += if value.is_some() { 1 } else { 2 };
+    }
     let program = programs.iter().find(|program| words.get(at).is_some_and(|word| word == program.name));
     let Some(program) = program else { return Ok(CommandLine { words, ..CommandLine::default() }) };
     let root = root();

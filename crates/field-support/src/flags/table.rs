@@ -15,7 +15,7 @@ use api_machinery::duration::nanoseconds;
 const COMMON: &str = "\
 warned vmodule | it names Go source files; use --v, or --log-level with a filter such as info,apiserver=debug
 warned log-flush-frequency log-json-info-buffer-size=0 log-text-info-buffer-size=0 | log records are not buffered
-refused logging-format=text log-json-split-stream=false log-text-split-stream=false | the log is text on standard error
+refused log-json-split-stream=false log-text-split-stream=false | all records go to standard error
 warned show-hidden-metrics-for-version | there are no hidden metrics
 ";
 

@@ -1,4 +1,4 @@
-//! The allocator, and returning free memory to the kernel.
+//! The allocator, returning free memory to the kernel, and the memory limit of the process.
 //!
 //! The API server allocates trees of many small objects, for which libc's allocator is a fifth slower. Freed memory is
 //! returned within seconds, so a process shrinks again after a peak of clients.
@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::ffi::c_void;
 use std::io;
+use std::path::Path;
 use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -56,6 +57,36 @@ pub async fn give_back() -> Infallible {
     }
 }
 
+/// The memory that this process may use, in bytes: the smallest limit of its cgroup and those above, or else all RAM.
+pub fn limit() -> u64 {
+    let system = rustix::system::sysinfo();
+    #[allow(clippy::unnecessary_cast, reason = "it has 32 bits on some platforms")]
+    let ram = (system.totalram as u64).saturating_mul(system.mem_unit.into());
+    // A kernel without cgroups has no such file.
+    let membership = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &membership).map_or(ram, |limit| limit.min(ram))
+}
+
+/// `membership` is the content of `/proc/PID/cgroup`. A container may see its own cgroup as the root, and not its path.
+fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
+    let mut limits = Vec::new();
+    for line in membership.lines() {
+        let (mount, files, path): (_, &[&str], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", path] => (root.to_owned(), &["memory.max", "memory.high"], path),
+            [_, controllers, path] if controllers.split(',').any(|name| name == "memory") => {
+                (root.join("memory"), &["memory.limit_in_bytes"], path)
+            }
+            _ => continue,
+        };
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            let texts =
+                files.iter().filter_map(|file| std::fs::read_to_string(mount.join(group).join(file)).ok());
+            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
 fn disable_huge_pages() -> io::Result<()> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     for (start, length) in maps.lines().filter_map(arena) {
@@ -97,6 +128,31 @@ mod tests {
         );
         assert_eq!(arena("7f0000000000-7f0040000000 rw-p 00000000 fe:00 123    /usr/bin/my skiff"), None);
         assert_eq!(arena("7f0040000000-7f0040001000 rw-p 00000000 00:00 0"), None);
+    }
+
+    #[test]
+    fn the_smallest_limit_above_the_process_applies() {
+        let root = tempfile::tempdir().expect("a directory");
+        for (file, text) in [
+            ("a/memory.max", "700\n"),
+            ("a/b/memory.max", "max\n"),
+            ("c/memory.max", "1\n"),
+            ("memory/memory.limit_in_bytes", "900\n"),
+            ("memory/a/memory.limit_in_bytes", "500\n"),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            std::fs::write(path, text).expect("written");
+        }
+        for (membership, limit) in [
+            ("0::/a/b\n", Some(700)),
+            ("0::/\n", None),
+            ("5:cpu:/c\n4:memory:/a\n0::/\n", Some(500)),
+            ("4:memory:/docker/not-visible\n", Some(900)),
+        ] {
+            assert_eq!(cgroup_limit(root.path(), membership), limit, "{membership}");
+        }
+        assert!(limit() > 1 << 20);
     }
 
     /// KiB of this process that are in memory.

@@ -28,6 +28,9 @@ use crate::untyped::Untyped;
 /// The largest watch event, in bytes: several times the largest object that servers store.
 const MAX_EVENT_BYTES: usize = 16 << 20;
 
+/// Metadata-only objects lose annotations beyond this size. The garbage collector caches every object and reads none.
+const MAX_CACHED_ANNOTATION_BYTES: usize = 1024;
+
 /// A type that is decoded from API responses.
 pub trait Decode: Sized {
     /// How informers store idle objects of this type as text; `None` keeps them decoded.
@@ -140,7 +143,11 @@ impl Decode for PartialObjectMeta<DynamicObject> {
             #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
             metadata: ObjectMeta,
         }
-        let Envelope { metadata } = serde_json::from_str(json).map_err(undecodable::without_values)?;
+        let Envelope { mut metadata } = serde_json::from_str(json).map_err(undecodable::without_values)?;
+        let sizes = metadata.annotations.iter().flatten().map(|(key, value)| key.len() + value.len());
+        if sizes.sum::<usize>() > MAX_CACHED_ANNOTATION_BYTES {
+            metadata.annotations = None;
+        }
         Ok(Self { types: None, metadata, _phantom: PhantomData })
     }
 }

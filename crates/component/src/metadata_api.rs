@@ -56,8 +56,10 @@ impl MetadataApi {
         self.send(built(self.request.delete(name, parameters))?).await
     }
 
-    /// Deletes the selected objects.
+    /// Deletes the selected objects. The response, which lists them all, is discarded as it arrives.
     pub async fn delete_collection(&self, parameters: &DeleteParams, selection: &ListParams) -> Result<()> {
-        self.send(built(self.request.delete_collection(parameters, selection))?).await
+        let request = built(self.request.delete_collection(parameters, selection))?;
+        let response = self.client.request_stream(request).await?;
+        futures::io::copy_buf(response, &mut futures::io::sink()).await.map(drop).map_err(Error::ReadEvents)
     }
 }

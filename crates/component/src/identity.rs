@@ -2,7 +2,7 @@
 //! from the next connection. Renewal is up to the caller.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -35,6 +35,7 @@ pub enum IdentityError {
 pub struct Identity {
     current: watch::Sender<(u64, Option<Arc<CertifiedKey>>)>,
     files: Option<Reloading<Arc<CertifiedKey>>>,
+    authority: Mutex<Option<Arc<[u8]>>>,
 }
 
 impl std::fmt::Debug for Identity {
@@ -60,13 +61,25 @@ impl Identity {
             };
             certified_key(&read(&paths[0])?, &read(&paths[1])?)
         })?;
-        Ok(Arc::new(Identity { current: watch::Sender::new((1, Some(files.get()))), files: Some(files) }))
+        let current = watch::Sender::new((1, Some(files.get())));
+        Ok(Arc::new(Identity { current, files: Some(files), authority: Mutex::default() }))
     }
 
     /// Replaces the PEM certificate and key for new handshakes.
     pub fn replace(&self, certificate: &[u8], key: &[u8]) -> Result<(), IdentityError> {
         self.set(certified_key(certificate, key)?);
         Ok(())
+    }
+
+    /// Makes the clients with this identity verify the API server against another CA bundle, on new connections.
+    pub fn replace_authority(&self, bundle: &[u8]) {
+        *self.authority.lock().unwrap_or_else(PoisonError::into_inner) = Some(bundle.into());
+        self.current.send_modify(|current| current.0 += 1);
+    }
+
+    /// The bundle of [`Identity::replace_authority`], if it was called.
+    pub(crate) fn authority(&self) -> Option<Arc<[u8]>> {
+        self.authority.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// How often the certificate was replaced.

@@ -273,6 +273,16 @@ pub trait Store: Send + Sync {
         Ok(self.current_revision())
     }
 
+    /// Whether a key's value is not encrypted as a new one would be, so that writing it again has an effect.
+    async fn is_stale(&self, _key: &str) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
+    /// The health of the KMS plugins; `None` if the store can have none.
+    fn encryption_health(&self) -> Option<Result<(), String>> {
+        None
+    }
+
     /// A quick health check that writes nothing.
     async fn check(&self) -> Result<(), StoreError> {
         Ok(())

@@ -4,11 +4,14 @@
 
 use std::fmt;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use crate::error::StoreError;
+
+/// The first bytes of a value that a provider of an EncryptionConfiguration has encrypted.
+pub const PROVIDER_PREFIX: &[u8] = b"k8s:enc:";
 
 /// Fills a buffer with random bytes. The simulation passes a seeded one.
 pub type Random = Arc<dyn Fn(&mut [u8]) -> io::Result<()> + Send + Sync>;
@@ -57,17 +60,23 @@ pub(crate) enum OpenError {
 /// The configured keys, ready for use.
 pub(crate) struct Cipher {
     prefixes: Vec<String>,
-    keys: Vec<(u32, LessSafeKey)>,
+    keys: RwLock<Vec<(u32, LessSafeKey)>>,
     random: Random,
 }
 
 impl Cipher {
     pub(crate) fn new(encryption: &Encryption, random: Random) -> Result<Cipher, StoreError> {
-        if !encryption.prefixes.is_empty() && encryption.keys.is_empty() {
+        let cipher = Cipher { prefixes: encryption.prefixes.clone(), keys: RwLock::default(), random };
+        cipher.set_keys(&encryption.keys).map(|()| cipher)
+    }
+
+    /// Replaces the keys for all later calls.
+    pub(crate) fn set_keys(&self, new: &[EncryptionKey]) -> Result<(), StoreError> {
+        if !self.prefixes.is_empty() && new.is_empty() {
             return Err(StoreError::InvalidOptions("encryption is configured without a key".to_owned()));
         }
         let mut keys: Vec<(u32, LessSafeKey)> = Vec::new();
-        for EncryptionKey { id, secret } in &encryption.keys {
+        for EncryptionKey { id, secret } in new {
             if keys.iter().any(|(known, _)| known == id) {
                 return Err(StoreError::InvalidOptions(format!("two encryption keys have the id {id}")));
             }
@@ -75,7 +84,12 @@ impl Cipher {
                 .map_err(|_| StoreError::InvalidOptions(format!("encryption key {id} is invalid")))?;
             keys.push((*id, LessSafeKey::new(key)));
         }
-        Ok(Cipher { prefixes: encryption.prefixes.clone(), keys, random })
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(())
+    }
+
+    fn keys(&self) -> RwLockReadGuard<'_, Vec<(u32, LessSafeKey)>> {
+        self.keys.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn random(&self) -> &Random {
@@ -89,7 +103,8 @@ impl Cipher {
 
     /// Appends key id, nonce, ciphertext and tag.
     pub(crate) fn seal(&self, key: &str, value: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        let (id, cipher) = self.keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
+        let keys = self.keys();
+        let (id, cipher) = keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
         let mut nonce = [0; NONCE_LEN];
         (self.random)(&mut nonce)?;
         out.extend_from_slice(&id.to_le_bytes());
@@ -112,8 +127,8 @@ impl Cipher {
         let (id, rest) = sealed.split_first_chunk::<4>().ok_or(OpenError::Damaged)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Damaged)?;
         let id = u32::from_le_bytes(*id);
-        let (_, cipher) =
-            self.keys.iter().find(|(known, _)| *known == id).ok_or(OpenError::UnknownKey(id))?;
+        let keys = self.keys();
+        let (_, cipher) = keys.iter().find(|(known, _)| *known == id).ok_or(OpenError::UnknownKey(id))?;
         let mut value = ciphertext.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let length =

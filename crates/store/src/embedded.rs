@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 
 use crate::api::{Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
-use crate::cipher::Cipher;
+use crate::cipher::{Cipher, EncryptionKey};
 use crate::cursor::{self, Shared};
 use crate::disk::{Disk, LockError};
 use crate::error::StoreError;
@@ -25,6 +25,7 @@ const MAX_SCAN_KEYS: usize = 4096;
 /// blocks.
 pub struct EmbeddedStore {
     shared: Arc<Shared>,
+    cipher: Arc<Cipher>,
     recovery: Recovery,
     changes: Changes,
 }
@@ -53,13 +54,18 @@ impl EmbeddedStore {
         );
         let shared = Arc::new(Shared::new(index));
         let mode = options.mode;
-        let mut writer = Writer::new(shared.clone(), disk, cipher, options, wal, lock);
+        let mut writer = Writer::new(shared.clone(), disk, cipher.clone(), options, wal, lock);
         writer.resume(report.snapshot, snapshot_bytes);
         let changes = match mode {
             options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
             options::Writer::Inline => Changes::Inline(Box::new(Mutex::new(Some(writer)))),
         };
-        Ok(EmbeddedStore { shared, recovery: report, changes })
+        Ok(EmbeddedStore { shared, cipher, recovery: report, changes })
+    }
+
+    /// Replaces the encryption keys. They must include every key that the files still need.
+    pub fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.cipher.set_keys(keys)
     }
 
     /// What was found when the store was opened.

@@ -82,6 +82,9 @@ pub enum StoreError {
     /// The datastore must not be used: it has another cluster's data, an unsupported version, or damage.
     #[error("{0}")]
     Unsuitable(String),
+    /// A value could not be encrypted, or a key could not be read. Nothing was written.
+    #[error("{0}")]
+    Encryption(String),
     /// A stored value is encrypted with a key that was not given.
     #[error(
         "the value of {key} is encrypted with key {key_id}, which is not in the encryption key file; restore that key"

@@ -1,7 +1,7 @@
 //! The encryption key file, created at the first start and readable only by its owner.
 //!
 //! It has one key per line, as `ID HEX`, and the first one encrypts. IDs are random, so that a regenerated key is not
-//! mistaken for a lost one. To rotate, add a line at the top.
+//! mistaken for a lost one. Lines that begin with `#` are comments.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -37,6 +37,18 @@ impl Encryption {
             Err(error) => return Err(failed("reading", path, error)),
         };
         Ok(Encryption { prefixes, keys })
+    }
+}
+
+impl EncryptionKey {
+    /// The keys in the text of the key file at `path`.
+    pub fn parse_all(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreError> {
+        parse(path, text)
+    }
+
+    /// The key's line in a key file.
+    pub fn to_line(&self) -> String {
+        format(self)
     }
 }
 

@@ -11,6 +11,7 @@
 mod api;
 mod cipher;
 mod cursor;
+mod data_key;
 mod disk;
 mod embedded;
 mod error;
@@ -36,7 +37,8 @@ mod writer;
 mod writer_thread;
 
 pub use api::*;
-pub use cipher::{Encryption, EncryptionKey, Random, system_random};
+pub use cipher::{Encryption, EncryptionKey, PROVIDER_PREFIX, Random, system_random};
+pub use data_key::{DATA_KEYS_PREFIX, DataKey, KEYS_PREFIX};
 pub use disk::{Disk, DiskFile, DiskLock, FileDisk, LockError};
 pub use embedded::EmbeddedStore;
 pub use error::StoreError;

@@ -154,6 +154,10 @@ impl Store for OffsetStore {
         Ok(self.store.newest_revision().await? + self.offset.0)
     }
 
+    async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
+        self.store.is_stale(key).await
+    }
+
     async fn check(&self) -> Result<(), StoreError> {
         self.store.check().await
     }

@@ -231,10 +231,8 @@ pub fn endpoint_with_identity(
 ) -> Result<kube::Client, ConnectError> {
     let (endpoint, resolver) = (endpoint.clone(), identity.clone());
     let connect = move || {
-        ConnectionPool::new(
-            &endpoint,
-            verifying(&endpoint.authority)?.with_client_cert_resolver(resolver.clone()),
-        )
+        let tls = verifying(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
+        ConnectionPool::new(&endpoint, tls.with_client_cert_resolver(resolver.clone()))
     };
     // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
     let current = Mutex::new((identity.version(), connect()?));
@@ -282,7 +280,8 @@ pub async fn dedicated(
 ) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
     let uri = url(server)?;
     let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
-    let mut config = verifying(authority)?.with_client_cert_resolver(identity.clone());
+    let tls = verifying(identity.authority().as_deref().unwrap_or(authority))?;
+    let mut config = tls.with_client_cert_resolver(identity.clone());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let connecting = async {
         let stream = TcpStream::connect((name.to_str().into_owned(), uri.port_u16().unwrap_or(443))).await?;

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
 
 use crate::answer::{Transport, Verdict, followed, rotated_answer, server_failure};
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
@@ -131,15 +131,14 @@ async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
-        let (stream, client, permit) = limit.accept(&listener).await;
+        let (stream, client, slot) = limit.accept(&listener).await;
         let (shared, checks) = (shared.clone(), tasks.clone());
         tasks.spawn(async move {
-            if let Err(error) = serve_connection(stream, &shared, &checks).await {
+            if let Some(Err(error)) = slot.run(serve_connection(stream, &shared, &checks)).await {
                 tracing::debug!(%client, %error, "connection closed");
             }
-            drop(permit);
         });
     }
 }

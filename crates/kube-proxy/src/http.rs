@@ -13,9 +13,9 @@ use retry::Backoff;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
 
-/// Limit on concurrent connections per port; further clients wait.
+/// Limit on concurrent connections per port.
 const MAX_CONNECTIONS: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
@@ -44,9 +44,9 @@ pub(crate) fn serve(
 ) {
     let (connections, stopped) = (tasks.clone(), stop.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-        let (listener, limit) = (listener.await, ConnectionLimit::new(MAX_CONNECTIONS));
+        let (listener, limit) = (listener.await, FairConnectionLimit::new(MAX_CONNECTIONS));
         loop {
-            let (stream, _, permit) = limit.accept(&listener).await;
+            let (stream, _, slot) = limit.accept(&listener).await;
             let handler = handler.clone();
             let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
                 std::future::ready(Ok::<_, Infallible>(handler(request.uri().path())))
@@ -57,10 +57,9 @@ pub(crate) fn serve(
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service);
             connections.spawn(stopped.clone().run_until_cancelled_owned(async move {
-                if let Err(error) = connection.await {
+                if let Some(Err(error)) = slot.run(connection).await {
                     tracing::debug!(%error, "health check connection failed");
                 }
-                drop(permit);
             }));
         }
     }));

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
 
 /// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 1000;
@@ -87,19 +87,18 @@ impl Balancer {
     }
 
     async fn take(self: Arc<Self>, listener: TcpListener) -> Result<()> {
-        let (limit, mut connections) = (ConnectionLimit::new(MAX_CONNECTIONS), JoinSet::new());
+        let (limit, mut connections) = (FairConnectionLimit::new(MAX_CONNECTIONS), JoinSet::new());
         loop {
             tokio::select! {
-                            (near, _, permit) = limit.accept(&listener) => {
-            let passing = self.clone().pass(near);
-            connections.spawn(async move { let _permit = permit; passing.await });
-                            }
-                            Some(ended) = connections.join_next() => match ended {
-                                Ok(Err(error)) => tracing::debug!(%error, "connection closed with an error"),
-                                Ok(Ok(())) => {}
-                                Err(error) => tracing::warn!(%error, "a connection task panicked"),
-                            },
-                        }
+                (near, _, slot) = limit.accept(&listener) => {
+                    connections.spawn(slot.run(self.clone().pass(near)));
+                }
+                Some(ended) = connections.join_next() => match ended {
+                    Ok(Some(Err(error))) => tracing::debug!(%error, "connection closed with an error"),
+                    Ok(Some(Ok(())) | None) => {}
+                    Err(error) => tracing::warn!(%error, "a connection task panicked"),
+                },
+            }
         }
     }
 

@@ -36,7 +36,8 @@ impl Listener for UnixListener {
     }
 }
 
-/// A limit on open connections. Clones share it, so it can cover several listeners.
+/// A limit on open connections of trusted clients. Clones share it, so it can cover several listeners. A listener on the
+/// network uses [`crate::fair::FairConnectionLimit`].
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit(Arc<Semaphore>);
 
@@ -57,14 +58,19 @@ impl ConnectionLimit {
     /// Cancel safe.
     pub async fn accept<L: Listener>(&self, listener: &L) -> (L::Stream, L::Address, ConnectionPermit) {
         let permit = self.0.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let mut backoff = retry::ACCEPT;
-        loop {
-            match listener.accept().await {
-                Ok((stream, address)) => return (stream, address, ConnectionPermit { _permit: permit }),
-                Err(error) => tracing::warn!(%error, "failed to accept a connection; retrying"),
-            }
-            backoff.wait().await;
+        let (stream, address) = retrying(listener).await;
+        (stream, address, ConnectionPermit { _permit: permit })
+    }
+}
+
+pub(crate) async fn retrying<L: Listener>(listener: &L) -> (L::Stream, L::Address) {
+    let mut backoff = retry::ACCEPT;
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => tracing::warn!(%error, "failed to accept a connection; retrying"),
         }
+        backoff.wait().await;
     }
 }
 

@@ -2,5 +2,6 @@
 
 pub mod accept;
 pub mod cork;
+pub mod fair;
 pub mod relay;
 pub mod tls;

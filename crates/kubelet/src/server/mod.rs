@@ -33,7 +33,7 @@ use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
-use transport::accept::ConnectionLimit;
+use transport::fair::{ConnectionHandle, FairConnectionLimit};
 use transport::tls::TlsOptions;
 
 use self::access::Authorizer;
@@ -50,7 +50,7 @@ use crate::worker_registry::WorkerRegistry;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// The limit on open connections; further clients wait.
+/// The limit on open connections. Those without an authorized request give way to new ones.
 const MAX_CONNECTIONS: usize = 256;
 /// The timeout of the TLS handshake and of request headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,18 +139,18 @@ fn acceptor(tls: &ServerTls, options: &TlsOptions) -> Result<TlsAcceptor, String
 }
 
 pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: ServerState) {
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
-        let (stream, _, permit) = limit.accept(&listener).await;
-        let serving = connection(stream, acceptor.get(), source.clone());
-        source.context.tasks.spawn(source.context.shutdown.clone().run_until_cancelled_owned(async move {
-            serving.await;
-            drop(permit);
-        }));
+        let (stream, _, slot) = limit.accept(&listener).await;
+        let serving = connection(stream, acceptor.get(), source.clone(), slot.handle());
+        source
+            .context
+            .tasks
+            .spawn(source.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
     }
 }
 
-async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerState) {
+async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerState, handle: ConnectionHandle) {
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
@@ -159,8 +159,10 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerStat
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let client = certificate.map(|certificate| Arc::new(component::clients::holder(certificate)));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (source, client) = (source.clone(), client.clone());
-        async move { Ok::<_, std::convert::Infallible>(answer(&source, client.as_deref(), request).await) }
+        let (source, client, handle) = (source.clone(), client.clone(), handle.clone());
+        async move {
+            Ok::<_, std::convert::Infallible>(answer(&source, client.as_deref(), &handle, request).await)
+        }
     });
     let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
@@ -187,6 +189,7 @@ fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
 async fn answer(
     source: &ServerState,
     client: Option<&UserInfo>,
+    connection: &ConnectionHandle,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = request.uri().path().trim_matches('/');
@@ -197,6 +200,7 @@ async fn answer(
     {
         return text(status, detail);
     }
+    connection.authenticate(client.and_then(|user| user.username.as_deref()).unwrap_or_default());
     if let Some(message) = source.endpoints.disabled_message(&path) {
         return text(StatusCode::METHOD_NOT_ALLOWED, message);
     }

@@ -1,7 +1,7 @@
 //! A component's health and metrics server. `/healthz`, `/livez` and `/readyz` are public by default. `/metrics` needs a bearer
 //! token or a client certificate, and is authorized by a SubjectAccessReview.
 //!
-//! TLS is optional, for loopback listeners. There are no health checks: an unhealthy component exits.
+//! TLS is optional, for loopback listeners. The only health check is `ping`: an unhealthy component exits.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use instrumentation::{Component, POD_RESOURCES};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::NonResourceAttributes;
 use rustls_pki_types::pem::PemObject;
@@ -88,15 +89,46 @@ pub struct Server {
     listener: TcpListener,
     tls: Option<Reloading<Secured>>,
     public_paths: Vec<String>,
+    component: Option<Component>,
 }
 
 /// What a server serves, and what of it without authorization.
 struct Routes {
     metrics: Option<Metrics>,
     public_paths: Vec<String>,
+    component: Option<Component>,
 }
 
-const HEALTH_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
+impl Routes {
+    /// The function that renders the response to `path`, if the path is served.
+    fn find(&self, path: &str) -> Option<Metrics> {
+        let component = self.component;
+        let ping = move |endpoint: &str| {
+            if let Some(component) = component {
+                component.record_health_check(endpoint.trim_start_matches('/'), "ping", true);
+            }
+        };
+        if let Some(endpoint) = HEALTH_PATHS.into_iter().find(|known| *known == path) {
+            return Some(Arc::new(move || {
+                ping(endpoint);
+                "ok".to_owned()
+            }));
+        }
+        match (path, component) {
+            ("/metrics", _) => self.metrics.clone(),
+            ("/metrics/slis", Some(component)) if self.metrics.is_some() => Some(Arc::new(move || {
+                ping("healthz");
+                component.slis_page().text()
+            })),
+            ("/metrics/resources", Some(Component::Scheduler)) => {
+                Some(Arc::new(|| POD_RESOURCES.page_without_process().text()))
+            }
+            _ => None,
+        }
+    }
+}
+
+pub(crate) const HEALTH_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
 /// Renders `/metrics`. Without it the path is not served.
 pub type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
@@ -108,7 +140,13 @@ impl Server {
     pub async fn bind(address: SocketAddr, tls: Option<Reloading<Secured>>) -> Result<Server, HealthError> {
         let listener =
             TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
-        Ok(Server { listener, tls, public_paths: HEALTH_PATHS.map(str::to_owned).into() })
+        Ok(Server { listener, tls, public_paths: HEALTH_PATHS.map(str::to_owned).into(), component: None })
+    }
+
+    /// Records health checks as those of `component`, and serves its further pages of metrics beside `/metrics`.
+    #[must_use]
+    pub fn with_component(self, component: Component) -> Server {
+        Server { component: Some(component), ..self }
     }
 
     /// Replaces the paths that need no authorization. One that ends in `*` is a prefix.
@@ -132,7 +170,7 @@ impl Server {
     }
 
     async fn serve(self, context: Context, metrics: Option<Metrics>) {
-        let routes = Arc::new(Routes { metrics, public_paths: self.public_paths });
+        let routes = Arc::new(Routes { metrics, public_paths: self.public_paths, component: self.component });
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         loop {
             let (stream, _, permit) = limit.accept(&self.listener).await;
@@ -198,15 +236,18 @@ async fn respond<B>(
     routes: &Routes,
 ) -> TextResponse {
     let path = request.uri().path();
-    let metrics = match path {
-        _ if HEALTH_PATHS.contains(&path) => None,
-        "/metrics" if routes.metrics.is_some() => routes.metrics.as_ref(),
-        _ => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
-    };
+    let Some(render) = routes.find(path) else { return text(StatusCode::NOT_FOUND, "404 page not found\n") };
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
     }
-    let content = || text(StatusCode::OK, metrics.map_or_else(|| "ok".to_owned(), |metrics| metrics()));
+    let content = || {
+        let mut response = text(StatusCode::OK, render());
+        if path.starts_with("/metrics") {
+            let format = http::HeaderValue::from_static(instrumentation::CONTENT_TYPE);
+            response.headers_mut().insert(http::header::CONTENT_TYPE, format);
+        }
+        response
+    };
     let covers =
         |public: &String| public.strip_suffix('*').map_or(public == path, |prefix| path.starts_with(prefix));
     if routes.public_paths.iter().any(covers) {

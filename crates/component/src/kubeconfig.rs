@@ -48,6 +48,8 @@ pub struct Endpoint {
     pub proxy_url: Option<String>,
     /// Further servers of the cluster.
     pub failover: Option<std::sync::Arc<crate::failover::Failover>>,
+    /// The component whose `rest_client_*` metrics count the requests.
+    pub component: Option<instrumentation::Component>,
 }
 
 impl Endpoint {
@@ -128,6 +130,7 @@ impl Kubeconfig {
             tls_server_name: cluster.tls_server_name,
             proxy_url: cluster.proxy_url,
             failover: None,
+            component: None,
         };
         if let Some(exec) = &mut user.exec {
             // As in client-go, a bare command is looked up in PATH.

@@ -43,7 +43,8 @@ impl Accounts {
     /// # Errors
     /// The file cannot be read, or does not say how to get there.
     pub fn new(client: kube::Client, kubeconfig: &Path) -> Result<Self, ConnectError> {
-        let config = Kubeconfig::read(kubeconfig)?;
+        let mut config = Kubeconfig::read(kubeconfig)?;
+        config.endpoint.component = Some(instrumentation::Component::ControllerManager);
         let pool = ConnectionPool::anonymous(&config.endpoint)?;
         Ok(Self(Arc::new(move |name: &str| {
             let accounts = Api::namespaced(client.clone(), NAMESPACE);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use instrumentation::{Backlog, Component, Queue, QueueMetrics};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -30,15 +31,32 @@ struct Shared<T> {
 
 struct State<T> {
     ready: VecDeque<T>,
-    /// The keys in `ready` or `again`.
-    queued: BTreeSet<T>,
-    working: BTreeSet<T>,
+    /// The keys in `ready` or `again`, and when they were added.
+    queued: BTreeMap<T, Instant>,
+    /// The keys that are being processed, and since when.
+    working: BTreeMap<T, Instant>,
     /// Keys that were added during processing.
     again: BTreeSet<T>,
     delayed: BTreeSet<(Instant, T)>,
     due: BTreeMap<T, Instant>,
     failures: BTreeMap<T, u32>,
     closed: bool,
+    metrics: Option<QueueMetrics>,
+}
+
+impl<T: Send> Queue for Shared<T> {
+    fn backlog(&self) -> Backlog {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.closed {
+            return Backlog::default();
+        }
+        let ages = || state.working.values().map(Instant::elapsed);
+        Backlog {
+            depth: state.queued.len(),
+            unfinished: ages().sum(),
+            longest: ages().max().unwrap_or_default(),
+        }
+    }
 }
 
 impl<T: Ord + Clone> Default for WorkQueue<T> {
@@ -52,15 +70,28 @@ impl<T: Ord + Clone> WorkQueue<T> {
     pub fn new() -> Self {
         let state = State {
             ready: VecDeque::new(),
-            queued: BTreeSet::new(),
-            working: BTreeSet::new(),
+            queued: BTreeMap::new(),
+            working: BTreeMap::new(),
             again: BTreeSet::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
             failures: BTreeMap::new(),
             closed: false,
+            metrics: None,
         };
         Self { shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }) }
+    }
+
+    /// Reports the queue in the `workqueue_*` metrics of a component.
+    pub fn report_as(&self, component: Component, name: &str)
+    where
+        T: Send + 'static,
+    {
+        let shared: Arc<dyn Queue> = self.shared.clone();
+        let metrics = component.register_queue(name, Arc::downgrade(&shared));
+        let mut state = self.state();
+        metrics.adds.add(state.queued.len() as u64);
+        state.metrics = Some(metrics);
     }
 
     fn state(&self) -> MutexGuard<'_, State<T>> {
@@ -86,6 +117,9 @@ impl<T: Ord + Clone> WorkQueue<T> {
     pub fn add_rate_limited(&self, key: T) {
         let delay = {
             let mut state = self.state();
+            if let Some(metrics) = state.metrics {
+                metrics.retries.inc();
+            }
             let failures = state.failures.entry(key.clone()).or_default();
             let delay = retry::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(*failures);
             *failures += 1;
@@ -146,7 +180,9 @@ impl<T: Ord + Clone> WorkQueue<T> {
     /// Finishes processing a key, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &T) {
         let mut state = self.state();
-        state.working.remove(key);
+        if let (Some(started), Some(metrics)) = (state.working.remove(key), state.metrics) {
+            metrics.work_duration.observe_duration(started.elapsed());
+        }
         if let Some(key) = state.again.take(key) {
             state.ready.push_back(key);
             drop(state);
@@ -167,10 +203,14 @@ impl<T: Ord + Clone> State<T> {
         if let Some(due) = self.due.remove(&key) {
             self.delayed.remove(&(due, key.clone()));
         }
-        if !self.queued.insert(key.clone()) {
+        if self.queued.contains_key(&key) {
             return;
         }
-        if self.working.contains(&key) {
+        self.queued.insert(key.clone(), Instant::now());
+        if let Some(metrics) = self.metrics {
+            metrics.adds.inc();
+        }
+        if self.working.contains_key(&key) {
             self.again.insert(key);
         } else {
             self.ready.push_back(key);
@@ -178,7 +218,7 @@ impl<T: Ord + Clone> State<T> {
     }
 
     fn delay(&mut self, key: T, due: Instant) {
-        if self.queued.contains(&key) {
+        if self.queued.contains_key(&key) {
             return;
         }
         match self.due.get(&key) {
@@ -201,8 +241,11 @@ impl<T: Ord + Clone> State<T> {
 
     fn take(&mut self) -> Option<T> {
         let key = self.ready.pop_front()?;
-        self.queued.remove(&key);
-        self.working.insert(key.clone());
+        let now = Instant::now();
+        if let (Some(added), Some(metrics)) = (self.queued.remove(&key), self.metrics) {
+            metrics.queue_duration.observe_duration(now - added);
+        }
+        self.working.insert(key.clone(), now);
         Some(key)
     }
 }
@@ -210,6 +253,37 @@ impl<T: Ord + Clone> State<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn metrics_follow_the_keys() {
+        let queue = WorkQueue::new();
+        queue.add("a");
+        queue.report_as(Component::ControllerManager, "test");
+        ["a", "b", "c"].into_iter().for_each(|key| queue.add(key));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert_eq!((queue.get().await, queue.get().await), (Some("a"), Some("b")));
+        tokio::time::advance(Duration::from_secs(3)).await;
+        queue.add_rate_limited("a");
+        queue.done(&"a");
+        let page = || Component::ControllerManager.page("").text();
+        for (name, value) in [
+            ("adds_total", 3),
+            ("depth", 1),
+            ("retries_total", 1),
+            ("queue_duration_seconds_sum", 4),
+            ("work_duration_seconds_sum", 3),
+            ("unfinished_work_seconds", 3),
+            ("longest_running_processor_seconds", 3),
+        ] {
+            assert!(
+                page().contains(&format!("workqueue_{name}{{name=\"test\"}} {value}\n")),
+                "{name}: {}",
+                page()
+            );
+        }
+        drop(queue);
+        assert!(!page().contains("workqueue_depth{name=\"test\"}"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_queued_once_and_comes_again_if_added_while_worked_on() {

@@ -15,19 +15,24 @@
 //! for the code that records them, so they cannot affect a simulation. Values that are cheaper to read at each scrape, or whose
 //! series come and go, are written to a [`Page`] by a [`Collector`].
 
+pub mod certificates;
+mod component;
 mod family;
 mod page;
 mod process;
 mod registry;
 mod series;
+mod workqueue;
 
+pub use component::{Component, write_build_info};
 pub use family::{
     Counter, CounterSeries, DEFAULT_BUCKETS, Gauge, GaugeGuard, GaugeSeries, Histogram, HistogramSeries,
     exponential_buckets,
 };
 pub use page::{CONTENT_TYPE, Kind, Page};
 pub use registry::{
-    API_SERVER, CLOUD_CONTROLLER_MANAGER, CONTROLLER_MANAGER, Collector, KUBE_PROXY, KUBELET, Registry,
-    SCHEDULER,
+    API_SERVER, CLOUD_CONTROLLER_MANAGER, CONTROLLER_MANAGER, Collector, KUBE_PROXY, KUBELET, POD_RESOURCES,
+    Registry, SCHEDULER,
 };
 pub use series::MAX_SERIES;
+pub use workqueue::{Backlog, Queue, QueueMetrics};

@@ -26,6 +26,15 @@ pub struct Page {
 }
 
 impl Page {
+    /// A page that continues a family of an earlier page.
+    pub(crate) fn continuing(family: &'static str) -> Self {
+        Self { text: String::new(), family }
+    }
+
+    pub(crate) fn append(&mut self, other: Page) {
+        self.text.push_str(&other.text);
+    }
+
     /// Starts a family. Samples belong to the family that was started last.
     pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) -> &mut Self {
         let kind = match kind {

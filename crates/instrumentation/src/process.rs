@@ -8,7 +8,8 @@ use crate::page::{Kind, Page};
 /// The unit of times in `/proc`, which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(crate) fn write(page: &mut Page) {
+/// Writes the families whose names start with `prefix`.
+pub(crate) fn write(page: &mut Page, prefix: &str) {
     // The kernel's boot time moves when the clock is set, which would look like a restart.
     static BOOT_TIME: OnceLock<Option<f64>> = OnceLock::new();
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
@@ -28,7 +29,7 @@ pub(crate) fn write(page: &mut Page) {
         ("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", started),
         ("process_virtual_memory_bytes", "Virtual memory size in bytes.", bytes("VmSize:")),
     ] {
-        if let Some(value) = value {
+        if let Some(value) = value.filter(|_| name.starts_with(prefix)) {
             let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
             page.family(name, kind, help).add(&[], value, None);
         }
@@ -60,7 +61,7 @@ mod tests {
     #[test]
     fn every_value_of_this_process_is_found() {
         let mut page = Page::default();
-        write(&mut page);
+        write(&mut page, "");
         assert_eq!(page.text().lines().filter(|line| line.starts_with("process_")).count(), 6);
     }
 }

@@ -18,6 +18,8 @@ pub static CLOUD_CONTROLLER_MANAGER: Registry = Registry::new();
 pub static KUBELET: Registry = Registry::new();
 /// The metrics of kube-proxy.
 pub static KUBE_PROXY: Registry = Registry::new();
+/// The scheduler's `/metrics/resources`.
+pub static POD_RESOURCES: Registry = Registry::new();
 
 /// A source of values that are read at each scrape.
 pub trait Collector: Send + Sync {
@@ -53,13 +55,34 @@ impl Registry {
 
     /// The current values, with those of the process. The caller may add further families.
     pub fn page(&self) -> Page {
+        let mut page = self.page_without_process();
+        process::write(&mut page, "");
+        page
+    }
+
+    /// The current values, for an endpoint that is scraped in addition to `/metrics`.
+    pub fn page_without_process(&self) -> Page {
         let mut page = Page::default();
         let families = lock(&self.families).clone();
-        families.iter().for_each(|family| family.write(&mut page));
-        let collectors = lock(&self.collectors).clone();
-        collectors.iter().filter_map(Weak::upgrade).for_each(|collector| collector.collect(&mut page));
-        process::write(&mut page);
+        families.into_iter().flat_map(Family::chunks).for_each(|chunk| page.append(chunk));
+        self.collect(&mut page);
         page
+    }
+
+    /// Like [`Registry::page`], in chunks that are written as they are read, so that a slow client holds little memory.
+    pub fn chunks(&'static self) -> impl Iterator<Item = Page> + Send {
+        let families = lock(&self.families).clone();
+        families.into_iter().flat_map(Family::chunks).chain(std::iter::once_with(move || {
+            let mut page = Page::default();
+            self.collect(&mut page);
+            process::write(&mut page, "");
+            page
+        }))
+    }
+
+    fn collect(&self, page: &mut Page) {
+        let collectors = lock(&self.collectors).clone();
+        collectors.iter().filter_map(Weak::upgrade).for_each(|collector| collector.collect(page));
     }
 }
 

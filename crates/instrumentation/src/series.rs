@@ -9,6 +9,8 @@ use crate::page::{Kind, Page};
 pub const MAX_SERIES: usize = 4096;
 /// Longer label values are recorded like those beyond [`MAX_SERIES`].
 const MAX_LABEL_BYTES: usize = 320;
+/// How many series are written at a time.
+const SERIES_PER_CHUNK: usize = 8;
 /// Ends each label value in a key. It cannot occur in UTF-8.
 const TERMINATOR: u8 = 0xff;
 
@@ -94,8 +96,20 @@ impl Family {
         })
     }
 
-    /// Writes all series, with labels sorted by name as Go's client sorts them.
-    pub fn write(&self, page: &mut Page) {
+    /// The family as text, a few series at a time.
+    pub fn chunks(&'static self) -> impl Iterator<Item = Page> + Send {
+        let all = self.sorted();
+        (0..all.len()).step_by(SERIES_PER_CHUNK).map(move |start| {
+            let mut page = Page::continuing(self.name);
+            if start == 0 {
+                page.family(self.name, self.kind, self.help);
+            }
+            all[start..].iter().take(SERIES_PER_CHUNK).for_each(|series| self.write(series, &mut page));
+            page
+        })
+    }
+
+    fn sorted(&self) -> Vec<&Series> {
         let mut all: Vec<&Series> =
             [&self.root, &self.overflow].into_iter().filter_map(|slot| Some(&**slot.get()?)).collect();
         let mut visited = 0;
@@ -104,23 +118,25 @@ impl Family {
             visited += 1;
         }
         all.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        page.family(self.name, self.kind, self.help);
-        for series in all {
-            let values = series.key.split(|byte| *byte == TERMINATOR);
-            let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
-            let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
-            labels.sort_unstable();
-            let first = series.cells[0].load(Ordering::Relaxed);
-            match self.kind {
-                Kind::Counter => page.add(&labels, first as f64, None),
-                Kind::Gauge => page.add(&labels, f64::from_bits(first), None),
-                Kind::Histogram => {
-                    let counts: Vec<u64> =
-                        series.cells[1..].iter().map(|cell| cell.load(Ordering::Relaxed)).collect();
-                    page.add_histogram(&labels, self.buckets, &counts, f64::from_bits(first))
-                }
-            };
-        }
+        all
+    }
+
+    /// Writes a series, with labels sorted by name as Go's client sorts them.
+    fn write(&self, series: &Series, page: &mut Page) {
+        let values = series.key.split(|byte| *byte == TERMINATOR);
+        let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
+        let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
+        labels.sort_unstable();
+        let first = series.cells[0].load(Ordering::Relaxed);
+        match self.kind {
+            Kind::Counter => page.add(&labels, first as f64, None),
+            Kind::Gauge => page.add(&labels, f64::from_bits(first), None),
+            Kind::Histogram => {
+                let counts: Vec<u64> =
+                    series.cells[1..].iter().map(|cell| cell.load(Ordering::Relaxed)).collect();
+                page.add_histogram(&labels, self.buckets, &counts, f64::from_bits(first))
+            }
+        };
     }
 }
 

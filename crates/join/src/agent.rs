@@ -13,6 +13,7 @@ use component::Api;
 use component::identity::Identity;
 use component::kubeconfig::Endpoint;
 use component::options::{BaseContext, refuse_url_credentials};
+use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
@@ -162,7 +163,7 @@ pub async fn join(
     };
     let identity = pair.identity()?;
     let known = KnownServers::load(&node.data_dir);
-    let client = connect(server, authority.as_bytes(), &known, identity.clone())?;
+    let client = connect(server, authority.as_bytes(), &known, identity.clone(), Component::Kubelet)?;
     let network_path = directory.join("network.pem");
     let network_pair = match CertificatePair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
         Some(pair) => pair,
@@ -175,7 +176,8 @@ pub async fn join(
         }
     };
     let network_identity = network_pair.identity()?;
-    let network = connect(server, authority.as_bytes(), &known, network_identity.clone())?;
+    let network =
+        connect(server, authority.as_bytes(), &known, network_identity.clone(), Component::KubeProxy)?;
     let servers = known.start(base.context(network.clone()));
     let serving_path = directory.join("kubelet-serving.pem");
     let serving = Arc::new(Identity::default());
@@ -219,8 +221,13 @@ fn connect(
     authority: &[u8],
     known: &KnownServers,
     identity: Arc<Identity>,
+    component: Component,
 ) -> Result<kube::Client> {
-    let endpoint = Endpoint { failover: Some(known.failover.clone()), ..Endpoint::new(server, authority) };
+    let endpoint = Endpoint {
+        failover: Some(known.failover.clone()),
+        component: Some(component),
+        ..Endpoint::new(server, authority)
+    };
     component::connect::endpoint_with_identity(&endpoint, identity).context("--server")
 }
 
@@ -230,7 +237,7 @@ pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
         std::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
-    connect(server, &authority, &KnownServers::load(data_dir), pair.identity()?)
+    connect(server, &authority, &KnownServers::load(data_dir), pair.identity()?, Component::Kubelet)
 }
 
 /// The error of a node that has neither a certificate nor a token.

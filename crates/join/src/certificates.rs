@@ -7,12 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use component::Api;
 use component::Context;
 use component::identity::Identity;
 use controllers::certificates::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK};
 use futures::TryStreamExt as _;
+use instrumentation::certificates::{CLIENT_RENEW_ERRORS, SERVER_RENEW_ERRORS};
+use instrumentation::{Collector, KUBELET, Kind, Page};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
@@ -207,6 +210,9 @@ pub struct CertificateRotator {
 impl CertificateRotator {
     /// Requests the first certificate if there is none, and renews it when it is due, until shutdown.
     pub async fn rotate(self, context: Context) {
+        let (purpose, path, clock) = (self.purpose.clone(), self.path.clone(), context.clock.clone());
+        let expiry: Arc<dyn Collector> = Arc::new(Expiry { purpose, path, clock });
+        KUBELET.add_collector(Arc::downgrade(&expiry));
         let shutdown = context.shutdown.clone();
         shutdown.run_until_cancelled(self.forever(&context)).await;
     }
@@ -224,6 +230,11 @@ impl CertificateRotator {
                 Ok(()) if self.lacks_addresses() => backoff.wait().await,
                 Ok(()) => backoff.reset(),
                 Err(error) => {
+                    match self.purpose {
+                        Purpose::Client => CLIENT_RENEW_ERRORS.with([]).inc(),
+                        Purpose::Serving(..) => SERVER_RENEW_ERRORS.with([]).inc(),
+                        Purpose::Network => {}
+                    }
                     tracing::warn!(
                         purpose = self.word(),
                         error = format!("{error:#}"),
@@ -324,6 +335,27 @@ impl CertificateRotator {
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
         tracing::info!(purpose = self.word(), "rotated a certificate");
         Ok(())
+    }
+}
+
+/// Reports the time until one of the kubelet's certificates expires.
+struct Expiry {
+    purpose: Purpose,
+    path: PathBuf,
+    clock: Clock,
+}
+
+impl Collector for Expiry {
+    fn collect(&self, page: &mut Page) {
+        let name = match self.purpose {
+            Purpose::Client => "kubelet_certificate_manager_client_ttl_seconds",
+            Purpose::Serving(..) => "kubelet_certificate_manager_server_ttl_seconds",
+            Purpose::Network => return,
+        };
+        let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
+        let left = validity.map(|(_, ends)| (ends.as_second() - self.clock.now().as_second()) as f64);
+        let help = "[ALPHA] Seconds until the certificate expires, or +Inf if there is no valid one.";
+        page.family(name, Kind::Gauge, help).add(&[], left.unwrap_or(f64::INFINITY), None);
     }
 }
 

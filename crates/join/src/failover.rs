@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use component::connect::from_kubeconfig_with_failover;
+use component::connect::for_component;
 use component::failover::Failover;
 use component::informer::{Informer, Selection};
 use component::options::BaseContext;
 use component::{Api, Context};
 use data_dir::layout::AgentFiles;
+use instrumentation::Component;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::{Notify, watch};
 
@@ -105,8 +106,12 @@ impl KnownServers {
 /// The kubelet's and kube-proxy's clients for the agent of a server. They outlast that server if there are others.
 pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Client, kube::Client)> {
     let (files, servers) = (AgentFiles::below(data_dir), KnownServers::load(data_dir));
-    let connect = |path: &Path| from_kubeconfig_with_failover(path, Some(servers.failover.clone()));
-    let (kubelet, proxy) = (connect(&files.kubelet_kubeconfig)?, connect(&files.proxy_kubeconfig)?);
+    let connect =
+        |path: &Path, component| for_component(path, Some(component), Some(servers.failover.clone()));
+    let (kubelet, proxy) = (
+        connect(&files.kubelet_kubeconfig, Component::Kubelet)?,
+        connect(&files.proxy_kubeconfig, Component::KubeProxy)?,
+    );
     servers.start(base.context(proxy.clone()));
     Ok((kubelet, proxy))
 }

@@ -91,6 +91,7 @@ pub async fn bootstrap(
     };
     let client_identity =
         Identity::from_files(&path, &path).context("cannot load the kubelet's client certificate")?;
+    let endpoint = Endpoint { component: Some(instrumentation::Component::Kubelet), ..endpoint };
     let client = component::connect::endpoint_with_identity(&endpoint, client_identity.clone())
         .context("--kubeconfig")?;
     let (directory, node) = (directory.to_owned(), node.to_owned());

@@ -289,6 +289,7 @@ impl ServerConfig {
             (self.components.scheduler.clone(), context(gate::scheduler()));
         let (id, run) =
             (identity(&scheduler, elect)?, move |context| scheduler::run(context, settings.clone()));
+        let embedded = embedded.with_default_listener(scheduler::options::PORT, self.directory.join(CA));
         components.spawn(embedded.run(scheduler, scheduler::options::NAME, id, run));
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
@@ -299,6 +300,7 @@ impl ServerConfig {
             // A new leader reads the assigned addresses from the Services.
             let config = cloud::Config { controllers, ..cloud::Config::new(addresses) };
             let (id, run) = (identity(&context, elect)?, move |context| cloud::run(context, config.clone()));
+            let embedded = embedded.with_default_listener(cloud::options::PORT, self.directory.join(CA));
             components.spawn(embedded.run(context, cloud::options::NAME, id, run));
         }
         let controllers = context(gate::controller_manager());
@@ -322,6 +324,7 @@ impl ServerConfig {
         };
         let (id, run) =
             (identity(&controllers, elect)?, move |context| controllers::run(context, config.clone()));
+        let embedded = embedded.with_default_listener(controllers::options::PORT, self.directory.join(CA));
         components.spawn(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())
     }

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use instrumentation::Component;
 use kube::client::middleware::AuthLayer;
 use kube::client::{AuthError, Body, ConfigExt as _};
 use rustls::client::WantsClientCert;
@@ -23,6 +24,7 @@ use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
@@ -66,12 +68,14 @@ pub enum ConnectError {
 /// When the kubeconfig or a file that it names changes, later requests use new connections with the new credentials.
 /// Running requests, watches included, finish on the old ones.
 pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
-    from_kubeconfig_with_failover(path, None)
+    for_component(path, None, None)
 }
 
-/// Like [`from_kubeconfig`], and uses the servers of `failover` while the kubeconfig's is unavailable.
-pub fn from_kubeconfig_with_failover(
+/// Like [`from_kubeconfig`]. Requests count in the metrics of `component`, and go to the servers of `failover` while the
+/// kubeconfig's is unavailable.
+pub fn for_component(
     path: &Path,
+    component: Option<Component>,
     failover: Option<Arc<Failover>>,
 ) -> Result<kube::Client, ConnectError> {
     let file = path.to_owned();
@@ -84,7 +88,8 @@ pub fn from_kubeconfig_with_failover(
         for field in ignored {
             tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
         }
-        let sender = sender(&Endpoint { failover: failover.clone(), ..endpoint.clone() }, credentials);
+        let sender =
+            sender(&Endpoint { failover: failover.clone(), component, ..endpoint.clone() }, credentials);
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
     let sender = match path.is_file() {
@@ -300,6 +305,7 @@ pub async fn dedicated(
 pub(crate) struct ConnectionPool {
     http: HttpClient<Connector, Body>,
     authority: Option<Authority>,
+    component: Option<Component>,
 }
 
 impl ConnectionPool {
@@ -334,17 +340,28 @@ impl ConnectionPool {
                 name,
                 failover: endpoint.failover.clone(),
             });
-        Ok(Self { http, authority: server.authority().cloned() })
+        Ok(Self { http, authority: server.authority().cloned(), component: endpoint.component })
     }
 
     fn send(&self, mut request: Request<Body>) -> ResponseFuture {
-        let Self { http, authority } = self.clone();
+        let Self { http, authority, component } = self.clone();
         Box::pin(async move {
             let mut parts = request.uri().clone().into_parts();
             parts.scheme = Some(Scheme::HTTPS);
-            parts.authority = authority;
+            parts.authority = authority.clone();
             *request.uri_mut() = Uri::from_parts(parts)?;
-            Ok(throttling::send_with_retries(request, |request| http.request(request)).await?)
+            let host = authority.as_ref().map_or("", Authority::as_str);
+            let attempt = |request: Request<Body>| {
+                let (method, started) = (request.method().clone(), Instant::now());
+                http.request(request).inspect(move |response| {
+                    let status = response.as_ref().ok().map(Response::status);
+                    if let Some(component) = component {
+                        let code = status.as_ref().map(StatusCode::as_str);
+                        component.record_request(host, method.as_str(), code, started.elapsed());
+                    }
+                })
+            };
+            Ok(throttling::send_with_retries(request, attempt).await?)
         })
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
+use instrumentation::Component;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -36,6 +37,12 @@ impl BaseContext {
     /// The context of a component that runs as the user of `--kubeconfig`.
     pub fn connect(&self, kubeconfig: &Path) -> Result<Context> {
         Ok(self.context(crate::connect::from_kubeconfig(kubeconfig).context("--kubeconfig")?))
+    }
+
+    /// Like [`BaseContext::connect`], and counts requests in the metrics of `component`.
+    pub fn connect_as(&self, component: Component, kubeconfig: &Path) -> Result<Context> {
+        let client = crate::connect::for_component(kubeconfig, Some(component), None);
+        Ok(self.context(client.context("--kubeconfig")?))
     }
 
     /// The context of a component with this client.

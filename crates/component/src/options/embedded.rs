@@ -1,17 +1,22 @@
 //! Runs the scheduler or a controller manager inside `skiff server`, with the serving and election flags of its `--kube-*-arg`.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
 use clap::Args;
 use field_support::flags::Program;
+use retry::Backoff;
 
 use super::leader_election::LeaderElection;
 use super::log_filter::extend_log_filter;
 use super::secure_serving::SecureServing;
 use crate::Context;
 use crate::lease::{Timing, run_while_leading_with};
+
+/// Between attempts to open a default port that is in use.
+const LISTEN_BACKOFF: Backoff = Backoff::from_millis(500, 60_000);
 
 #[derive(Args)]
 struct EmbeddedFlags<T: Args> {
@@ -37,6 +42,8 @@ pub fn parse_args<T: Args>(program: &Program, args: &[String]) -> Result<T> {
 #[derive(Clone, Debug, Default)]
 pub struct Embedded {
     serving: Option<(SecureServing, u16)>,
+    /// No flag requested the listener, so a failure to open it is not fatal.
+    is_optional: bool,
     timing: Timing,
 }
 
@@ -63,7 +70,23 @@ impl Embedded {
         if port.is_some() {
             serving.tls(program.name)?;
         }
-        Ok((own, Embedded { serving: port.map(|port| (serving, port)), timing: election.timing()? }))
+        Ok((
+            own,
+            Embedded {
+                serving: port.map(|port| (serving, port)),
+                is_optional: false,
+                timing: election.timing()?,
+            },
+        ))
+    }
+
+    /// Listens on `port` of loopback unless flags say otherwise, and by default accepts the certificates of `client_ca`.
+    #[must_use]
+    pub fn with_default_listener(mut self, port: u16, client_ca: PathBuf) -> Self {
+        self.is_optional = self.serving.is_none();
+        let (serving, _) = self.serving.get_or_insert_with(|| (SecureServing::on_loopback(), port));
+        serving.client_ca_file.get_or_insert(client_ca);
+        self
     }
 
     /// Runs the component until shutdown. With an `identity` it runs whenever this server holds the Lease `name`: losing the
@@ -76,9 +99,7 @@ impl Embedded {
         component: impl Fn(Context) -> F,
     ) -> Result<()> {
         let leading = Arc::new(AtomicBool::new(false));
-        if let Some((serving, port)) = &self.serving {
-            serving.start(*port, &context, name, leading.clone()).await?;
-        }
+        self.listen(&context, name, &leading).await?;
         let component = move |context| {
             let (running, leading) = (component(context), leading.clone());
             async move {
@@ -98,6 +119,26 @@ impl Embedded {
         }
         context.tasks.close();
         context.tasks.wait().await;
+        Ok(())
+    }
+
+    /// Opens the listener. An optional one that fails is retried in the background.
+    async fn listen(&self, context: &Context, name: &'static str, leading: &Arc<AtomicBool>) -> Result<()> {
+        let Some((serving, port)) = self.serving.clone() else { return Ok(()) };
+        let error = match serving.start(port, context, name, leading.clone()).await {
+            Err(error) if self.is_optional => format!("{error:#}"),
+            outcome => return outcome,
+        };
+        tracing::warn!(component = name, error, "health checks and metrics are not served; retrying");
+        let (own, leading) = (context.clone(), leading.clone());
+        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
+            let mut backoff = LISTEN_BACKOFF;
+            backoff.wait().await;
+            while serving.start(port, &own, name, leading.clone()).await.is_err() {
+                backoff.wait().await;
+            }
+            tracing::info!(component = name, port, "serving health checks and metrics");
+        }));
         Ok(())
     }
 }

@@ -7,16 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use prometheus_client::encoding::prometheus_text::encode;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use instrumentation::{Component, Kind, Page};
 use transport::tls::TlsOptions;
 
 use super::values::read;
 use crate::Context;
 use crate::clients::Clients;
-use crate::health::{Metrics, Secured, Server, Tls};
+use crate::health::{HEALTH_PATHS, Metrics, Secured, Server, Tls};
 use crate::reload::Reloading;
 
 /// The secure serving flags, except `--secure-port`, whose default differs by component.
@@ -61,6 +58,24 @@ pub struct SecureServing {
 }
 
 impl SecureServing {
+    /// The defaults inside `skiff server`, which serves only on loopback.
+    pub(super) fn on_loopback() -> Self {
+        Self {
+            bind_address: Ipv4Addr::LOCALHOST.into(),
+            tls_cert_file: None,
+            tls_private_key_file: None,
+            tls_min_version: None,
+            tls_cipher_suites: Vec::new(),
+            disable_http2_serving: false,
+            authorization_always_allow_paths: HEALTH_PATHS.map(str::to_owned).into(),
+            client_ca_file: None,
+            requestheader_client_ca_file: None,
+            requestheader_allowed_names: Vec::new(),
+            authentication_kubeconfig: None,
+            authorization_kubeconfig: None,
+        }
+    }
+
     /// Serves on `port` until shutdown; on port 0 nothing is served.
     pub async fn start(
         &self,
@@ -81,8 +96,17 @@ impl SecureServing {
         let flags = self.clone();
         let tls = Reloading::from_files(files.into_iter().flatten().cloned(), move || flags.tls(name))?;
         let server = Server::bind(SocketAddr::new(self.bind_address, port), Some(tls)).await?;
-        let server = server.with_public_paths(self.authorization_always_allow_paths.clone());
-        let metrics: Metrics = Arc::new(move || leader_metrics(name, leading.load(Ordering::Relaxed)));
+        let component = match name {
+            "kube-scheduler" => Component::Scheduler,
+            "cloud-controller-manager" => Component::CloudControllerManager,
+            _ => Component::ControllerManager,
+        };
+        let server =
+            server.with_public_paths(self.authorization_always_allow_paths.clone()).with_component(component);
+        let metrics: Metrics = Arc::new(move || {
+            component.page(api_machinery::VERSION).text()
+                + &leader_metrics(name, leading.load(Ordering::Relaxed))
+        });
         server.start(&self.reviewer(context)?, Some(metrics));
         Ok(())
     }
@@ -131,14 +155,11 @@ fn own_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
 }
 
 fn leader_metrics(name: &'static str, is_leader: bool) -> String {
-    let status = Family::<[(&str, &str); 1], Gauge>::default();
-    status.get_or_create(&[("name", name)]).set(is_leader.into());
-    let help = "Gauge of if the reporting system is master of the relevant lease, 0 indicates backup, 1 indicates master. \
-        'name' is the string used to identify the lease";
-    let (mut registry, mut text) = (Registry::default(), String::new());
-    registry.register("leader_election_master_status", help, status);
-    encode(&mut text, &registry).expect("writing to a string");
-    text
+    let help = "[ALPHA] 1 on the leader and 0 on a standby; `name` is used to identify the lease.";
+    let mut page = Page::default();
+    let family = page.family("leader_election_master_status", Kind::Gauge, help);
+    family.add(&[("name", name)], f64::from(u8::from(is_leader)), None);
+    page.text()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use component::kubeconfig::Kubeconfig;
 use component::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
 use component::service_account::Accounts;
 use controllers::options::KubeControllerManagerFlags;
+use instrumentation::Component;
 use scheduler::options::KubeSchedulerFlags;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,7 @@ pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationTok
     let kubeconfig = file.client_connection.kubeconfig.as_ref().or(flags.kubeconfig.as_ref());
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
-    let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect_as(Component::Scheduler, kubeconfig)?;
     let election = file.election(flags.election)?;
     let settings = flags.settings.apply(file.settings().context("--config")?);
     let run = |context| scheduler::run(context, settings);
@@ -34,7 +35,7 @@ pub async fn kube_controller_manager(
     flags: KubeControllerManagerFlags,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect_as(Component::ControllerManager, &flags.kubeconfig)?;
     let mut config = flags.config()?;
     let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?.endpoint;
     let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
@@ -61,7 +62,8 @@ pub async fn cloud_controller_manager(
     flags: CloudControllerManagerFlags,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context =
+        BaseContext::new(&shutdown).connect_as(Component::CloudControllerManager, &flags.kubeconfig)?;
     let config = flags.config(&context)?;
     let run = |context| cloud::run(context, config);
     serve_and_lead(&context, cloud::options::NAME, (&flags.serving, flags.secure_port), &flags.election, run)

@@ -7,6 +7,7 @@ use component::Context;
 use component::health::Server;
 use component::identity::Identity;
 use component::options::BaseContext;
+use instrumentation::Component;
 use join::tls_bootstrap::bootstrap;
 use kubelet::options::{KubeletConfiguration, KubeletFlags, node_name};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     };
     let config = wired(flags.merged(&file, serving)?);
     if let Some(address) = flags.health(&file) {
-        Server::bind(address, None).await?.start(&context, None);
+        Server::bind(address, None).await?.with_component(Component::Kubelet).start(&context, None);
     }
     let outcome = kubelet::run(context.clone(), config).await.context("kubelet");
     shutdown.cancel();
@@ -47,7 +48,7 @@ async fn connect(
         if file.server_tls_bootstrap || file.rotate_certificates == Some(true) {
             bail!("serverTLSBootstrap and rotateCertificates need --bootstrap-kubeconfig");
         }
-        return Ok(Some((base.connect(&flags.kubeconfig)?, None)));
+        return Ok(Some((base.connect_as(Component::Kubelet, &flags.kubeconfig)?, None)));
     };
     let name = node_name(flags.hostname_override.as_deref())?;
     let Some(node) = bootstrap(from, &flags.kubeconfig, &flags.cert_dir, &name, base).await? else {

@@ -270,8 +270,8 @@ mod tests {
             ("adds_total", 3),
             ("depth", 1),
             ("retries_total", 1),
-            ("queue_duration_seconds_sum", 4),
-            ("work_duration_seconds_sum", 3),
+            ("queue_duration_seconds_count", 2),
+            ("work_duration_seconds_count", 1),
             ("unfinished_work_seconds", 3),
             ("longest_running_processor_seconds", 3),
         ] {
@@ -281,6 +281,8 @@ mod tests {
                 page()
             );
         }
+        assert!(page().contains("workqueue_queue_duration_seconds_sum{name=\"test\"} 4"));
+        assert!(page().contains("workqueue_work_duration_seconds_sum{name=\"test\"} 3"));
         drop(queue);
         assert!(!page().contains("workqueue_depth{name=\"test\"}"));
     }

@@ -1,12 +1,14 @@
 //! Counters, gauges and histograms with `N` labels.
 
 use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
+
+use prometheus_client::metrics::{counter, gauge, histogram};
 
 use crate::page::Kind;
 use crate::registry::Registry;
-use crate::series::Family;
+use crate::series::{Family, Value};
 
 /// The default buckets of Prometheus clients, in seconds.
 pub const DEFAULT_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -33,9 +35,9 @@ impl Registered {
         Self { family, registry, once: Once::new() }
     }
 
-    fn cells(&'static self, values: &[&str]) -> &'static [AtomicU64] {
+    fn value(&'static self, values: &[&str]) -> &'static Value {
         self.once.call_once(|| self.registry.add_family(&self.family));
-        self.family.cells(values)
+        self.family.value(values)
     }
 }
 
@@ -55,13 +57,14 @@ impl<const N: usize> Counter<N> {
 
     /// The series with these label values. It starts at zero.
     pub fn with(&'static self, values: [&str; N]) -> CounterSeries {
-        CounterSeries(&self.0.cells(&values)[0])
+        let Value::Counter(counter) = self.0.value(&values) else { unreachable!("the family has counters") };
+        CounterSeries(counter)
     }
 }
 
 /// One series of a [`Counter`].
 #[derive(Clone, Copy, Debug)]
-pub struct CounterSeries(&'static AtomicU64);
+pub struct CounterSeries(&'static counter::Counter);
 
 impl CounterSeries {
     /// Adds one.
@@ -71,7 +74,7 @@ impl CounterSeries {
 
     /// Adds `count`.
     pub fn add(self, count: u64) {
-        self.0.fetch_add(count, Ordering::Relaxed);
+        self.0.inc_by(count);
     }
 }
 
@@ -91,23 +94,24 @@ impl<const N: usize> Gauge<N> {
 
     /// The series with these label values. It starts at zero.
     pub fn with(&'static self, values: [&str; N]) -> GaugeSeries {
-        GaugeSeries(&self.0.cells(&values)[0])
+        let Value::Gauge(gauge) = self.0.value(&values) else { unreachable!("the family has gauges") };
+        GaugeSeries(gauge)
     }
 }
 
 /// One series of a [`Gauge`].
 #[derive(Clone, Copy, Debug)]
-pub struct GaugeSeries(&'static AtomicU64);
+pub struct GaugeSeries(&'static gauge::Gauge<f64, AtomicU64>);
 
 impl GaugeSeries {
     /// Replaces the value.
     pub fn set(self, value: f64) {
-        self.0.store(value.to_bits(), Ordering::Relaxed);
+        self.0.set(value);
     }
 
     /// Adds `amount`, which may be negative.
     pub fn add(self, amount: f64) {
-        add_float(self.0, amount);
+        self.0.inc_by(amount);
     }
 
     /// Adds one until the guard is dropped.
@@ -145,39 +149,26 @@ impl<const N: usize> Histogram<N> {
 
     /// The series with these label values. It starts empty.
     pub fn with(&'static self, values: [&str; N]) -> HistogramSeries {
-        HistogramSeries { cells: self.0.cells(&values), buckets: self.0.family.buckets }
+        let Value::Histogram(histogram) = self.0.value(&values) else {
+            unreachable!("the family has histograms")
+        };
+        HistogramSeries(histogram)
     }
 }
 
 /// One series of a [`Histogram`].
 #[derive(Clone, Copy, Debug)]
-pub struct HistogramSeries {
-    cells: &'static [AtomicU64],
-    buckets: &'static [f64],
-}
+pub struct HistogramSeries(&'static histogram::Histogram);
 
 impl HistogramSeries {
     /// Records a value.
     pub fn observe(self, value: f64) {
-        let bucket = self.buckets.iter().take_while(|bound| value > **bound).count();
-        self.cells[bucket + 1].fetch_add(1, Ordering::Relaxed);
-        add_float(&self.cells[0], value);
+        self.0.observe(value);
     }
 
     /// Records a duration in seconds.
     pub fn observe_duration(self, duration: Duration) {
         self.observe(duration.as_secs_f64());
-    }
-}
-
-fn add_float(cell: &AtomicU64, amount: f64) {
-    let mut bits = cell.load(Ordering::Relaxed);
-    loop {
-        let sum = (f64::from_bits(bits) + amount).to_bits();
-        match cell.compare_exchange_weak(bits, sum, Ordering::Relaxed, Ordering::Relaxed) {
-            Ok(_) => return,
-            Err(current) => bits = current,
-        }
     }
 }
 

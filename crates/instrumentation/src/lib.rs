@@ -1,4 +1,4 @@
-//! Prometheus metrics of all components.
+//! Prometheus metrics of all components: a thin layer over `prometheus-client`, which holds the values and encodes them.
 //!
 //! A metric is a `static` next to the code that it measures, and names the [`Registry`] of the component that serves it:
 //!
@@ -11,7 +11,7 @@
 //! assert!(API_SERVER.page().text().contains("reloads_total{status=\"success\"} 1\n"));
 //! ```
 //!
-//! A series exists from the first call of `with`. After that, recording takes no lock and allocates nothing. Metrics are write-only
+//! A series exists from the first call of `with`. After that, recording allocates nothing. Metrics are write-only
 //! for the code that records them, so they cannot affect a simulation. Values that are cheaper to read at each scrape, or whose
 //! series come and go, are written to a [`Page`] by a [`Collector`].
 

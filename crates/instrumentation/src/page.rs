@@ -1,18 +1,28 @@
-//! The Prometheus text format.
-
-use std::fmt::{Arguments, Write};
+//! Pages in the Prometheus text format, encoded by `prometheus-client`.
+//!
+//! The crate writes no timestamps, which metrics-server requires; appends `_total` to every counter, which `kubelet_evictions`
+//! must not have; and encodes a family only as a whole. So counters are encoded as gauges, a few samples at a time, and the type
+//! and the timestamps are filled in here.
 
 use jiff::Timestamp;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 
 /// The `Content-Type` of a [`Page`].
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
+/// How many samples are kept before they are encoded.
+const BATCH_SAMPLES: usize = 64;
 
 /// The type of a metric family.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {
     /// A count that only increases.
     Counter,
     /// A value that goes up and down.
+    #[default]
     Gauge,
     /// Observations, counted in buckets.
     Histogram,
@@ -22,39 +32,55 @@ pub enum Kind {
 #[derive(Debug, Default)]
 pub struct Page {
     text: String,
-    family: &'static str,
+    batch: Batch,
+}
+
+/// Samples of one family that are not encoded yet.
+#[derive(Debug, Default)]
+struct Batch {
+    name: &'static str,
+    kind: Kind,
+    /// `None` once the family's header is written.
+    help: Option<String>,
+    samples: Vec<Sample>,
+}
+
+#[derive(Debug)]
+struct Sample {
+    labels: Vec<(String, String)>,
+    value: Value,
+    at: Option<Timestamp>,
+}
+
+#[derive(Debug)]
+enum Value {
+    Number(f64),
+    /// The sum, and the count of each bucket by its upper bound.
+    Buckets(f64, Vec<(f64, u64)>),
+    Histogram(Histogram),
 }
 
 impl Page {
     /// A page that continues a family of an earlier page.
-    pub(crate) fn continuing(family: &'static str) -> Self {
-        Self { text: String::new(), family }
+    pub(crate) fn continuing(name: &'static str, kind: Kind) -> Self {
+        Self { text: String::new(), batch: Batch { name, kind, ..Batch::default() } }
     }
 
     pub(crate) fn append(&mut self, other: Page) {
-        self.text.push_str(&other.text);
+        self.flush();
+        self.text.push_str(&other.text());
     }
 
     /// Starts a family. Samples belong to the family that was started last.
     pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) -> &mut Self {
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
-        };
-        self.family = name;
-        self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+        self.flush();
+        self.batch = Batch { name, kind, help: Some(help.to_owned()), samples: Vec::new() };
         self
     }
 
     /// Adds a sample, with the time at which it was taken unless that is now.
     pub fn add(&mut self, labels: &[(&str, &str)], value: f64, at: Option<Timestamp>) -> &mut Self {
-        self.sample("", labels, None, value);
-        if let Some(at) = at {
-            self.write(format_args!(" {}", at.as_millisecond()));
-        }
-        self.text.push('\n');
-        self
+        self.push(labels, Value::Number(value), at)
     }
 
     /// Adds a histogram's series. `counts` is not cumulative, and has a last entry for values above all `bounds`.
@@ -65,73 +91,74 @@ impl Page {
         counts: &[u64],
         sum: f64,
     ) -> &mut Self {
-        let mut total = 0;
-        for (bound, count) in bounds.iter().copied().chain([f64::INFINITY]).zip(counts) {
-            total += count;
-            self.sample("_bucket", labels, Some(bound), total as f64);
-            self.text.push('\n');
-        }
-        for (suffix, value) in [("_sum", sum), ("_count", total as f64)] {
-            self.sample(suffix, labels, None, value);
-            self.text.push('\n');
+        let buckets = bounds.iter().copied().chain([f64::INFINITY]).zip(counts.iter().copied());
+        self.push(labels, Value::Buckets(sum, buckets.collect()), None)
+    }
+
+    pub(crate) fn add_recorded(&mut self, labels: &[(&str, &str)], histogram: &Histogram) -> &mut Self {
+        self.push(labels, Value::Histogram(histogram.clone()), None)
+    }
+
+    /// The finished page.
+    pub fn text(mut self) -> String {
+        self.flush();
+        self.text
+    }
+
+    fn push(&mut self, labels: &[(&str, &str)], value: Value, at: Option<Timestamp>) -> &mut Self {
+        let labels = labels.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        self.batch.samples.push(Sample { labels, value, at });
+        if self.batch.samples.len() >= BATCH_SAMPLES {
+            self.flush();
         }
         self
     }
 
-    /// The finished page.
-    pub fn text(self) -> String {
-        self.text
-    }
-
-    fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], bound: Option<f64>, value: f64) {
-        self.text.extend([self.family, suffix]);
-        let mut separator = "{";
-        for (name, value) in labels {
-            self.text.extend([separator, *name, "=\""]);
-            self.escape(value);
-            self.text.push('"');
-            separator = ",";
+    fn flush(&mut self) {
+        let (name, kind) = (self.batch.name, self.batch.kind);
+        let batch = std::mem::replace(&mut self.batch, Batch { name, kind, ..Batch::default() });
+        let has_header = batch.help.is_some();
+        let times: Vec<_> = batch.samples.iter().map(|sample| sample.at).collect();
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(batch));
+        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+        let mut lines = text.split_terminator('\n');
+        if let (Some(help), Some(declared), true) = (lines.next(), lines.next(), has_header) {
+            let declared = match kind {
+                Kind::Counter => declared.replace(" gauge", " counter"),
+                Kind::Gauge | Kind::Histogram => declared.to_owned(),
+            };
+            self.text.extend([help, "\n", &declared, "\n"]);
         }
-        if let Some(bound) = bound {
-            self.text.extend([separator, "le=\""]);
-            self.bound(bound);
-            self.text.push('"');
+        for (line, time) in lines.zip(times.into_iter().chain(std::iter::repeat(None))) {
+            self.text.push_str(line);
+            self.text.extend(time.map(|time| format!(" {}", time.as_millisecond())));
+            self.text.push('\n');
         }
-        self.text.push_str(if labels.is_empty() && bound.is_none() { " " } else { "} " });
-        self.number(value);
     }
+}
 
-    fn escape(&mut self, value: &str) {
-        for character in value.chars() {
-            match character {
-                '\\' => self.text.push_str("\\\\"),
-                '"' => self.text.push_str("\\\""),
-                '\n' => self.text.push_str("\\n"),
-                _ => self.text.push(character),
+impl Collector for Batch {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let kind = if self.kind == Kind::Histogram { MetricType::Histogram } else { MetricType::Gauge };
+        let mut family =
+            encoder.encode_descriptor(self.name, self.help.as_deref().unwrap_or_default(), None, kind)?;
+        for Sample { labels, value, .. } in &self.samples {
+            let mut sample = family.encode_family(labels)?;
+            match value {
+                // Go writes whole numbers without a fraction.
+                Value::Number(value) if *value as i64 as f64 == *value => {
+                    sample.encode_gauge(&(*value as i64))?
+                }
+                Value::Number(value) => sample.encode_gauge(value)?,
+                Value::Buckets(sum, buckets) => {
+                    let count = buckets.iter().map(|(_, count)| count).sum();
+                    sample.encode_histogram::<NoLabelSet>(*sum, count, buckets, None)?;
+                }
+                Value::Histogram(histogram) => histogram.encode(sample)?,
             }
         }
-    }
-
-    /// Queries match `le` as text, so it is written as Go writes it: with an exponent below 1e-4 and from 1e6.
-    fn bound(&mut self, bound: f64) {
-        if bound.is_infinite() || bound == 0.0 || (1e-4..1e6).contains(&bound.abs()) {
-            return self.number(bound);
-        }
-        let text = format!("{bound:e}");
-        let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-        self.write(format_args!("{digits}e{:+03}", exponent.parse::<i32>().unwrap_or_default()));
-    }
-
-    fn number(&mut self, value: f64) {
-        if value.is_infinite() {
-            self.text.push_str(if value > 0.0 { "+Inf" } else { "-Inf" });
-        } else {
-            self.write(format_args!("{value}"));
-        }
-    }
-
-    fn write(&mut self, text: Arguments<'_>) {
-        self.text.write_fmt(text).expect("writing to a string cannot fail");
+        Ok(())
     }
 }
 
@@ -149,19 +176,16 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_written_as_go_writes_them() {
-        let bounds = crate::exponential_buckets::<10>(1e-8, 10.0);
-        for (bound, expected) in [
-            (bounds[0], "1e-08"),
-            (bounds[3], "9.999999999999999e-06"),
-            (bounds[5], "0.001"),
-            (0.0, "0"),
-            (604_800.0, "604800"),
-            (2_592_000.0, "2.592e+06"),
-        ] {
-            let mut page = Page::default();
-            page.bound(bound);
-            assert_eq!(page.text(), expected);
+    fn a_long_family_has_one_header_and_upstreams_bounds() {
+        let mut page = Page::default();
+        page.family("a", Kind::Histogram, "Help.");
+        let bounds = crate::exponential_buckets::<4>(1e-8, 10.0);
+        for number in 0..3 * BATCH_SAMPLES {
+            page.add_histogram(&[("b", &number.to_string())], &bounds, &[1, 0, 0, 2, 3], 0.5);
         }
+        let text = page.text();
+        assert_eq!((text.matches('#').count(), text.lines().count()), (2, 2 + 7 * 3 * BATCH_SAMPLES));
+        assert!(text.contains("a_bucket{b=\"70\",le=\"9.999999999999999e-06\"} 3\n"), "{text}");
+        assert!(text.contains("a_sum{b=\"70\"} 0.5\na_count{b=\"70\"} 6\n"), "{text}");
     }
 }

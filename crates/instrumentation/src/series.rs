@@ -1,7 +1,13 @@
 //! The series of one metric family, in a hash trie that only grows: lookups take no lock, and an unused family takes no memory.
+//!
+//! `prometheus-client`'s `Family` cannot be looked up by borrowed label values, takes a lock, and has no limit on its series.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 
 use crate::page::{Kind, Page};
 
@@ -19,9 +25,15 @@ type Slot = OnceLock<Box<Series>>;
 struct Series {
     hash: u64,
     key: Box<[u8]>,
-    /// A counter's value; a gauge's bits; or the bits of a histogram's sum, followed by the count of each bucket.
-    cells: Box<[AtomicU64]>,
+    value: Value,
     children: [Slot; 4],
+}
+
+/// The value of a series, of its family's kind.
+pub(crate) enum Value {
+    Counter(Counter),
+    Gauge(Gauge<f64, AtomicU64>),
+    Histogram(Histogram),
 }
 
 /// A metric's description and series.
@@ -30,7 +42,7 @@ pub(crate) struct Family {
     help: &'static str,
     kind: Kind,
     labels: &'static [&'static str],
-    pub buckets: &'static [f64],
+    buckets: &'static [f64],
     root: Slot,
     overflow: Slot,
     len: AtomicUsize,
@@ -55,8 +67,8 @@ impl Family {
         }
     }
 
-    /// The cells of the series with these label values, which is created if necessary.
-    pub fn cells(&self, values: &[&str]) -> &[AtomicU64] {
+    /// The value of the series with these label values, which is created if necessary.
+    pub fn value(&self, values: &[&str]) -> &Value {
         let hash = hash(values);
         let (mut slot, mut path) = (&self.root, hash);
         loop {
@@ -66,7 +78,7 @@ impl Family {
                 None => return self.overflow(),
             };
             if series.hash == hash && series.has(values) {
-                return &series.cells;
+                return &series.value;
             }
             slot = &series.children[(path >> 62) as usize];
             path = path.rotate_left(2);
@@ -80,18 +92,22 @@ impl Family {
     }
 
     #[cold]
-    fn overflow(&self) -> &[AtomicU64] {
-        &self.overflow.get_or_init(|| self.series(0, &vec!["other"; self.labels.len()])).cells
+    fn overflow(&self) -> &Value {
+        &self.overflow.get_or_init(|| self.series(0, &vec!["other"; self.labels.len()])).value
     }
 
     #[cold]
     fn series(&self, hash: u64, values: &[&str]) -> Box<Series> {
         self.len.fetch_add(1, Ordering::Relaxed);
-        let cells = if self.kind == Kind::Histogram { self.buckets.len() + 2 } else { 1 };
+        let value = match self.kind {
+            Kind::Counter => Value::Counter(Counter::default()),
+            Kind::Gauge => Value::Gauge(Gauge::default()),
+            Kind::Histogram => Value::Histogram(Histogram::new(self.buckets.iter().copied())),
+        };
         Box::new(Series {
             hash,
             key: values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect(),
-            cells: (0..cells).map(|_| AtomicU64::new(0)).collect(),
+            value,
             children: Default::default(),
         })
     }
@@ -100,7 +116,7 @@ impl Family {
     pub fn chunks(&'static self) -> impl Iterator<Item = Page> + Send {
         let all = self.sorted();
         (0..all.len()).step_by(SERIES_PER_CHUNK).map(move |start| {
-            let mut page = Page::continuing(self.name);
+            let mut page = Page::continuing(self.name, self.kind);
             if start == 0 {
                 page.family(self.name, self.kind, self.help);
             }
@@ -127,15 +143,10 @@ impl Family {
         let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
         let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
         labels.sort_unstable();
-        let first = series.cells[0].load(Ordering::Relaxed);
-        match self.kind {
-            Kind::Counter => page.add(&labels, first as f64, None),
-            Kind::Gauge => page.add(&labels, f64::from_bits(first), None),
-            Kind::Histogram => {
-                let counts: Vec<u64> =
-                    series.cells[1..].iter().map(|cell| cell.load(Ordering::Relaxed)).collect();
-                page.add_histogram(&labels, self.buckets, &counts, f64::from_bits(first))
-            }
+        match &series.value {
+            Value::Counter(counter) => page.add(&labels, counter.get() as f64, None),
+            Value::Gauge(gauge) => page.add(&labels, gauge.get(), None),
+            Value::Histogram(histogram) => page.add_recorded(&labels, histogram),
         };
     }
 }

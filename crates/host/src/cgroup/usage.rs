@@ -1,5 +1,6 @@
 //! cgroup resource usage, in one form for v1 and v2.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -86,6 +87,26 @@ pub struct Io {
     pub writes: u64,
 }
 
+impl Io {
+    fn version_1(bytes: &str, operations: &str) -> Io {
+        Io {
+            read_bytes: of_devices(bytes, "Read"),
+            written_bytes: of_devices(bytes, "Write"),
+            reads: of_devices(operations, "Read"),
+            writes: of_devices(operations, "Write"),
+        }
+    }
+
+    fn version_2(stat: &str) -> Io {
+        Io {
+            read_bytes: assigned(stat, "rbytes="),
+            written_bytes: assigned(stat, "wbytes="),
+            reads: assigned(stat, "rios="),
+            writes: assigned(stat, "wios="),
+        }
+    }
+}
+
 impl Hierarchy {
     /// The usage of a cgroup; `None` if it does not exist. `/` is the whole machine, for which v2 reports no memory.
     pub fn usage(&self, group: &str) -> io::Result<Option<Usage>> {
@@ -95,6 +116,29 @@ impl Hierarchy {
             Self::V1(_) => files.version_1(number(&accounted))?,
             Self::V2(_) => files.version_2(&accounted)?,
         }))
+    }
+
+    /// A cgroup's block I/O by device number, such as `8:0`. Devices that it has not used may be missing.
+    pub fn io_by_device(&self, group: &str) -> io::Result<BTreeMap<String, Io>> {
+        let files = Files { hierarchy: self, group };
+        let (bytes, operations) = match self {
+            Self::V1(_) => files.blkio()?,
+            Self::V2(_) => (files.text("io", "io.stat")?, String::new()),
+        };
+        let devices =
+            bytes.lines().filter_map(|line| line.split(' ').next()).filter(|word| word.contains(':'));
+        let of_device = |device: &str| {
+            let lines = |text: &str| {
+                let own = text.lines().filter(|line| line.split(' ').next() == Some(device));
+                own.collect::<Vec<_>>().join("\n")
+            };
+            let io = match self {
+                Self::V1(_) => Io::version_1(&lines(&bytes), &lines(&operations)),
+                Self::V2(_) => Io::version_2(&lines(&bytes)),
+            };
+            (device.to_owned(), io)
+        };
+        Ok(devices.collect::<BTreeSet<_>>().into_iter().map(of_device).collect())
     }
 
     /// Any process of the cgroup itself; `None` if it has none.
@@ -133,12 +177,19 @@ impl Files<'_> {
         Ok(self.read(controller, [file, file])?.unwrap_or_default())
     }
 
+    /// The v1 files with bytes and with operations.
+    fn blkio(&self) -> io::Result<(String, String)> {
+        Ok((
+            self.text("blkio", "blkio.throttle.io_service_bytes")?,
+            self.text("blkio", "blkio.throttle.io_serviced")?,
+        ))
+    }
+
     fn version_1(&self, cpu: u64) -> io::Result<Usage> {
         let throttling = self.text("cpu", "cpu.stat")?;
         let memory = self.text("memory", "memory.stat")?;
         let limit = number(&self.text("memory", "memory.limit_in_bytes")?);
-        let bytes = self.text("blkio", "blkio.throttle.io_service_bytes")?;
-        let operations = self.text("blkio", "blkio.throttle.io_serviced")?;
+        let (bytes, operations) = self.blkio()?;
         Ok(Usage {
             cpu: Cpu {
                 total: cpu,
@@ -157,12 +208,7 @@ impl Files<'_> {
                 major_faults: field(&memory, "total_pgmajfault"),
                 limit: Some(limit).filter(|limit| (1..UNLIMITED).contains(limit)),
             },
-            io: Io {
-                read_bytes: of_devices(&bytes, "Read"),
-                written_bytes: of_devices(&bytes, "Write"),
-                reads: of_devices(&operations, "Read"),
-                writes: of_devices(&operations, "Write"),
-            },
+            io: Io::version_1(&bytes, &operations),
             processes: number(&self.text("pids", "pids.current")?),
         })
     }
@@ -188,12 +234,7 @@ impl Files<'_> {
                 major_faults: field(&memory, "pgmajfault"),
                 limit: self.text("memory", "memory.max")?.trim().parse().ok(),
             },
-            io: Io {
-                read_bytes: assigned(&io, "rbytes="),
-                written_bytes: assigned(&io, "wbytes="),
-                reads: assigned(&io, "rios="),
-                writes: assigned(&io, "wios="),
-            },
+            io: Io::version_2(&io),
             processes: number(&self.text("pids", "pids.current")?),
         })
     }
@@ -279,6 +320,11 @@ mod tests {
                 ("p/io.stat", "8:0 rbytes=10 wbytes=20 rios=2 wios=3 dbytes=0 dios=0\n8:16 rbytes=1\n"),
             ],
         );
+        let devices = [&v1.1, &v2.1].map(|found| found.io_by_device("/p").expect("readable"));
+        let first = Io { read_bytes: 10, written_bytes: 20, reads: 2, writes: 3 };
+        let expected =
+            [("8:0".to_owned(), first), ("8:16".to_owned(), Io { read_bytes: 1, ..Io::default() })];
+        assert_eq!(devices, [BTreeMap::from(expected.clone()), BTreeMap::from(expected)]);
         let [v1, v2] = [&v1.1, &v2.1].map(|found| found.usage("/p").expect("readable").expect("there"));
         assert_eq!(v1, v2);
         assert_eq!((v1.cpu.total, v1.cpu.throttled, v1.memory.working_set()), (5000, 3000, 800));

@@ -42,7 +42,9 @@ pub use data_key::{DATA_KEYS_PREFIX, DataKey, KEYS_PREFIX};
 pub use disk::{Disk, DiskFile, DiskLock, FileDisk, LockError};
 pub use embedded::EmbeddedStore;
 pub use error::StoreError;
-pub use etcd::{EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, MemberStatus, Translate};
+pub use etcd::{
+    EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, EtcdUser, MemberStatus, Translate, etcd_key,
+};
 pub use options::{Monotonic, Options, Writer};
 pub use recovery::{Recovery, TornTail};
 pub use retention::Retention;

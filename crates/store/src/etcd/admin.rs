@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::failure::classify;
 use super::messages::{
     Compare, CompareResult, CompareTarget, PutRequest, Request, ResponseHeader, Target, TxnRequest,
     TxnResponse,
 };
 use super::options::EtcdTls;
-use super::transport::Member;
+use super::transport::{Member, STATUS};
 use super::{RANGE, TXN, txn};
 use crate::error::StoreError;
 
 /// Longer than an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Defragmentation copies the whole database.
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A member of an etcd cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -56,9 +57,28 @@ struct StatusResponse {
     header: Option<ResponseHeader>,
     #[prost(string, tag = "2")]
     version: String,
+    #[prost(uint64, tag = "3")]
+    file_bytes: u64,
     #[prost(uint64, tag = "4")]
     leader: u64,
+    #[prost(string, repeated, tag = "8")]
+    errors: Vec<String>,
+    #[prost(uint64, tag = "9")]
+    used_bytes: u64,
 }
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct AlarmRequest {
+    #[prost(int32, tag = "1")]
+    action: i32,
+    #[prost(uint64, tag = "2")]
+    member: u64,
+    #[prost(int32, tag = "3")]
+    alarm: i32,
+}
+
+const ACTION_DEACTIVATE: i32 = 2;
+const ALARM_NOSPACE: i32 = 1;
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct MemberListResponse {
@@ -114,7 +134,7 @@ pub struct EtcdAdmin(Member);
 impl EtcdAdmin {
     /// A client of the member at this URL. It connects on first use.
     pub fn new(url: &str, tls: &EtcdTls) -> Result<EtcdAdmin, StoreError> {
-        Member::new(url, Some(tls)).map(EtcdAdmin)
+        Member::new(url, Some(tls), None).map(EtcdAdmin)
     }
 
     async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, StoreError>
@@ -122,19 +142,47 @@ impl EtcdAdmin {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let why = match tokio::time::timeout(CALL_TIMEOUT, self.0.unary(path, request)).await {
+        self.call_within(CALL_TIMEOUT, path, request).await
+    }
+
+    async fn call_within<Q, A>(
+        &self,
+        limit: Duration,
+        path: &'static str,
+        request: Q,
+    ) -> Result<A, StoreError>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let why = match tokio::time::timeout(limit, self.0.unary(path, request)).await {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(status)) => classify(&status).message(),
-            Err(_) => format!("no response within {CALL_TIMEOUT:.0?}"),
+            Ok(Err(failure)) => failure.message(),
+            Err(_) => format!("no response within {limit:.0?}"),
         };
         Err(StoreError::Unavailable(format!("{}: {why}", self.0.address)))
     }
 
     /// The member's status. A learner responds too.
     pub async fn status(&self) -> Result<MemberStatus, StoreError> {
-        let StatusResponse { header, version, leader } =
-            self.call("/etcdserverpb.Maintenance/Status", ()).await?;
+        let StatusResponse { header, version, leader, .. } = self.call(STATUS, ()).await?;
         Ok(MemberStatus { id: header.map_or(0, |header| header.member_id), leader, version })
+    }
+
+    /// If a NOSPACE alarm is raised and at most `limit` bytes are in use, shrinks the member's file and disarms its alarm.
+    /// Returns whether it did.
+    pub async fn reclaim_space(&self, limit: u64) -> Result<bool, StoreError> {
+        let status: StatusResponse = self.call(STATUS, ()).await?;
+        if !status.errors.iter().any(|error| error.contains("NOSPACE")) || status.used_bytes > limit {
+            return Ok(false);
+        }
+        if status.file_bytes > limit {
+            self.call_within::<(), ()>(DEFRAGMENT_TIMEOUT, "/etcdserverpb.Maintenance/Defragment", ())
+                .await?;
+        }
+        let member = status.header.map_or(0, |header| header.member_id);
+        let request = AlarmRequest { action: ACTION_DEACTIVATE, member, alarm: ALARM_NOSPACE };
+        self.call::<_, ()>("/etcdserverpb.Maintenance/Alarm", request).await.map(|()| true)
     }
 
     /// Succeeds if the member votes, has a quorum and has applied all that was committed.

@@ -1,40 +1,36 @@
-//! Failover between etcd members: which one is tried next, and with what timeout.
+//! Failover between etcd members: which one is tried next, and when.
 //!
-//! The caller decides which requests may be retried.
+//! A slow member cannot be told from a frozen one. So an overdue request is not cancelled: another is sent beside it,
+//! and the first response counts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use retry::Backoff;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::failure::{Failure, classify};
-use super::messages::{HasHeader, ResponseHeader, revision};
+use super::failure::Failure;
+use super::messages::{HasHeader, RangeRequest, RangeResponse, ResponseHeader, revision};
 use super::options::EtcdOptions;
-use super::transport::Member;
+use super::transport::{Member, RANGE};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
 /// The total timeout of a call: longer than two elections, and well below the promised ten seconds.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(6);
-/// The timeout of reads while no member responded to the previous call.
+/// The timeout of reads while etcd is down.
 const READ_TIMEOUT_WHILE_DOWN: Duration = Duration::from_millis(1500);
-/// The timeout of an attempt, by the number of unanswered ones before it; the last entry repeats. Early ones are short,
-/// so that a frozen member or a proposal lost with its leader does not use up the call. Later ones allow for a slow
-/// etcd.
-const ATTEMPT_TIMEOUTS: &[Duration] = &[
-    FIRST_ATTEMPT_TIMEOUT,
-    FIRST_ATTEMPT_TIMEOUT,
-    FIRST_ATTEMPT_TIMEOUT,
-    FIRST_ATTEMPT_TIMEOUT,
-    FIRST_ATTEMPT_TIMEOUT,
-    Duration::from_secs(2),
-];
-const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(600);
-/// The same for large responses.
-const LARGE_ATTEMPT_TIMEOUTS: &[Duration] = &[Duration::from_secs(3), CALL_TIMEOUT];
+/// A call that got no response for this long shows that etcd is down, and not only slow.
+const DOWN_AFTER: Duration = Duration::from_secs(4);
+/// The bounds of the time after which a request is overdue. Between them it is twice the recent latency, so that a frozen
+/// member or a proposal lost with its leader does not use up the call, and a slow etcd gets no duplicates.
+const OVERDUE_AFTER: (Duration, Duration) = (Duration::from_millis(600), Duration::from_secs(2));
+/// The same time for a request with a large response.
+const LARGE_OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// How long an unresponsive member is tried last. A frozen member must not get every third attempt during an election,
 /// and a slow one must not be excluded forever.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(2);
@@ -53,16 +49,22 @@ pub(crate) struct Cluster {
     id: AtomicU64,
     /// The newest revision in any response.
     revision: AtomicU64,
+    /// The moving average of response times, in microseconds.
+    latency: AtomicU64,
     /// Whether no member responded to the last call.
-    down: AtomicBool,
+    down: Arc<AtomicBool>,
+    /// The reads that find out whether an etcd that was down is back, however slow it is.
+    probes: Mutex<JoinSet<()>>,
+    probe: RangeRequest,
 }
 
 impl Cluster {
-    pub(crate) fn new(options: &EtcdOptions) -> Result<Cluster, StoreError> {
+    /// `probe` is a small read that this server's credentials allow.
+    pub(crate) fn new(options: &EtcdOptions, probe: RangeRequest) -> Result<Cluster, StoreError> {
         let members: Vec<Member> = options
             .endpoints
             .iter()
-            .map(|endpoint| Member::new(endpoint, options.tls.as_ref()))
+            .map(|endpoint| Member::new(endpoint, options.tls.as_ref(), options.user.as_ref()))
             .collect::<Result<_, _>>()?;
         if members.is_empty() {
             return Err(StoreError::InvalidOptions("no etcd endpoint is configured".to_owned()));
@@ -73,7 +75,10 @@ impl Cluster {
             preferred: AtomicUsize::new(0),
             id: AtomicU64::new(0),
             revision: AtomicU64::new(0),
-            down: AtomicBool::new(false),
+            latency: AtomicU64::new(0),
+            down: Arc::default(),
+            probes: Mutex::default(),
+            probe,
         })
     }
 
@@ -93,7 +98,7 @@ impl Cluster {
     /// Makes the next call start at another member, preferably a responsive one. `heard` says whether this one
     /// responded.
     pub(crate) fn avoid(&self, member: &Member, heard: bool) {
-        let Some(at) = self.members.iter().position(|one| one.address == member.address) else { return };
+        let Some(at) = self.position(member) else { return };
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         silent[at] = (!heard).then_some(now);
@@ -105,9 +110,37 @@ impl Cluster {
         }
     }
 
-    /// The current timeout of reads.
+    fn position(&self, member: &Member) -> Option<usize> {
+        self.members.iter().position(|one| one.address == member.address)
+    }
+
+    /// Makes the next call start at this member, which has just responded.
+    fn prefer(&self, member: &Member) {
+        let Some(at) = self.position(member) else { return };
+        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        silent[at] = None;
+        self.preferred.store(at, Ordering::Relaxed);
+    }
+
+    /// The current timeout of reads. While it is short, a probe with the full timeout runs beside them.
     pub(crate) fn read_timeout(&self) -> Duration {
-        if self.down.load(Ordering::Acquire) { READ_TIMEOUT_WHILE_DOWN } else { CALL_TIMEOUT }
+        if !self.down.load(Ordering::Acquire) {
+            return CALL_TIMEOUT;
+        }
+        let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        while probes.try_join_next().is_some() {}
+        if probes.is_empty() {
+            for member in self.members.iter().cloned() {
+                let (request, down) = (self.probe.clone(), self.down.clone());
+                probes.spawn(async move {
+                    let reading = member.unary::<_, RangeResponse>(RANGE, request);
+                    if matches!(timeout(CALL_TIMEOUT, reading).await, Ok(Ok(_))) {
+                        down.store(false, Ordering::Release);
+                    }
+                });
+            }
+        }
+        READ_TIMEOUT_WHILE_DOWN
     }
 
     /// Records a response, and rejects one from another etcd cluster than the first.
@@ -126,10 +159,10 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) async fn ask<Q, A>(
+    /// Sends one request to one member, without a timeout.
+    pub(crate) async fn call<Q, A>(
         &self,
         member: &Member,
-        limit: Duration,
         path: &'static str,
         request: Q,
     ) -> Result<A, Failure>
@@ -137,20 +170,19 @@ impl Cluster {
         Q: prost::Message + 'static,
         A: prost::Message + HasHeader + Default + 'static,
     {
-        let answer = match tokio::time::timeout(limit, member.unary::<Q, A>(path, request)).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(status)) => return Err(classify(&status)),
-            Err(_) => return Err(Failure::Unknown(format!("no response within {limit:.1?}"))),
-        };
-        self.note(member, answer.header())?;
+        let sent = Instant::now();
+        let response: A = member.unary(path, request).await?;
+        self.note(member, response.header())?;
         self.down.store(false, Ordering::Release);
-        Ok(answer)
+        let sample = u64::try_from(sent.elapsed().min(CALL_TIMEOUT).as_micros()).unwrap_or_default();
+        self.latency.store((3 * self.latency.load(Ordering::Relaxed) + sample) / 4, Ordering::Relaxed);
+        Ok(response)
     }
 
-    /// Tries members in turn until one responds. `large` allows time for a large response.
+    /// Sends a request that may be repeated until a member responds. `large` allows time for a large response.
     pub(crate) async fn read<Q, A>(
         &self,
-        patience: Duration,
+        limit: Duration,
         path: &'static str,
         request: Q,
         large: bool,
@@ -159,77 +191,115 @@ impl Cluster {
         Q: prost::Message + Clone + 'static,
         A: prost::Message + HasHeader + Default + 'static,
     {
-        let mut tries = Attempts::new(self, patience).large(large);
-        while let Some((member, limit)) = tries.next().await {
-            match self.ask(&member, limit, path, request.clone()).await {
-                Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) => tries.failed(&member, &failure),
-                decided => return decided,
+        let mut attempts = Attempts::new(self, limit);
+        let (mut pending, mut waited_for) = (FuturesUnordered::new(), Vec::new());
+        while !attempts.left().is_zero() {
+            let member = self.preferred();
+            // A small request may have been lost with a leader. A large one is more likely still being served.
+            if !large || !waited_for.contains(&&member.address) {
+                let request = request.clone();
+                pending.push(async move { (member, self.call::<Q, A>(member, path, request).await) });
+                waited_for.push(&member.address);
+            }
+            let (mut until, mut has_failed) = (attempts.overdue_at(large), false);
+            while let Ok(Some((from, response))) = timeout_at(until, pending.next()).await {
+                let Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) = response else {
+                    if !attempts.said.is_empty() {
+                        self.prefer(from);
+                    }
+                    return response;
+                };
+                attempts.failed(from, &failure);
+                waited_for.retain(|address| **address != from.address);
+                if from.address == member.address {
+                    (until, has_failed) = (until.min(attempts.retry_at()), true);
+                }
+            }
+            if !has_failed {
+                attempts.overdue(member);
+            } else if until > Instant::now() {
+                sleep_until(until).await;
             }
         }
-        Err(Failure::Final(StoreError::Unavailable(tries.message())))
+        if (pending.is_empty() && !attempts.said.is_empty()) || limit >= DOWN_AFTER {
+            self.down.store(true, Ordering::Release);
+        }
+        Err(Failure::Final(StoreError::Unavailable(attempts.message())))
     }
 }
 
 /// The attempts of one call.
 pub(crate) struct Attempts<'a> {
     cluster: &'a Cluster,
+    began: Instant,
     deadline: Instant,
-    limits: &'static [Duration],
-    made: usize,
+    /// How many have failed since the last pause.
+    failures: usize,
     backoff: Backoff,
-    unheard: usize,
+    /// The last failure of each member.
     said: BTreeMap<Arc<str>, String>,
 }
 
 impl<'a> Attempts<'a> {
-    pub(crate) fn new(cluster: &'a Cluster, patience: Duration) -> Attempts<'a> {
-        let deadline = Instant::now() + patience;
-        Attempts {
-            cluster,
-            deadline,
-            limits: ATTEMPT_TIMEOUTS,
-            made: 0,
-            backoff: RETRY_BACKOFF,
-            unheard: 0,
-            said: BTreeMap::new(),
-        }
+    pub(crate) fn new(cluster: &'a Cluster, limit: Duration) -> Attempts<'a> {
+        let (began, said) = (Instant::now(), BTreeMap::new());
+        Attempts { cluster, began, deadline: began + limit, failures: 0, backoff: RETRY_BACKOFF, said }
     }
 
-    fn large(self, large: bool) -> Attempts<'a> {
-        if large { Attempts { limits: LARGE_ATTEMPT_TIMEOUTS, ..self } } else { self }
+    /// The member for the next attempt, after any pause; `None` when the call has timed out.
+    pub(crate) async fn next(&mut self) -> Option<&'a Member> {
+        let at = self.retry_at();
+        if at > Instant::now() {
+            sleep_until(at).await;
+        }
+        (!self.left().is_zero()).then(|| self.cluster.preferred())
     }
 
-    /// The next member and its timeout; `None` when the call has timed out.
-    pub(crate) async fn next(&mut self) -> Option<(Member, Duration)> {
-        let whole_round = self.made > 0 && self.made.is_multiple_of(self.cluster.members.len());
-        if whole_round {
-            tokio::time::sleep_until(self.deadline.min(Instant::now() + self.backoff.next_delay())).await;
+    /// When to retry: at once, unless all members have failed in turn.
+    fn retry_at(&mut self) -> Instant {
+        if self.failures < self.cluster.members.len() {
+            return self.began;
         }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            self.cluster.down.store(true, Ordering::Release);
-            return None;
-        }
-        let limit = self.limits[self.unheard.min(self.limits.len() - 1)];
-        self.made += 1;
-        Some((self.cluster.preferred().clone(), limit.min(left)))
+        self.failures = 0;
+        self.deadline.min(Instant::now() + self.backoff.next_delay())
+    }
+
+    /// When a request that is sent now is overdue.
+    pub(crate) fn overdue_at(&self, large: bool) -> Instant {
+        let latency = Duration::from_micros(self.cluster.latency.load(Ordering::Relaxed));
+        let wait =
+            if large { LARGE_OVERDUE_AFTER } else { (2 * latency).clamp(OVERDUE_AFTER.0, OVERDUE_AFTER.1) };
+        self.deadline.min(Instant::now() + wait)
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
     }
 
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
+    /// Records that a member has not responded yet.
+    pub(crate) fn overdue(&mut self, member: &Member) {
+        tracing::debug!(member = %member.address, "an etcd response is overdue");
+        self.cluster.avoid(member, false);
+        self.said.insert(member.address.clone(), format!("no response within {:.1?}", self.began.elapsed()));
+    }
+
     pub(crate) fn failed(&mut self, member: &Member, failure: &Failure) {
         tracing::debug!(member = %member.address, failure = failure.message(), "etcd request failed");
-        let heard = matches!(failure, Failure::Refused(_));
-        self.unheard += usize::from(!heard);
-        self.cluster.avoid(member, heard);
+        self.failures += 1;
+        self.cluster.avoid(member, matches!(failure, Failure::Refused(_)));
         self.said.insert(member.address.clone(), failure.message());
     }
 
+    /// Why the call failed, by member.
     pub(crate) fn message(&self) -> String {
-        let said: Vec<String> =
-            self.said.iter().map(|(member, words)| format!("{member}: {words}")).collect();
+        if self.said.is_empty() {
+            return format!("no result within {:.1?}", self.began.elapsed());
+        }
+        let said: Vec<String> = self.said.iter().map(|(member, why)| format!("{member}: {why}")).collect();
         said.join("; ")
     }
 }
@@ -241,7 +311,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unresponsive_member_is_tried_last() {
         let endpoints = ["http://a", "http://b", "http://c"].map(str::to_owned);
-        let cluster = Cluster::new(&EtcdOptions::new(endpoints.into(), "test")).expect("members");
+        let cluster = Cluster::new(&EtcdOptions::new(endpoints.into(), "test"), RangeRequest::default())
+            .expect("members");
         let next = |heard: bool| {
             let asked = cluster.preferred().clone();
             cluster.avoid(&asked, heard);

@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use super::cluster::CALL_TIMEOUT;
 use super::failure::Failure;
 use super::messages::{
-    self, CompactionRequest, CompactionResponse, CompareResult, CompareTarget, PutRequest, Request, Target,
-    TxnRequest, TxnResponse, revision, signed,
+    self, CompactionRequest, CompactionResponse, CompareResult, CompareTarget, PutRequest, RangeResponse,
+    Request, Target, TxnRequest, TxnResponse, revision, signed,
 };
-use super::{Inner, TXN, txn};
+use super::{Inner, RANGE, TXN, txn};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
-/// Upstream's key, so that stock API servers on the same etcd take part.
+/// Upstream's key, so that stock API servers on the same etcd take part. It has no prefix, because compaction affects all
+/// clusters in an etcd.
 const COMPACTION_KEY: &str = "compact_rev_key";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
@@ -24,7 +25,7 @@ pub(crate) struct Compaction(AtomicI64);
 impl Inner {
     /// Compacts, unless another server has done so since the last check.
     pub(crate) async fn compact(&self, until: Revision) -> Result<(), StoreError> {
-        let current = self.newest.get(&self.cluster, CALL_TIMEOUT).await?;
+        let current = self.newest.get(self, CALL_TIMEOUT).await?;
         if until > current {
             return Err(StoreError::Future { asked: until, current });
         }
@@ -56,6 +57,8 @@ impl Inner {
         // harmless.
         let answer = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, false).await {
             Ok(answer) => answer,
+            // A full etcd needs compaction most. A role that is limited to a prefix does not cover the key.
+            Err(Failure::Final(StoreError::DiskFull(_)) | Failure::Denied(_)) => return Ok(true),
             Err(failure) => return Err(self.failed(failure, until).await),
         };
         if answer.succeeded {
@@ -69,8 +72,9 @@ impl Inner {
 
     /// The last known compaction revision; 0 if it is unknown.
     pub(crate) async fn compacted_revision(&self) -> Revision {
-        let found =
-            self.range(txn::get(COMPACTION_KEY)).await.ok().and_then(|answer| answer.kvs.into_iter().next());
+        let response =
+            self.cluster.read(self.cluster.read_timeout(), RANGE, txn::get(COMPACTION_KEY), false).await;
+        let found = response.ok().and_then(|mut response: RangeResponse| response.kvs.pop());
         let text = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
         text.and_then(|text| text.parse().ok()).map_or(0, revision)
     }

@@ -4,6 +4,10 @@ use tonic::{Code, Status};
 
 use crate::error::StoreError;
 
+/// What ends a NOSPACE alarm.
+pub(crate) const NOSPACE_ADVICE: &str =
+    "delete objects, wait for a compaction, then defragment etcd and disarm its alarm";
+
 /// A failed etcd call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -11,6 +15,8 @@ pub(crate) enum Failure {
     Refused(String),
     /// It may have taken effect.
     Unknown(String),
+    /// The etcd user's roles do not allow it.
+    Denied(String),
     Compacted,
     Future,
     /// A retry would not help.
@@ -20,7 +26,7 @@ pub(crate) enum Failure {
 impl Failure {
     pub(crate) fn message(&self) -> String {
         match self {
-            Failure::Refused(words) | Failure::Unknown(words) => words.clone(),
+            Failure::Refused(words) | Failure::Unknown(words) | Failure::Denied(words) => words.clone(),
             Failure::Compacted => "the revision has been compacted".to_owned(),
             Failure::Future => "the revision is in the future".to_owned(),
             Failure::Final(error) => error.to_string(),
@@ -35,13 +41,20 @@ pub(crate) fn classify(status: &Status) -> Failure {
     match status.code() {
         Code::OutOfRange if says("has been compacted") => Failure::Compacted,
         Code::OutOfRange if says("future revision") => Failure::Future,
+        _ if says("user name is empty") => Failure::Final(StoreError::Unsuitable(format!(
+            "etcd requires a user name and a password, or a client certificate for a user: {words}"
+        ))),
+        // etcd 3.4 passes some errors of its authentication store on without a code.
+        _ if says("permission denied") && std::error::Error::source(status).is_none() => {
+            Failure::Denied(words)
+        }
         Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(words)),
         // etcd rejects a slightly oversized request; gRPC rejects a much larger one first.
         Code::ResourceExhausted if says("received message larger than max") => {
             Failure::Final(StoreError::BadTransaction(words))
         }
         Code::ResourceExhausted if says("database space exceeded") => {
-            Failure::Final(StoreError::DiskFull(words))
+            Failure::Final(StoreError::DiskFull(format!("{words}; {NOSPACE_ADVICE}")))
         }
         Code::DataLoss => Failure::Final(StoreError::Unsuitable(format!(
             "etcd reports that a member's data is damaged ({words}); replace that member"

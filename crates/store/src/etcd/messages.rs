@@ -74,6 +74,15 @@ pub(crate) struct DeleteRangeRequest {
     pub(crate) key: Vec<u8>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct DeleteRangeResponse {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) header: Option<ResponseHeader>,
+    /// How many keys were deleted.
+    #[prost(int64, tag = "2")]
+    pub(crate) deleted: i64,
+}
+
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum Request {
     #[prost(message, tag = "1")]
@@ -107,6 +116,7 @@ pub(crate) struct ResponseOp {
 #[repr(i32)]
 pub(crate) enum CompareResult {
     Equal = 0,
+    Less = 2,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -230,6 +240,8 @@ pub(crate) struct StatusResponse {
     pub(crate) header: Option<ResponseHeader>,
     #[prost(string, tag = "2")]
     pub(crate) version: String,
+    #[prost(uint64, tag = "3")]
+    pub(crate) file_bytes: u64,
     #[prost(string, repeated, tag = "8")]
     pub(crate) errors: Vec<String>,
 }
@@ -249,10 +261,14 @@ macro_rules! answers {
     )*};
 }
 
-answers!(RangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
+answers!(RangeResponse, DeleteRangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
 
 pub(crate) fn revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)
+}
+
+pub(crate) fn header_revision(header: Option<ResponseHeader>) -> Revision {
+    header.map_or(0, |header| revision(header.revision))
 }
 
 pub(crate) fn signed(of: Revision) -> i64 {

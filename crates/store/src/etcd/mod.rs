@@ -1,49 +1,52 @@
 //! The `Store` implementation on an etcd cluster, any member of which may fail.
 //!
 //! It caches only the newest known revision. Reads and writes reach a quorum or fail within seconds. A write whose
-//! response is lost is looked up, never repeated, and watches resume on another member. Servers that share an etcd need
+//! response is lost takes effect at most once, and watches resume on another member. Servers that share an etcd need
 //! no leader, because every write is conditional.
 
 mod admin;
+mod auth;
 mod cluster;
+mod commit;
 mod compaction;
 mod failure;
+mod keyspace;
 mod messages;
+mod metrics;
 mod newest;
+mod nospace;
 mod open;
 mod options;
 mod transport;
 mod txn;
 mod watch;
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use bytes::Bytes;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::admin::{EtcdAdmin, EtcdMember, MemberStatus};
+pub use self::auth::EtcdUser;
+pub use self::keyspace::etcd_key;
 pub use self::options::{EtcdOptions, EtcdTls, Translate};
 
-use self::cluster::{Attempts, CALL_TIMEOUT, Cluster};
+use self::cluster::Cluster;
 use self::compaction::Compaction;
-use self::failure::Failure;
-use self::messages::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse, revision, signed};
-use self::newest::RevisionReader;
+use self::failure::{Failure, NOSPACE_ADVICE};
+use self::keyspace::Keyspace;
+use self::messages::{KeyValue, RangeRequest, RangeResponse, revision, signed};
+use self::metrics::ResourceNames;
+use self::newest::{HealthCheck, RevisionReader};
+use self::transport::{RANGE, TXN};
 use self::txn::ValueCodec;
-use crate::api::{Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
+use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::{Cipher, Random};
 use crate::error::StoreError;
 use crate::group;
 use crate::revision::Revision;
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
-/// The timeout of a health check.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same, including the wait for a concurrent check. Load balancers take a slower server for dead.
-const HEALTH_CHECK_LIMIT: Duration = Duration::from_millis(2100);
 
 /// A store in etcd. Dropping it closes all connections.
 #[derive(Debug)]
@@ -51,6 +54,17 @@ pub struct EtcdStore(Arc<Inner>);
 
 struct Inner {
     cluster: Cluster,
+    keyspace: Keyspace,
+    /// Whether the etcd user may read all keys, including those of other clusters.
+    sees_all_keys: bool,
+    /// The newest known revision that changed one of this cluster's keys.
+    own_revision: AtomicU64,
+    health: HealthCheck,
+    /// Whether the NOSPACE alarm was raised at the last write or status request.
+    is_full: AtomicBool,
+    resource_names: ResourceNames,
+    /// The task that polls etcd's status.
+    polling: OnceLock<JoinSet<()>>,
     form: ValueCodec,
     random: Random,
     newest: RevisionReader,
@@ -77,29 +91,37 @@ impl EtcdStore {
     /// # Errors
     /// No member responds, or etcd is too old, damaged, another cluster's, or encrypted with other keys.
     pub async fn open(options: EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let inner = Inner::new(&options)?;
-        open::check(&inner, &options).await?;
+        let mut inner = Inner::new(&options)?;
+        inner.sees_all_keys = open::check(&inner, &options).await?;
+        if !inner.sees_all_keys {
+            inner.newest.get(&inner, cluster::CALL_TIMEOUT).await?;
+        }
         tracing::info!(
             revision = inner.cluster.revision(),
             "opened etcd at {}",
             options.endpoints.join(", ")
         );
-        Ok(EtcdStore(Arc::new(inner)))
+        let (inner, mut polling) = (Arc::new(inner), JoinSet::new());
+        polling.spawn(metrics::poll_status(Arc::downgrade(&inner)));
+        inner.polling.get_or_init(|| polling);
+        Ok(EtcdStore(inner))
     }
-}
-
-/// The outcome of a transaction, after any retries.
-enum TxnOutcome {
-    /// Committed at this revision.
-    Done(Revision),
-    /// Not committed, with the compared values.
-    Not(Vec<Option<KeyValue>>),
 }
 
 impl Inner {
     fn new(options: &EtcdOptions) -> Result<Inner, StoreError> {
+        let keyspace = Keyspace::new(&options.prefix)?;
+        let mut probe = txn::get(txn::TXN_ID_KEY);
+        keyspace.range(&mut probe);
         Ok(Inner {
-            cluster: Cluster::new(options)?,
+            cluster: Cluster::new(options, probe)?,
+            keyspace,
+            sees_all_keys: true,
+            own_revision: AtomicU64::new(0),
+            health: HealthCheck::default(),
+            is_full: AtomicBool::new(false),
+            resource_names: options.resource_names.clone(),
+            polling: OnceLock::new(),
             form: ValueCodec {
                 cipher: Cipher::new(&options.encryption, options.random.clone())?,
                 translate: options.translate.clone(),
@@ -110,9 +132,45 @@ impl Inner {
         })
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
+    /// Reads a key or a range, both under the store's names.
+    async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
         let large = request.limit != 1 && !request.range_end.is_empty();
-        self.cluster.read(self.cluster.read_timeout(), RANGE, request, large).await
+        self.keyspace.range(&mut request);
+        if !self.sees_all_keys && request.range_end == [0] {
+            let (first, end) = self.visible_keys();
+            (request.key, request.range_end) = (first.max(std::mem::take(&mut request.key)), end);
+        }
+        let mut response: RangeResponse =
+            self.cluster.read(self.cluster.read_timeout(), RANGE, request, large).await?;
+        response.kvs = response.kvs.into_iter().filter_map(|found| self.logical(found)).collect();
+        Ok(response)
+    }
+
+    /// A value from etcd under the store's key; `None` if it belongs to another cluster.
+    fn logical(&self, found: KeyValue) -> Option<KeyValue> {
+        Some(KeyValue { key: self.keyspace.logical(found.key)?, ..found })
+    }
+
+    /// The range of etcd's keys that this server may read.
+    fn visible_keys(&self) -> (Vec<u8>, Vec<u8>) {
+        let root = self.keyspace.root().as_bytes();
+        if self.sees_all_keys { (vec![0], vec![0]) } else { (root.into(), messages::prefix_end(root)) }
+    }
+
+    /// Records a revision that the watch reaches.
+    fn observe(&self, revision: Revision) {
+        self.own_revision.fetch_max(revision, Ordering::AcqRel);
+    }
+
+    fn current_revision(&self) -> Revision {
+        if self.sees_all_keys { self.cluster.revision() } else { self.own_revision.load(Ordering::Acquire) }
+    }
+
+    fn denied(&self, why: &str) -> StoreError {
+        StoreError::Unsuitable(format!(
+            "etcd refuses this server's credentials: {why}; its etcd user needs the permission readwrite on the prefix {}",
+            self.keyspace.root()
+        ))
     }
 
     /// Converts a failed read of revision `asked` to a store error.
@@ -121,69 +179,8 @@ impl Inner {
             Failure::Compacted => StoreError::Compacted { asked, oldest: self.compacted_revision().await },
             Failure::Future => StoreError::Future { asked, current: self.cluster.revision() },
             Failure::Final(error) => error,
+            Failure::Denied(why) => self.denied(&why),
             Failure::Refused(words) | Failure::Unknown(words) => StoreError::Unavailable(words),
-        }
-    }
-
-    /// A transaction ID of 16 random bytes.
-    fn name(&self) -> Result<Bytes, StoreError> {
-        let mut name = [0; 16];
-        (self.random)(&mut name).map_err(|error| StoreError::io("generating a transaction ID", error))?;
-        Ok(Bytes::copy_from_slice(&name))
-    }
-
-    /// Retries a transaction until its outcome is known. `again` says that a duplicate is harmless.
-    async fn decide(&self, request: TxnRequest, name: &Bytes, again: bool) -> Result<TxnOutcome, StoreError> {
-        let base = self.cluster.revision();
-        let mut tries = Attempts::new(&self.cluster, CALL_TIMEOUT);
-        let mut doubt = false;
-        while let Some((member, limit)) = tries.next().await {
-            let answer = self.cluster.ask::<_, TxnResponse>(&member, limit, TXN, request.clone()).await;
-            match answer {
-                Ok(answer) if answer.succeeded => {
-                    return Ok(TxnOutcome::Done(answer.header.map_or(0, |header| revision(header.revision))));
-                }
-                Ok(answer) => {
-                    let read = txn::read(answer);
-                    return if doubt {
-                        self.settle(read, name, base, &tries).await
-                    } else {
-                        Ok(TxnOutcome::Not(read))
-                    };
-                }
-                Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) => {
-                    tries.failed(&member, &failure);
-                    doubt |= matches!(failure, Failure::Unknown(_));
-                    if doubt && !again {
-                        break;
-                    }
-                }
-                Err(failure) if doubt => return Err(StoreError::OutcomeUnknown(failure.message())),
-                Err(failure) => return Err(self.failed(failure, base).await),
-            }
-        }
-        let words = tries.message();
-        Err(if doubt { StoreError::OutcomeUnknown(words) } else { StoreError::Unavailable(words) })
-    }
-
-    /// Finds out whether a retry conflicted because an earlier attempt, whose response was lost, had committed.
-    async fn settle(
-        &self,
-        mut read: Vec<Option<KeyValue>>,
-        name: &Bytes,
-        base: Revision,
-        tries: &Attempts<'_>,
-    ) -> Result<TxnOutcome, StoreError> {
-        let Some(newest) = read.pop().flatten() else { return Ok(TxnOutcome::Not(read)) };
-        let last = revision(newest.mod_revision);
-        if newest.value == *name {
-            return Ok(TxnOutcome::Done(last));
-        }
-        let deadline = Instant::now() + tries.left();
-        match watch::find(self, name, base, last, deadline).await {
-            Ok(Some(revision)) => Ok(TxnOutcome::Done(revision)),
-            Ok(None) => Ok(TxnOutcome::Not(read)),
-            Err(failure) => Err(StoreError::OutcomeUnknown(failure.message())),
         }
     }
 }
@@ -191,7 +188,10 @@ impl Inner {
 #[async_trait]
 impl Store for EtcdStore {
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
-        match self.0.range(txn::get(key)).await {
+        let began = Instant::now();
+        let response = self.0.range(txn::get(key)).await;
+        self.0.record("get", key, began, response.is_err());
+        match response {
             Ok(answer) => Ok(answer.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.form))),
             Err(failure) => Err(self.0.failed(failure, 0).await),
         }
@@ -212,7 +212,10 @@ impl Store for EtcdStore {
         };
         let mut at = options.at;
         loop {
-            let answer = match self.0.range(request.clone()).await {
+            let began = Instant::now();
+            let response = self.0.range(request.clone()).await;
+            self.0.record("list", prefix, began, response.is_err());
+            let answer = match response {
                 Ok(answer) => answer,
                 Err(failure) => return Err(self.0.failed(failure, at.unwrap_or(0)).await),
             };
@@ -231,12 +234,13 @@ impl Store for EtcdStore {
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::check(&txn)?;
-        let name = self.0.name()?;
-        let request = txn::request(&txn, &self.0.form.cipher, &name)?;
-        match self.0.decide(request, &name, txn::is_idempotent(&txn)).await? {
-            TxnOutcome::Done(revision) => Ok(Outcome::Committed { revision }),
-            TxnOutcome::Not(read) => txn::conflict(&txn, read, &self.0.form),
+        let (began, (operation, key)) = (Instant::now(), metrics::operation(&txn));
+        let outcome = self.0.commit(&txn).await;
+        self.0.record(operation, key, began, outcome.is_err());
+        if let Ok(Outcome::Committed { revision }) = outcome {
+            self.0.observe(revision);
         }
+        outcome
     }
 
     async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
@@ -253,24 +257,29 @@ impl Store for EtcdStore {
     }
 
     fn current_revision(&self) -> Revision {
-        self.0.cluster.revision()
+        self.0.current_revision()
     }
 
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
-        self.0.newest.get(&self.0.cluster, self.0.cluster.read_timeout()).await
+        self.0.newest.get(&self.0, self.0.cluster.read_timeout()).await
+    }
+
+    fn space(&self) -> Space {
+        if !self.0.is_full.load(Ordering::Relaxed) {
+            return Space::Ample;
+        }
+        Space::Exhausted(format!("etcd has reached its quota (alarm NOSPACE); {NOSPACE_ADVICE}"))
     }
 
     async fn check(&self) -> Result<(), StoreError> {
-        let reading = self.0.newest.get(&self.0.cluster, HEALTH_CHECK_TIMEOUT);
-        match tokio::time::timeout(HEALTH_CHECK_LIMIT, reading).await {
-            Ok(newest) => newest.map(|_| ()),
-            Err(_) => Err(StoreError::Unavailable(format!("no response within {HEALTH_CHECK_LIMIT:.1?}"))),
-        }
+        self.0.health.run(&self.0).await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -1,16 +1,20 @@
-//! Linearizable reads of the newest revision, batched across concurrent callers.
+//! Linearizable reads of the newest revision, and health checks, both batched across concurrent callers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
-use super::cluster::Cluster;
 use super::failure::Failure;
-use super::messages::{RangeRequest, RangeResponse, revision};
-use super::{RANGE, txn};
+use super::messages::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, header_revision, revision};
+use super::{Inner, RANGE, TXN, txn};
 use crate::error::StoreError;
 use crate::revision::Revision;
+
+/// The timeout of a health check, as upstream. Load balancers take a slower server for dead.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A caller that arrives during a read waits for the next one, which serves all waiting callers.
 #[derive(Debug)]
@@ -34,7 +38,7 @@ impl Default for RevisionReader {
 
 impl RevisionReader {
     /// A revision that is not older than anything acknowledged before this call.
-    pub(crate) async fn get(&self, cluster: &Cluster, timeout: Duration) -> Result<Revision, StoreError> {
+    pub(crate) async fn get(&self, inner: &Inner, timeout: Duration) -> Result<Revision, StoreError> {
         let ticket = self.tickets.fetch_add(1, Ordering::AcqRel);
         let late = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
         let waiting = tokio::time::timeout(timeout, self.turn.lock());
@@ -43,25 +47,65 @@ impl RevisionReader {
             return turn.answer.clone();
         }
         let covers = self.tickets.load(Ordering::Acquire) - 1;
-        let answer = ask(cluster, timeout).await;
+        let answer = watchable_revision(inner, timeout).await;
         *turn = LastRead { covers, answer: answer.clone() };
         answer
     }
 }
 
-async fn ask(cluster: &Cluster, timeout: Duration) -> Result<Revision, StoreError> {
-    let known = cluster.revision();
-    let request = RangeRequest { keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
-    let answer: RangeResponse = match cluster.read(timeout, RANGE, request, false).await {
-        Ok(answer) => answer,
-        Err(Failure::Final(error)) => return Err(error),
-        Err(other) => return Err(StoreError::Unavailable(other.message())),
+/// The last health check, and when it finished. A caller that arrives during a check shares its result.
+#[derive(Debug, Default)]
+pub(crate) struct HealthCheck(Mutex<Option<(Instant, Result<(), StoreError>)>>);
+
+impl HealthCheck {
+    /// Succeeds if a quorum serves a read in time.
+    pub(crate) async fn run(&self, inner: &Inner) -> Result<(), StoreError> {
+        let arrived = Instant::now();
+        let mut last = self.0.lock().await;
+        if let Some((_, result)) = last.as_ref().filter(|(finished, _)| *finished > arrived) {
+            return result.clone();
+        }
+        let result = read(inner, HEALTH_CHECK_TIMEOUT.saturating_sub(arrived.elapsed())).await.map(drop);
+        *last = Some((Instant::now(), result.clone()));
+        result
+    }
+}
+
+/// The newest revision that a watch will reach. One that sees only this cluster's keys does not learn of other clusters'
+/// revisions, so after those a key is written.
+async fn watchable_revision(inner: &Inner, timeout: Duration) -> Result<Revision, StoreError> {
+    let mut response = read(inner, timeout).await?;
+    let newest = header_revision(response.header);
+    if inner.sees_all_keys {
+        return Ok(newest);
+    }
+    inner.observe(response.kvs.pop().map_or(0, |last| revision(last.mod_revision)));
+    if inner.current_revision() < newest {
+        let request =
+            TxnRequest { success: vec![txn::put(txn::TXN_ID_KEY, Bytes::new())], ..TxnRequest::default() };
+        match inner.cluster.read::<_, TxnResponse>(timeout, TXN, inner.keyspace.txn(request), false).await {
+            Ok(response) => inner.observe(header_revision(response.header)),
+            // Reads must work in a full etcd. Other servers' deletes may then show a moment late.
+            Err(Failure::Final(StoreError::DiskFull(_))) => {}
+            Err(failure) => return Err(inner.failed(failure, 0).await),
+        }
+    }
+    Ok(inner.current_revision())
+}
+
+async fn read(inner: &Inner, timeout: Duration) -> Result<RangeResponse, StoreError> {
+    let known = inner.cluster.revision();
+    let mut request = RangeRequest { keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
+    inner.keyspace.range(&mut request);
+    let response: RangeResponse = match inner.cluster.read(timeout, RANGE, request, false).await {
+        Ok(response) => response,
+        Err(failure) => return Err(Box::pin(inner.failed(failure, 0)).await),
     };
-    let newest = answer.header.map_or(0, |header| revision(header.revision));
+    let newest = header_revision(response.header);
     if newest < known {
         return Err(StoreError::Unsuitable(format!(
             "etcd went back from revision {known} to {newest}, as after a restore from a backup: restart every API server"
         )));
     }
-    Ok(newest)
+    Ok(response)
 }

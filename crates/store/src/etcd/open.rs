@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::RETRY_BACKOFF;
-use super::messages::{self, RangeRequest, StatusRequest, StatusResponse};
-use super::{Inner, TxnOutcome, txn};
-use crate::api::{Compare, Txn};
+use super::cluster::{CALL_TIMEOUT, RETRY_BACKOFF};
+use super::keyspace::REGISTRY;
+use super::messages::{self, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
+use super::{Inner, RANGE, txn};
+use crate::api::{Compare, Outcome, Txn};
 use crate::cipher::OpenError;
 use crate::error::StoreError;
 use crate::revision::Revision;
 
 use super::failure::Failure;
 use super::options::EtcdOptions;
+use super::transport::STATUS;
 
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 /// The oldest supported etcd version.
 const MIN_ETCD_VERSION: (u32, u32) = (3, 4);
 /// The key that holds the identity of the owning cluster.
@@ -26,13 +27,12 @@ const CANARY_KEY: &str = "/skiff/encryption";
 const CANARY_TEXT: &[u8] = b"these keys are the cluster's";
 /// The stored canary of a cluster without encryption.
 const UNENCRYPTED_CANARY: &[u8] = b"nothing is encrypted";
-/// The prefix of all API objects.
-const REGISTRY_PREFIX: &str = "/registry/";
-/// The timeout of a member's status request.
+/// The timeout of a member's status request, as long as another member responds within it.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs all checks. Waits for an etcd that is starting or electing a leader.
-pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+/// Runs all checks, and returns whether this server may read all keys in etcd. Waits for an etcd that is starting or
+/// electing a leader.
+pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<bool, StoreError> {
     when_available(options, || once(inner, options)).await
 }
 
@@ -68,18 +68,41 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
     }
 }
 
-async fn once(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+async fn once(inner: &Inner, options: &EtcdOptions) -> Result<bool, StoreError> {
     members(inner).await?;
+    let sees_all_keys = may_read(inner, vec![0], vec![0]).await?;
+    let root = inner.keyspace.root().as_bytes();
+    if !sees_all_keys && !may_read(inner, root.into(), messages::prefix_end(root)).await? {
+        return Err(inner.denied("etcdserver: permission denied"));
+    }
     identity(inner, options).await?;
-    keys(inner, options).await
+    keys(inner, options).await?;
+    Ok(sees_all_keys)
+}
+
+/// Whether the etcd user's roles cover this range of etcd's keys.
+async fn may_read(inner: &Inner, key: Vec<u8>, range_end: Vec<u8>) -> Result<bool, StoreError> {
+    let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    match inner.cluster.read::<_, RangeResponse>(CALL_TIMEOUT, RANGE, request, true).await {
+        Ok(_) => Ok(true),
+        Err(Failure::Denied(_)) => Ok(false),
+        Err(failure) => Err(inner.failed(failure, 0).await),
+    }
 }
 
 /// Checks all members that respond. At least one must.
 async fn members(inner: &Inner) -> Result<(), StoreError> {
+    match members_within(inner, STATUS_TIMEOUT).await {
+        Err(StoreError::Unavailable(_)) => members_within(inner, CALL_TIMEOUT).await,
+        checked => checked,
+    }
+}
+
+async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError> {
     let asked = inner.cluster.members().iter().map(|member| async move {
-        let answer =
-            inner.cluster.ask::<_, StatusResponse>(member, STATUS_TIMEOUT, STATUS, StatusRequest {}).await;
-        (&*member.address, answer)
+        let status = inner.cluster.call::<_, StatusResponse>(member, STATUS, StatusRequest {});
+        let late = |_| Err(Failure::Unknown(format!("no response within {limit:.1?}")));
+        (&*member.address, tokio::time::timeout(limit, status).await.unwrap_or_else(late))
     });
     let mut found = 0;
     let mut silent = Vec::new();
@@ -89,6 +112,8 @@ async fn members(inner: &Inner) -> Result<(), StoreError> {
                 suitable(address, &status)?;
                 found += 1;
             }
+            // Newer versions show the status only to the root user.
+            Err(Failure::Denied(_)) => found += 1,
             Err(Failure::Final(error)) => return Err(error),
             Err(failure) => silent.push(format!("{address}: {}", failure.message())),
         }
@@ -119,7 +144,7 @@ fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
         tracing::error!(
             member = address,
             alarm = alarm.trim(),
-            "etcd has no space left and rejects writes; compact and defragment it, then disarm the alarm"
+            "etcd has no space left and accepts only deletes; delete objects, defragment it, then disarm the alarm"
         );
     }
     Ok(())
@@ -142,9 +167,9 @@ async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError
 
 async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let registry = RangeRequest {
-        range_end: messages::prefix_end(REGISTRY_PREFIX.as_bytes()),
+        range_end: messages::prefix_end(REGISTRY.as_bytes()),
         count_only: true,
-        ..txn::get(REGISTRY_PREFIX)
+        ..txn::get(REGISTRY)
     };
     let objects = match inner.range(registry).await {
         Ok(answer) => answer.count,
@@ -152,7 +177,8 @@ async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<
     };
     if objects > 0 && !options.adopt {
         return Err(StoreError::Unsuitable(format!(
-            "this etcd holds {objects} keys under {REGISTRY_PREFIX} that belong to another cluster; use a separate etcd"
+            "this etcd holds {objects} keys under {} that belong to another cluster; use another etcd or key prefix",
+            inner.keyspace.registry()
         )));
     }
     Ok(())
@@ -164,7 +190,7 @@ fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
     }
     Err(StoreError::Unsuitable(format!(
         "this etcd belongs to cluster {}, and this server to cluster {ours}; servers of one cluster share its certificate \
-         authority: copy the first server's credentials, or use another etcd",
+         authority: copy the first server's credentials, or use another etcd or key prefix",
         String::from_utf8_lossy(theirs)
     )))
 }
@@ -231,9 +257,7 @@ async fn read(inner: &Inner, key: &str) -> Result<Option<(bytes::Bytes, Revision
 
 /// Whether the conditions held.
 async fn commit(inner: &Inner, txn: &Txn) -> Result<bool, StoreError> {
-    let name = inner.name()?;
-    let request = txn::request(txn, &inner.form.cipher, &name)?;
-    Ok(matches!(inner.decide(request, &name, txn::is_idempotent(txn)).await?, TxnOutcome::Done(_)))
+    Ok(matches!(inner.commit(txn).await?, Outcome::Committed { .. }))
 }
 
 #[cfg(test)]
@@ -242,7 +266,7 @@ mod tests {
 
     fn status(version: &str, errors: &[&str]) -> StatusResponse {
         let errors = errors.iter().map(|error| (*error).to_owned()).collect();
-        StatusResponse { header: None, version: version.to_owned(), errors }
+        StatusResponse { header: None, version: version.to_owned(), file_bytes: 0, errors }
     }
 
     #[test]

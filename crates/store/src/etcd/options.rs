@@ -9,6 +9,9 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::auth::EtcdUser;
+use super::keyspace::REGISTRY;
+use super::metrics::ResourceNames;
 use crate::cipher::{Encryption, Random, system_random};
 use crate::error::StoreError;
 
@@ -22,6 +25,10 @@ pub struct EtcdOptions {
     pub endpoints: Vec<String>,
     /// The CA and client certificate. Required for `https`.
     pub tls: Option<EtcdTls>,
+    /// The user, if etcd requires a password.
+    pub user: Option<EtcdUser>,
+    /// The prefix of the cluster's keys, as in upstream's `--etcd-prefix`. The store's callers do not see it.
+    pub prefix: String,
     /// What is encrypted before etcd sees it.
     pub encryption: Encryption,
     /// The cluster's identity: any text that only its servers share. The first server stores it, and an etcd with
@@ -31,6 +38,8 @@ pub struct EtcdOptions {
     pub adopt: bool,
     /// Converts values that a stock API server wrote.
     pub translate: Option<Translate>,
+    /// The labels of keys in metrics.
+    pub resource_names: ResourceNames,
     /// The source of nonces and transaction IDs.
     pub random: Random,
     /// How long to wait for etcd at start.
@@ -43,10 +52,13 @@ impl EtcdOptions {
         EtcdOptions {
             endpoints,
             tls: None,
+            user: None,
+            prefix: REGISTRY.to_owned(),
             encryption: Encryption::default(),
             identity: identity.into(),
             adopt: false,
             translate: None,
+            resource_names: ResourceNames::new(),
             random: system_random(),
             patience: Duration::from_secs(10),
         }

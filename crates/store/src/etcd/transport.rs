@@ -15,15 +15,21 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
+use super::auth::{AuthenticateResponse, EtcdUser, Session, Token, needs_new_token};
+use super::failure::{Failure, classify};
 use super::messages::{WatchRequest, WatchResponse};
 use super::options::EtcdTls;
 use crate::error::StoreError;
 
-/// A member that does not accept a connection in this time is skipped.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+/// The timeout of a connection with its TLS handshake. Calls try other members meanwhile.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// etcd disconnects clients that ping more often than every five seconds.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response: one page of a list, or one fragment of a watch response.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
@@ -35,11 +41,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub(crate) struct Member {
     pub(crate) address: Arc<str>,
     channel: Channel,
+    session: Option<Arc<Session>>,
 }
 
 impl Member {
     /// Creates a member without connecting to it.
-    pub(crate) fn new(address: &str, tls: Option<&EtcdTls>) -> Result<Member, StoreError> {
+    pub(crate) fn new(
+        address: &str,
+        tls: Option<&EtcdTls>,
+        user: Option<&EtcdUser>,
+    ) -> Result<Member, StoreError> {
         let bad = |why: &str| StoreError::InvalidOptions(format!("etcd endpoint {address:?}: {why}"));
         let uri: Uri = address.parse().map_err(|_| bad("not a URL such as https://10.0.0.1:2379"))?;
         let tls = match (uri.scheme_str(), tls) {
@@ -61,7 +72,11 @@ impl Member {
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(connector);
-        Ok(Member { address: address.into(), channel })
+        Ok(Member {
+            address: address.into(),
+            channel,
+            session: user.cloned().map(Session::new).map(Arc::new),
+        })
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Status> {
@@ -70,36 +85,83 @@ impl Member {
         Ok(grpc)
     }
 
-    /// A unary call. A member without a leader rejects it at once instead of waiting.
-    pub(crate) async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
+    /// The token for the next call. Authenticates if there is a user and no token.
+    async fn token(&self) -> Result<Token, Failure> {
+        let Some(session) = &self.session else { return Ok(None) };
+        if let Some(token) = session.token() {
+            return Ok(token);
+        }
+        let send = |request| self.send::<_, AuthenticateResponse>(AUTHENTICATE, request, None);
+        Box::pin(session.authenticate(send)).await
+    }
+
+    /// Makes the next call authenticate again. etcd cancels a watch with an expired token as if it were not permitted.
+    pub(crate) fn discard_token(&self) {
+        if let Some((session, token)) =
+            self.session.as_ref().and_then(|session| Some((session, session.token()?)))
+        {
+            session.discard(&token);
+        }
+    }
+
+    fn failure(&self, status: &Status, token: &Token) -> Failure {
+        match &self.session {
+            Some(session) if needs_new_token(status) => {
+                session.discard(token);
+                Failure::Refused(status.message().to_owned())
+            }
+            _ => classify(status),
+        }
+    }
+
+    async fn send<Q, A>(&self, path: &'static str, request: Q, token: Token) -> Result<A, Status>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let mut grpc = self.ready().await?;
-        let codec = ProstCodec::<Q, A>::default();
-        let answer = grpc.unary(with_leader(request), PathAndQuery::from_static(path), codec).await?;
-        Ok(answer.into_inner())
+        let (mut grpc, codec) = (self.ready().await?, ProstCodec::<Q, A>::default());
+        let response =
+            grpc.unary(with_headers(request, token), PathAndQuery::from_static(path), codec).await?;
+        Ok(response.into_inner())
     }
 
-    /// A watch; the member ends it when it loses its leader.
+    /// A unary call. A member without a leader rejects it at once instead of waiting.
+    pub(crate) async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Failure>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let token = self.token().await?;
+        self.send(path, request, token.clone()).await.map_err(|status| self.failure(&status, &token))
+    }
+
+    /// A watch; the member closes it when it loses its leader.
     pub(crate) async fn watch(
         &self,
         create: WatchRequest,
-    ) -> Result<tonic::Streaming<WatchResponse>, Status> {
+    ) -> Result<tonic::Streaming<WatchResponse>, Failure> {
         use futures::StreamExt;
-        let mut grpc = self.ready().await?;
+        let token = self.token().await?;
+        let failure = |status: Status| self.failure(&status, &token);
+        let mut grpc = self.ready().await.map_err(failure)?;
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         // The request stream must stay open for the duration of the watch.
         let requests = futures::stream::iter([create]).chain(futures::stream::pending());
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        Ok(grpc.streaming(with_leader(requests), path, codec).await?.into_inner())
+        Ok(grpc
+            .streaming(with_headers(requests, token.clone()), path, codec)
+            .await
+            .map_err(failure)?
+            .into_inner())
     }
 }
 
-fn with_leader<Q>(request: Q) -> Request<Q> {
+fn with_headers<Q>(request: Q, token: Token) -> Request<Q> {
     let mut request = Request::new(request);
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
     request
 }
 

@@ -12,6 +12,7 @@ use super::options::Translate;
 use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::{Cipher, OpenError};
 use crate::error::StoreError;
+use crate::revision::Revision;
 use crate::unreadable;
 
 /// Decrypts and translates stored values.
@@ -27,8 +28,15 @@ pub(crate) fn get(key: &str) -> messages::RangeRequest {
     messages::RangeRequest { key: key.into(), ..Default::default() }
 }
 
-/// The request for a transaction with the ID `name`. On failure it reads the compared keys.
-pub(crate) fn request(txn: &Txn, cipher: &Cipher, name: &Bytes) -> Result<messages::TxnRequest, StoreError> {
+/// The request for a transaction with this ID. On failure it reads the compared keys.
+pub(crate) fn request(txn: &Txn, cipher: &Cipher, id: &Bytes) -> Result<messages::TxnRequest, StoreError> {
+    let mut request = without_id(txn, cipher)?;
+    request.success.push(put(TXN_ID_KEY, id.clone()));
+    Ok(request)
+}
+
+/// Like [`request`], but with no changes besides the transaction's own.
+pub(crate) fn without_id(txn: &Txn, cipher: &Cipher) -> Result<messages::TxnRequest, StoreError> {
     let compare = txn.compares.iter().map(|(key, compare)| condition(key, *compare)).collect();
     let mut success = Vec::with_capacity(txn.ops.len() + 1);
     for op in &txn.ops {
@@ -39,13 +47,11 @@ pub(crate) fn request(txn: &Txn, cipher: &Cipher, name: &Bytes) -> Result<messag
             }
         });
     }
-    success.push(put(TXN_ID_KEY, name.clone()));
-    let compared = txn.compares.iter().map(|(key, _)| &**key);
-    let failure = compared.chain([TXN_ID_KEY]).map(|key| Request::Range(get(key)).into()).collect();
+    let failure = txn.compares.iter().map(|(key, _)| Request::Range(get(key)).into()).collect();
     Ok(messages::TxnRequest { compare, success, failure })
 }
 
-fn put(key: &str, value: Bytes) -> messages::RequestOp {
+pub(crate) fn put(key: &str, value: Bytes) -> messages::RequestOp {
     Request::Put(messages::PutRequest { key: key.into(), value, lease: 0 }).into()
 }
 
@@ -62,27 +68,19 @@ fn condition(key: &str, compare: Compare) -> messages::Compare {
     }
 }
 
-/// Whether the transaction invalidates its own preconditions, so that a duplicate has no effect.
-pub(crate) fn is_idempotent(txn: &Txn) -> bool {
-    txn.compares.iter().any(|(key, compare)| {
-        txn.ops.iter().any(|op| match (op, compare) {
-            (Op::Put(changed, _), _) | (Op::Delete(changed), Compare::ModRevision(_)) => changed == key,
-            (Op::Delete(_), Compare::Absent) => false,
-        })
-    })
+/// The condition that a key is absent, or has not been written after `base`.
+pub(crate) fn unchanged_since(key: &str, base: Revision) -> messages::Compare {
+    messages::Compare { result: CompareResult::Less.into(), ..condition(key, Compare::ModRevision(base + 1)) }
 }
 
-/// The values that a failed transaction read: the compared keys, and the newest transaction ID.
+/// The values that a transaction read.
 pub(crate) fn read(answer: messages::TxnResponse) -> Vec<Option<KeyValue>> {
     let ranges = answer.responses.into_iter().map(|response| response.range.unwrap_or_default());
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
-pub(crate) fn conflict(
-    txn: &Txn,
-    read: Vec<Option<KeyValue>>,
-    form: &ValueCodec,
-) -> Result<Outcome, StoreError> {
+/// The first condition that does not hold for the values that were read.
+pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &ValueCodec) -> Option<Outcome> {
     for ((key, compare), found) in txn.compares.iter().zip(read) {
         let holds = match (compare, &found) {
             (Compare::Absent, found) => found.is_none(),
@@ -91,10 +89,10 @@ pub(crate) fn conflict(
         };
         if !holds {
             let current = found.and_then(|found| item(found, form));
-            return Ok(Outcome::Conflict { key: key.clone(), current });
+            return Some(Outcome::Conflict { key: key.clone(), current });
         }
     }
-    Err(StoreError::Unsuitable("etcd refused a transaction whose conditions hold".to_owned()))
+    None
 }
 
 /// The value to store in etcd, encrypted if its key requires that.
@@ -145,17 +143,6 @@ mod tests {
     use crate::cipher::{Encryption, EncryptionKey, system_random};
 
     #[test]
-    fn a_transaction_that_invalidates_its_preconditions_is_idempotent() {
-        let base = || Txn::new().when("/a", Compare::ModRevision(3));
-        assert!(is_idempotent(&base().put("/a", "1")));
-        assert!(is_idempotent(&base().delete("/a")));
-        assert!(is_idempotent(&base().when("/b", Compare::Absent).put("/b", "1")));
-        assert!(!is_idempotent(&base().put("/b", "1")), "the condition would hold again");
-        assert!(!is_idempotent(&Txn::new().put("/a", "1")));
-        assert!(!is_idempotent(&Txn::new().when("/a", Compare::Absent).delete("/a")));
-    }
-
-    #[test]
     fn only_secrets_are_encrypted() {
         let encryption = Encryption {
             prefixes: vec!["/s/".to_owned()],
@@ -192,8 +179,8 @@ mod tests {
         let txn = Txn::new().when("/a", Compare::ModRevision(3)).when("/b", Compare::Absent);
         let told = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &form);
         let current = Some(Item { key: "/b".into(), value: "v".into(), mod_revision: 9 });
-        assert_eq!(told, Ok(Outcome::Conflict { key: "/b".into(), current }));
+        assert_eq!(told, Some(Outcome::Conflict { key: "/b".into(), current }));
         let told = conflict(&txn, vec![None, None, None], &form);
-        assert_eq!(told, Ok(Outcome::Conflict { key: "/a".into(), current: None }));
+        assert_eq!(told, Some(Outcome::Conflict { key: "/a".into(), current: None }));
     }
 }

@@ -1,7 +1,7 @@
 //! Watches on etcd, which resume on another member after a failure.
 //!
 //! All keys are watched, whatever the prefix. Every revision then appears in the stream, so no progress notifications
-//! are needed; etcd before 3.4.31 gets those wrong.
+//! are needed; etcd before 3.4.31 gets those wrong. If the user's role does not allow that, see `newest`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use retry::Backoff;
 use tokio::time::Instant;
 
 use super::Inner;
+use super::cluster::CALL_TIMEOUT;
 use super::failure::{Failure, classify};
 use super::messages::{self, EventType, WatchCreateRequest, WatchResponse, revision, signed};
 use super::transport::Member;
@@ -19,7 +20,7 @@ use crate::api::{Batch, Event, Watch};
 use crate::error::StoreError;
 use crate::revision::Revision;
 
-/// The time that a member has to confirm a watch.
+/// The time that a member has to confirm a watch, unless the previous attempt timed out too.
 const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// The backoff between attempts to start a watch.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(20, 500);
@@ -33,6 +34,7 @@ pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch 
         stream: None,
         held: Vec::new(),
         backoff: RETRY_BACKOFF,
+        start_timeout: WATCH_START_TIMEOUT,
     };
     Watch::new(stream::unfold(Some(follower), |follower| async move {
         let mut follower = follower?;
@@ -52,6 +54,7 @@ struct ResumingWatch {
     /// Events of a revision that may not be complete.
     held: Vec<messages::Event>,
     backoff: Backoff,
+    start_timeout: Duration,
 }
 
 impl ResumingWatch {
@@ -81,6 +84,7 @@ impl ResumingWatch {
                 return Err(StoreError::Compacted { asked: self.after, oldest });
             }
             if answer.canceled {
+                member.discard_token();
                 self.lost(&answer.cancel_reason).await;
                 continue;
             }
@@ -94,17 +98,18 @@ impl ResumingWatch {
         // The new watch delivers the held events again.
         self.held.clear();
         let member = self.inner.cluster.preferred().clone();
-        let create = everything_after(self.after);
-        let begun = tokio::time::timeout(WATCH_START_TIMEOUT, member.watch(create)).await;
+        let create = everything_after(&self.inner, self.after);
+        let begun = tokio::time::timeout(self.start_timeout, member.watch(create)).await;
         let heard = begun.is_ok();
+        self.start_timeout = if heard { WATCH_START_TIMEOUT } else { CALL_TIMEOUT };
         match begun {
             Ok(Ok(stream)) => {
                 tracing::debug!(member = %member.address, after = self.after, "watching etcd");
                 self.stream = Some((member, stream));
                 return;
             }
-            Ok(Err(status)) => {
-                tracing::debug!(member = %member.address, why = classify(&status).message(), "no watch");
+            Ok(Err(failure)) => {
+                tracing::debug!(member = %member.address, why = failure.message(), "failed to start an etcd watch");
             }
             Err(_) => tracing::debug!(member = %member.address, "timed out starting an etcd watch"),
         }
@@ -136,25 +141,21 @@ impl ResumingWatch {
             told.extend(translate(event, &self.prefix, &self.inner));
         }
         self.after = reached;
+        self.inner.observe(reached);
         Some(Batch { events: told, revision: reached })
     }
 }
 
-fn everything_after(after: Revision) -> messages::WatchRequest {
-    messages::WatchRequest {
-        create: Some(WatchCreateRequest {
-            key: vec![0],
-            range_end: vec![0],
-            start_revision: signed(after + 1),
-            fragment: true,
-        }),
-    }
+fn everything_after(inner: &Inner, after: Revision) -> messages::WatchRequest {
+    let (key, range_end) = inner.visible_keys();
+    let create = WatchCreateRequest { key, range_end, start_revision: signed(after + 1), fragment: true };
+    messages::WatchRequest { create: Some(create) }
 }
 
 /// Converts an event; `None` if it is outside the prefix.
 fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Event> {
     let deleted = event.r#type == i32::from(EventType::Delete);
-    let kv = event.kv?;
+    let kv = inner.logical(event.kv?)?;
     if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::TXN_ID_KEY.as_bytes() {
         return None;
     }
@@ -174,19 +175,20 @@ pub(crate) async fn find(
     deadline: Instant,
 ) -> Result<Option<Revision>, Failure> {
     let create = WatchCreateRequest {
-        key: txn::TXN_ID_KEY.into(),
+        key: inner.keyspace.physical(txn::TXN_ID_KEY.into()),
         start_revision: signed(base + 1),
         ..WatchCreateRequest::default()
     };
     let search = async {
         let member = inner.cluster.preferred().clone();
         let request = messages::WatchRequest { create: Some(create) };
-        let mut stream = member.watch(request).await.map_err(|status| classify(&status))?;
+        let mut stream = member.watch(request).await?;
         loop {
             let answer = stream.message().await.map_err(|status| classify(&status))?;
             let answer = answer.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
             inner.cluster.note(&member, answer.header)?;
             if answer.canceled {
+                member.discard_token();
                 return Err(Failure::Unknown(answer.cancel_reason));
             }
             for kv in answer.events.into_iter().filter_map(|event| event.kv) {

@@ -1,0 +1,142 @@
+//! Maps the store's keys to etcd's, so that several clusters can share an etcd. Pure.
+//!
+//! With the default prefix the two are the same. With another prefix `P`, `/registry/X` becomes `P/X`, as in a stock API
+//! server. All other keys move below `P/!` or `P/~`, which keeps the order of keys, and one etcd role covers them all.
+
+use super::messages::{RangeRequest, Request, TxnRequest, prefix_end};
+use crate::error::StoreError;
+
+/// The prefix of all API objects in the store.
+pub(crate) const REGISTRY: &str = "/registry/";
+/// Marks the keys that sort before [`REGISTRY`].
+const BEFORE: u8 = b'!';
+/// Marks the keys that sort after all API objects.
+const AFTER: u8 = b'~';
+const MAX_PREFIX_BYTES: usize = 256;
+
+/// The key in etcd of the store's `key`, with this `--etcd-prefix`.
+///
+/// # Errors
+/// The prefix is invalid.
+pub fn etcd_key(prefix: &str, key: &str) -> Result<String, StoreError> {
+    Ok(String::from_utf8_lossy(&Keyspace::new(prefix)?.physical(key.into())).into_owned())
+}
+
+/// The part of an etcd that one cluster uses.
+#[derive(Debug)]
+pub(crate) struct Keyspace {
+    /// With a trailing slash; `None` for the default.
+    prefix: Option<String>,
+}
+
+impl Keyspace {
+    /// As upstream, leading, trailing and repeated slashes make no difference.
+    pub(crate) fn new(prefix: &str) -> Result<Keyspace, StoreError> {
+        let bad = |why: &str| Err(StoreError::InvalidOptions(format!("etcd prefix {prefix:?}: {why}")));
+        if prefix.len() > MAX_PREFIX_BYTES {
+            return bad(&format!("it is longer than {MAX_PREFIX_BYTES} bytes"));
+        }
+        if prefix.is_empty() || prefix.contains(char::is_control) {
+            return bad("it is empty or contains a control character");
+        }
+        let mut clean = "/".to_owned();
+        for segment in prefix.split('/').filter(|segment| !segment.is_empty()) {
+            if matches!(segment, "." | "..") {
+                return bad("it contains . or .. as a segment");
+            }
+            clean.extend([segment, "/"]);
+        }
+        Ok(Keyspace { prefix: Some(clean).filter(|clean| clean != REGISTRY) })
+    }
+
+    /// The prefix of the API objects in etcd.
+    pub(crate) fn registry(&self) -> &str {
+        self.prefix.as_deref().unwrap_or(REGISTRY)
+    }
+
+    /// The prefix of all of the cluster's keys in etcd.
+    pub(crate) fn root(&self) -> &str {
+        self.prefix.as_deref().unwrap_or("/")
+    }
+
+    /// A key, or a bound of a range, as etcd has it.
+    pub(crate) fn physical(&self, key: Vec<u8>) -> Vec<u8> {
+        let Some(prefix) = self.prefix.as_deref().map(str::as_bytes) else { return key };
+        match key.strip_prefix(REGISTRY.as_bytes()) {
+            Some([]) => [prefix, &[BEFORE + 1]].concat(),
+            Some(object) => [prefix, object].concat(),
+            None => [prefix, &[if *key < *REGISTRY.as_bytes() { BEFORE } else { AFTER }], &key].concat(),
+        }
+    }
+
+    /// The store's name of a key in etcd; `None` if it belongs to another cluster.
+    pub(crate) fn logical(&self, key: Vec<u8>) -> Option<Vec<u8>> {
+        let Some(prefix) = &self.prefix else { return Some(key) };
+        Some(match key.strip_prefix(prefix.as_bytes())? {
+            [BEFORE | AFTER, other @ ..] => other.to_vec(),
+            object => [REGISTRY.as_bytes(), object].concat(),
+        })
+    }
+
+    /// Maps a read.
+    pub(crate) fn range(&self, request: &mut RangeRequest) {
+        let Some(prefix) = &self.prefix else { return };
+        request.key = self.physical(std::mem::take(&mut request.key));
+        request.range_end = match std::mem::take(&mut request.range_end) {
+            end if end.is_empty() => end,
+            end if end == [0] => prefix_end(prefix.as_bytes()),
+            end => self.physical(end),
+        };
+    }
+
+    /// Maps a transaction.
+    pub(crate) fn txn(&self, mut request: TxnRequest) -> TxnRequest {
+        let operations = request.success.iter_mut().chain(&mut request.failure);
+        let keys =
+            operations.filter_map(|operation| operation.request.as_mut()).map(|request| match request {
+                Request::Range(range) => &mut range.key,
+                Request::Put(put) => &mut put.key,
+                Request::DeleteRange(delete) => &mut delete.key,
+            });
+        for key in keys.chain(request.compare.iter_mut().map(|compare| &mut compare.key)) {
+            *key = self.physical(std::mem::take(key));
+        }
+        request
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_have_the_keys_of_a_stock_server() {
+        for (prefix, expected) in [
+            ("/registry", "/registry/pods/a/b"),
+            ("registry//", "/registry/pods/a/b"),
+            ("/tenants/one/", "/tenants/one/pods/a/b"),
+            ("one", "/one/pods/a/b"),
+            ("/", "/pods/a/b"),
+        ] {
+            assert_eq!(etcd_key(prefix, "/registry/pods/a/b").as_deref(), Ok(expected));
+        }
+        assert_eq!(etcd_key("/registry", "/skiff/cluster").as_deref(), Ok("/skiff/cluster"));
+        assert_eq!(etcd_key("/one", "/skiff/cluster").as_deref(), Ok("/one/~/skiff/cluster"));
+        for bad in ["", "/a/../b", "/a\n", &"x".repeat(257)] {
+            etcd_key(bad, "/registry/pods/a/b").expect_err(bad);
+        }
+    }
+
+    #[test]
+    fn keys_keep_their_order_and_map_back() {
+        let keyspace = Keyspace::new("/one").expect("valid");
+        let keys =
+            ["\0", "/", "/history/a", "/registry/0.example/a", "/registry/z", "/registry0", "/skiff/a"];
+        let mapped = keys.map(|key| keyspace.physical(key.into()));
+        assert!(mapped.is_sorted() && mapped.iter().all(|key| key.starts_with(b"/one/")));
+        assert_eq!(mapped.clone().map(|key| keyspace.logical(key)), keys.map(|key| Some(key.into())));
+        let first_object = keyspace.physical(REGISTRY.into());
+        assert!(mapped[2] < first_object && first_object < mapped[3]);
+        assert_eq!(keyspace.logical("/one-more/pods/a/b".into()), None);
+    }
+}

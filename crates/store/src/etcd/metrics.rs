@@ -1,0 +1,122 @@
+//! Upstream's metrics of etcd requests, and the periodic check of etcd's size and alarms.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use instrumentation::{API_SERVER, Counter, Gauge, Histogram};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Inner;
+use super::cluster::CALL_TIMEOUT;
+use super::keyspace::REGISTRY;
+use super::messages::{StatusRequest, StatusResponse};
+use super::transport::STATUS;
+use crate::api::{Compare, Op, Txn};
+
+/// As upstream's `--etcd-db-metric-poll-interval`.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const LABELS: [&str; 3] = ["group", "operation", "resource"];
+
+static DURATION: Histogram<3> = Histogram::new(
+    &API_SERVER,
+    "etcd_request_duration_seconds",
+    "[ALPHA] Latency of etcd requests in seconds, by operation and resource.",
+    &LABELS,
+    &[
+        0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1., 1.25, 1.5, 2., 3., 4., 5., 6., 8., 10., 15., 20.,
+        30., 45., 60.,
+    ],
+);
+static REQUESTS: Counter<3> = Counter::new(
+    &API_SERVER,
+    "etcd_requests_total",
+    "[ALPHA] etcd requests, by operation and resource.",
+    &LABELS,
+);
+static ERRORS: Counter<3> = Counter::new(
+    &API_SERVER,
+    "etcd_request_errors_total",
+    "[ALPHA] Failed etcd requests, by operation and resource.",
+    &LABELS,
+);
+static SIZE: Gauge<1> = Gauge::new(
+    &API_SERVER,
+    "apiserver_storage_size_bytes",
+    "[STABLE] Size of the storage database file in bytes.",
+    &["storage_cluster_id"],
+);
+
+/// The group and the plural name of built-in resources, by the prefix of their keys.
+pub type ResourceNames = BTreeMap<String, (String, String)>;
+
+/// The labels of a key. That of a custom resource begins with them.
+fn resource_of<'a>(names: &'a ResourceNames, key: &'a str) -> (&'a str, &'a str) {
+    let before = names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back();
+    if let Some((_, (group, resource))) = before.filter(|(prefix, _)| key.starts_with(*prefix)) {
+        return (group, resource);
+    }
+    let mut segments = key.strip_prefix(REGISTRY).unwrap_or_default().split('/');
+    segments.next().filter(|group| group.contains('.')).zip(segments.next()).unwrap_or_default()
+}
+
+/// Upstream's name for what a transaction does to its first key, and that key.
+pub(super) fn operation(txn: &Txn) -> (&'static str, &str) {
+    match (txn.ops.first(), txn.compares.first()) {
+        (Some(Op::Delete(key)), _) => ("delete", key),
+        (Some(Op::Put(key, _)), Some((_, Compare::Absent))) => ("create", key),
+        (first, _) => ("update", first.map_or("", |op| op.key())),
+    }
+}
+
+impl Inner {
+    /// Records a request that has finished.
+    pub(super) fn record(&self, operation: &str, key: &str, began: Instant, failed: bool) {
+        let (group, resource) = resource_of(&self.resource_names, key);
+        let labels = [group, operation, resource];
+        DURATION.with(labels).observe_duration(began.elapsed());
+        REQUESTS.with(labels).inc();
+        if failed {
+            ERRORS.with(labels).inc();
+        }
+    }
+}
+
+/// Follows the size and the NOSPACE alarm until the store is dropped.
+pub(super) async fn poll_status(store: Weak<Inner>) {
+    loop {
+        let Some(member) = store.upgrade().map(|inner| inner.cluster.preferred().clone()) else { return };
+        let status = timeout(CALL_TIMEOUT, member.unary::<_, StatusResponse>(STATUS, StatusRequest {})).await;
+        match (status, store.upgrade()) {
+            (Ok(Ok(status)), Some(inner)) => {
+                SIZE.with(["etcd-0"]).set(status.file_bytes as f64);
+                inner
+                    .is_full
+                    .store(status.errors.iter().any(|error| error.contains("NOSPACE")), Ordering::Relaxed);
+            }
+            (status, _) => tracing::debug!(member = %member.address, ?status, "failed to read etcd's status"),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_labelled_with_their_resource() {
+        let names = [("/registry/minions/".to_owned(), (String::new(), "nodes".to_owned()))].into();
+        for (key, expected) in [
+            ("/registry/minions/a", ("", "nodes")),
+            ("/registry/minions/", ("", "nodes")),
+            ("/registry/test.example/things/a/b", ("test.example", "things")),
+            ("/registry/ranges/serviceips", ("", "")),
+            ("/skiff/cluster", ("", "")),
+        ] {
+            assert_eq!(resource_of(&names, key), expected, "{key}");
+        }
+    }
+}

@@ -225,6 +225,7 @@ fn registry(
         cache: cache.clone(),
         clock: clock.clone(),
         entropy: entropy.clone(),
+        reserving: Default::default(),
     });
     Registry {
         backend,

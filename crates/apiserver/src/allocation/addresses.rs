@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::allocator::{ServiceAllocator, pick_upper, refused};
+use super::bitmaps::{Bitmaps, Slot};
 use crate::references::{items, text};
 use crate::watch::{Cache, ResourceCache, Selection};
 use crate::{storage, storage_keys};
@@ -99,9 +100,10 @@ struct Source {
     revision: u64,
 }
 
-/// A snapshot of the ServiceCIDRs and IPAddresses.
+/// A snapshot of the ServiceCIDRs, the IPAddresses, and a stock API server's bitmaps.
 pub(super) struct Addresses {
     taken: Arc<ResourceCache>,
+    pub bitmaps: Bitmaps,
     sources: Vec<Source>,
     /// The addresses of the server's own Services, never assigned dynamically even while those are being recreated.
     own: Vec<IpAddr>,
@@ -111,7 +113,8 @@ pub(super) struct Addresses {
 impl Addresses {
     /// Takes a snapshot that includes the allocations of all servers.
     pub async fn now(allocator: &ServiceAllocator) -> Result<Addresses, ApiError> {
-        allocator.cache.catch_up().await?;
+        let (_, bitmaps) =
+            futures::future::try_join(allocator.cache.catch_up(), Bitmaps::read(&allocator.backend)).await?;
         let objects = cache(&allocator.cache, GROUP, "servicecidrs")?;
         let prefix = storage_keys::prefix(objects.resource());
         let mut sources = Vec::new();
@@ -130,6 +133,7 @@ impl Addresses {
 
         Ok(Addresses {
             taken: cache(&allocator.cache, GROUP, "ipaddresses")?,
+            bitmaps,
             sources,
             own: allocator.dns_addresses.iter().copied().chain(allocator.service_cidr.nth(1)).collect(),
             entropy: allocator.entropy.clone(),
@@ -202,6 +206,7 @@ impl Addresses {
 
     fn is_taken(&self, address: IpAddr) -> bool {
         self.taken.get(&address.to_string()).is_some()
+            || self.bitmaps.get(Slot::Address(address)) == Some(true)
     }
 
     /// The revision of an IPAddress, if its parent is `service`.

@@ -1,5 +1,6 @@
 //! The address and port ranges that Services are allocated from, and the state that allocation reads.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use api_machinery::range::Range;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
+use super::bitmaps::Slot;
 use crate::storage::StorageBackend;
 use crate::watch::Cache;
 
@@ -25,12 +27,49 @@ pub struct ServiceAllocator {
     pub cache: Arc<Cache>,
     pub clock: Clock,
     pub entropy: Entropy,
+    /// Serializes the steps outside of Services' transactions, so that they do not conflict within one server.
+    pub reserving: tokio::sync::Mutex<()>,
 }
 
 impl ServiceAllocator {
     /// The ranges of `--service-cluster-ip-range`, the primary one first.
     pub fn ranges(&self) -> impl Iterator<Item = Range> {
         [self.service_cidr].into_iter().chain(self.secondary_service_cidr)
+    }
+}
+
+/// The addresses and node ports of a Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Assigned {
+    pub addresses: BTreeSet<IpAddr>,
+    pub ports: BTreeSet<u16>,
+}
+
+impl Assigned {
+    pub fn of(service: &Value) -> Assigned {
+        let addresses = service.pointer("/spec/clusterIPs").and_then(Value::as_array).into_iter().flatten();
+        let addresses = addresses.chain(service.pointer("/spec/clusterIP")).filter_map(Value::as_str);
+        let ports = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
+        let ports =
+            ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
+        Assigned {
+            // This skips `None`, the cluster IP of a headless Service.
+            addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
+            ports: ports
+                .filter_map(Value::as_u64)
+                .filter_map(|port| u16::try_from(port).ok())
+                .filter(|port| *port != 0)
+                .collect(),
+        }
+    }
+
+    pub fn slots(&self) -> BTreeSet<Slot> {
+        self.addresses
+            .iter()
+            .copied()
+            .map(Slot::Address)
+            .chain(self.ports.iter().copied().map(Slot::Port))
+            .collect()
     }
 }
 

@@ -2,16 +2,17 @@
 //!
 //! Each is a key that must not exist yet, so concurrent requests or servers never allocate the same one, and a crash
 //! cannot separate a Service from its allocations. The key of an address is that of its IPAddress object, which users
-//! may also create to reserve one. There is no in-memory bitmap.
+//! may also create to reserve one. There is no in-memory bitmap. `reservation` has the exceptions.
 
 mod addresses;
 mod allocator;
+mod bitmaps;
 mod default_range;
 mod ports;
 mod repair;
+mod reservation;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
@@ -23,10 +24,13 @@ use serde_json::Value;
 use store::{Compare, Txn};
 
 use self::addresses::Addresses;
+use self::allocator::Assigned;
 pub use self::allocator::ServiceAllocator;
 pub use self::default_range::{declare_ready, range};
 pub use self::repair::run as run_repair;
+use self::reservation::{MAX_INLINE_PORTS, Reservation};
 use crate::call::{AdmissionAttributes, ResourceCall};
+use crate::storage::Committed;
 use crate::storage_keys;
 
 /// The allocations and releases that are committed together with a write.
@@ -37,11 +41,36 @@ pub struct Allocations {
     release: Vec<String>,
     /// Keys that must still be at these revisions.
     unchanged: BTreeMap<String, u64>,
+    reservation: Option<Box<Reservation>>,
 }
 
 impl Allocations {
-    /// Adds the allocations to a transaction.
-    pub fn join(self, mut txn: Txn) -> Txn {
+    /// Commits an object's transaction through `commit`, together with the allocations.
+    pub async fn commit<F: Future<Output = Result<Committed, ApiError>>>(
+        mut self,
+        allocator: &ServiceAllocator,
+        txn: Txn,
+        commit: impl FnOnce(Txn) -> F,
+    ) -> Result<Committed, ApiError> {
+        let Some(mut reservation) = self.reservation.take() else { return commit(self.join(txn)).await };
+        let reserved = Box::pin(reservation.reserve(allocator, self.join(txn))).await;
+        let (result, is_certain) = match reserved {
+            Ok(Some(txn)) => {
+                let result = commit(txn).await;
+                // After an internal error the Service may be stored, and must keep what it has.
+                let is_certain = !result.as_ref().is_err_and(|error| error.code() == 500);
+                (result, is_certain)
+            }
+            Ok(None) => (Ok(Committed::Conflict), true),
+            Err(error) => (Err(error), true),
+        };
+        if is_certain {
+            Box::pin(reservation.finish(allocator, *result.as_ref().unwrap_or(&Committed::Conflict))).await;
+        }
+        result
+    }
+
+    fn join(self, mut txn: Txn) -> Txn {
         for (key, revision) in self.unchanged {
             txn = txn.when(key, Compare::ModRevision(revision));
         }
@@ -50,32 +79,6 @@ impl Allocations {
             txn = txn.when(key.clone(), Compare::Absent).put(key, value);
         }
         self.release.into_iter().fold(txn, |txn, key| txn.delete(key))
-    }
-}
-
-/// The addresses and node ports of a Service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Assigned {
-    addresses: BTreeSet<IpAddr>,
-    ports: BTreeSet<u16>,
-}
-
-impl Assigned {
-    fn of(service: &Value) -> Assigned {
-        let addresses = service.pointer("/spec/clusterIPs").and_then(Value::as_array).into_iter().flatten();
-        let addresses = addresses.chain(service.pointer("/spec/clusterIP")).filter_map(Value::as_str);
-        let ports = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
-        let ports =
-            ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
-        Assigned {
-            // This skips `None`, the cluster IP of a headless Service.
-            addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
-            ports: ports
-                .filter_map(Value::as_u64)
-                .filter_map(|port| u16::try_from(port).ok())
-                .filter(|port| *port != 0)
-                .collect(),
-        }
     }
 }
 
@@ -110,51 +113,55 @@ pub async fn plan(
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Allocations, ApiError> {
-    let mut claims = Allocations::default();
-    let before = old.map(Assigned::of).unwrap_or_default();
-    let nothing = match &new {
-        Some(_) => !call.info.subresource.is_empty(),
-        None => before == Assigned::default(),
-    };
-    if !holds(&call.stored) || nothing {
+    if !holds(&call.stored) || (new.is_some() && !call.info.subresource.is_empty()) {
+        return Ok(Allocations::default());
+    }
+    Box::pin(plan_service(allocator, old, new)).await
+}
+
+async fn plan_service(
+    allocator: &ServiceAllocator,
+    old: Option<&Value>,
+    mut new: Option<&mut Value>,
+) -> Result<Allocations, ApiError> {
+    let (mut claims, before) = (Allocations::default(), old.map(Assigned::of).unwrap_or_default());
+    if new.is_none() && before == Assigned::default() {
         return Ok(claims);
     }
     let addresses = Addresses::now(allocator).await?;
-    let Some(service) = new else {
-        release(&before, &Assigned::default(), old.unwrap_or(&Value::Null), &addresses, &mut claims);
-        return Ok(claims);
-    };
-    if service.pointer("/spec/type").and_then(Value::as_str) != Some("ExternalName") {
+    if let Some(service) = new.as_deref_mut().filter(|service| service["spec"]["type"] != "ExternalName") {
         addresses.allocate(&before.addresses, service, &mut claims.unchanged)?;
-        ports::allocate(allocator, &before.ports, service).await?;
+        ports::allocate(allocator, &addresses.bitmaps, &before.ports, service).await?;
     }
-    let after = Assigned::of(service);
+    let after = new.as_deref().map(Assigned::of).unwrap_or_default();
+    let service = new.as_deref().or(old).unwrap_or(&Value::Null);
+    let mut reservation = Reservation { owner: owner(service), ..Reservation::default() };
     for address in after.addresses.difference(&before.addresses) {
         claims.claim.push((addresses::key(*address), addresses::object(allocator, *address, service)?));
     }
-    for port in after.ports.difference(&before.ports) {
-        claims.claim.push((ports::key(*port), owner(service).into()));
-    }
-    release(&before, &after, service, &addresses, &mut claims);
-    Ok(claims)
-}
-
-/// Releases what a Service no longer uses. An IPAddress with another parent is left alone.
-fn release(
-    before: &Assigned,
-    after: &Assigned,
-    service: &Value,
-    addresses: &Addresses,
-    claims: &mut Allocations,
-) {
-    let owner = owner(service);
+    // An IPAddress with another parent is left alone.
     for address in before.addresses.difference(&after.addresses) {
-        if let Some(revision) = addresses.object_of(*address, &owner) {
+        if let Some(revision) = addresses.object_of(*address, &reservation.owner) {
             claims.unchanged.insert(addresses::key(*address), revision);
             claims.release.push(addresses::key(*address));
         }
     }
-    claims.release.extend(before.ports.difference(&after.ports).map(|port| ports::key(*port)));
+    reservation.new_ports = after.ports.difference(&before.ports).copied().collect();
+    if reservation.new_ports.len() <= MAX_INLINE_PORTS {
+        claims
+            .claim
+            .extend(reservation.new_ports.drain(..).map(|port| (ports::key(port), owner(service).into())));
+    }
+    reservation.old_ports = before.ports.difference(&after.ports).copied().collect();
+    if reservation.old_ports.len() <= MAX_INLINE_PORTS {
+        claims.release.extend(reservation.old_ports.drain(..).map(ports::key));
+    }
+    let (before, after) = (before.slots(), after.slots());
+    let is_covered = |slot: &bitmaps::Slot| addresses.bitmaps.get(*slot).is_some();
+    reservation.new_bits = after.difference(&before).copied().filter(is_covered).collect();
+    reservation.old_bits = before.difference(&after).copied().filter(is_covered).collect();
+    claims.reservation = (!reservation.is_empty()).then(|| Box::new(reservation));
+    Ok(claims)
 }
 
 /// The name of a Service in its allocations.
@@ -176,15 +183,12 @@ pub async fn first_error(
     let kind = crate::references::text(&service, "/spec/type").to_owned();
     let before = request.old.map(Assigned::of).unwrap_or_default();
     let allocating = async {
+        let addresses = Addresses::now(allocator).await?;
         if before.addresses.is_empty() && kind != "ExternalName" {
-            Addresses::now(allocator).await?.allocate(
-                &before.addresses,
-                &mut service,
-                &mut BTreeMap::new(),
-            )?;
+            addresses.allocate(&before.addresses, &mut service, &mut BTreeMap::new())?;
         }
         if !request.dry_run && matches!(kind.as_str(), "NodePort" | "LoadBalancer") {
-            ports::allocate(allocator, &before.ports, &mut service).await?;
+            ports::allocate(allocator, &addresses.bitmaps, &before.ports, &mut service).await?;
         }
         Ok::<(), ApiError>(())
     };

@@ -18,8 +18,9 @@ use store::{Compare, Txn};
 use tokio::time::{Instant, sleep_until};
 
 use super::addresses::{self, GROUP, cache, is_ours, offers, parent};
-use super::allocator::ServiceAllocator;
-use super::{Assigned, ports};
+use super::allocator::{Assigned, ServiceAllocator};
+use super::bitmaps::Bitmaps;
+use super::ports;
 use crate::loopback::send;
 use crate::storage;
 use crate::storage_keys::prefix_of;
@@ -27,6 +28,10 @@ use crate::watch::{Cached, Event, Next, ResourceCache, Selection};
 
 /// The interval between full comparisons, as upstream.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
+/// A stock API server creates an IPAddress before its Service. As upstream, one is not leaked until it is this old.
+const ADDRESS_GRACE: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
+/// A bit is set before its Service is stored, so it is cleared only when comparisons have found it unused for this long.
+const BIT_GRACE: Duration = Duration::from_secs(300);
 /// The count and bytes of deletion events that are processed together.
 const BATCH: (usize, usize) = (256, 1 << 20);
 /// Upstream's name of the reporting controller.
@@ -34,7 +39,7 @@ const REPORTER: &str = "ipallocator-repair-controller";
 
 /// Compares all allocations periodically, and checks every deleted IPAddress.
 pub async fn run(allocator: Arc<ServiceAllocator>, client: kube::Client) {
-    let repair = Repair { allocator, client };
+    let mut repair = Repair { allocator, client, unused_bits: BTreeMap::new() };
     let mut compared = None;
     loop {
         let due = Instant::now() + REPAIR_INTERVAL;
@@ -54,6 +59,8 @@ type Revisions = [u64; 3];
 struct Repair {
     allocator: Arc<ServiceAllocator>,
     client: kube::Client,
+    /// Since when each bit of each bitmap has been set without a Service.
+    unused_bits: BTreeMap<(Arc<str>, usize), Instant>,
 }
 
 /// A Service that has an address.
@@ -64,18 +71,23 @@ struct Holder {
 
 impl Repair {
     /// Compares, unless nothing has changed since `compared`, and watches until `due`.
-    async fn once(&self, compared: Option<Revisions>, due: Instant) -> Result<Revisions, ApiError> {
-        let allocator = &*self.allocator;
+    async fn once(&mut self, compared: Option<Revisions>, due: Instant) -> Result<Revisions, ApiError> {
+        let allocator = self.allocator.clone();
         let objects = cache(&allocator.cache, GROUP, "ipaddresses")?;
         let services = cache(&allocator.cache, "", "services")?;
         let sources = cache(&allocator.cache, GROUP, "servicecidrs")?;
         // Later deletions are handled below.
         let gone = objects.subscribe(&Selection::all(""), None);
         let mut gone = gone.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
-        let known = [&objects, &services, &sources].map(|cache| cache.changed_at());
+        let mut known = [&objects, &services, &sources].map(|cache| cache.changed_at());
         if compared != Some(known) {
             self.compare_ports(&services).await?;
-            self.compare_addresses(&objects, &services, &sources).await?;
+            let beside_stock = self.compare_bitmaps(&services).await?;
+            let has_young = self.compare_addresses(&objects, &services, &sources, beside_stock).await?;
+            if has_young || !self.unused_bits.is_empty() {
+                // What may be leaked is compared again, even if nothing changes.
+                known = Revisions::default();
+            }
         }
         loop {
             tokio::select! {
@@ -118,13 +130,51 @@ impl Repair {
         Ok(())
     }
 
-    /// Repairs leaked, missing and misattributed IPAddresses, and reports duplicate addresses.
+    /// Repairs a stock API server's bitmaps, and returns whether there are any.
+    async fn compare_bitmaps(&mut self, services: &ResourceCache) -> Result<bool, ApiError> {
+        let allocator = &*self.allocator;
+        let mut bitmaps = Bitmaps::read(&allocator.backend).await?;
+        let (before, now) = (std::mem::take(&mut self.unused_bits), Instant::now());
+        if bitmaps.0.is_empty() {
+            return Ok(false);
+        }
+        allocator.cache.catch_up().await?;
+        let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
+        let (mut used, mut all_readable) = (BTreeSet::new(), true);
+        for service in &services {
+            match service.content() {
+                Some(service) => used.extend(Assigned::of(&service).slots()),
+                None => all_readable = false,
+            }
+        }
+        for bitmap in &mut bitmaps.0 {
+            let used: BTreeSet<usize> = used.iter().filter_map(|slot| bitmap.offset(*slot)).collect();
+            used.iter().for_each(|offset| bitmap.set(*offset, true));
+            for offset in bitmap.offsets().filter(|offset| all_readable && !used.contains(offset)) {
+                if bitmap.get(offset) {
+                    let bit = (bitmap.key.clone(), offset);
+                    let since = before.get(&bit).copied().unwrap_or(now);
+                    bitmap.set(offset, now - since < BIT_GRACE);
+                    self.unused_bits.insert(bit, since);
+                }
+            }
+        }
+        // A conflict means that a Service is changing, and the next round compares again.
+        if bitmaps.write(&allocator.backend).await? {
+            self.unused_bits.retain(|_, since| now - *since < BIT_GRACE);
+        }
+        Ok(true)
+    }
+
+    /// Repairs leaked, missing and misattributed IPAddresses, and reports duplicate addresses. Returns whether an
+    /// IPAddress without a Service was kept because a stock API server may be about to store that.
     async fn compare_addresses(
         &self,
         objects: &ResourceCache,
         services: &ResourceCache,
         sources: &ResourceCache,
-    ) -> Result<(), ApiError> {
+        beside_stock: bool,
+    ) -> Result<bool, ApiError> {
         let (allocator, everything) = (&*self.allocator, Selection::all(""));
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
         let objects = allocator.cache.snapshot(objects, &everything, usize::MAX).await?.objects;
@@ -135,10 +185,19 @@ impl Repair {
         let objects: BTreeMap<IpAddr, Arc<Cached>> =
             objects.into_iter().filter_map(|object| Some((object.name().parse().ok()?, object))).collect();
         let holders = holders(&services, |held| held.addresses);
+        let mut has_young = false;
         for (address, object) in objects.iter().filter(|(address, _)| !holders.contains_key(address)) {
             let may_be_held =
                 |object: &Value| parent(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()));
-            if object.content().is_some_and(|object| is_ours(&object) && !may_be_held(&object)) {
+            let Some(value) = object.content().filter(|object| is_ours(object) && !may_be_held(object))
+            else {
+                continue;
+            };
+            let age =
+                meta::creation_timestamp(&value).map(|created| allocator.clock.now().duration_since(created));
+            if beside_stock && age.is_some_and(|age| age < ADDRESS_GRACE) {
+                has_young = true;
+            } else {
                 self.remove(&addresses::key(*address), object.revision).await?;
             }
         }
@@ -155,7 +214,7 @@ impl Repair {
             }
             self.report_unrepairable(*address, several, rightful.unwrap_or(0), &ranges).await;
         }
-        Ok(())
+        Ok(has_young)
     }
 
     /// Emits Events for problems that only the user can fix.
@@ -194,13 +253,8 @@ impl Repair {
         for claim in claims {
             let Some(port) = ports::number(&claim) else { continue };
             let several = holders.remove(&port).unwrap_or_default();
-            if several.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..])
-                || is_unreadable(&services, &claim.value)
-            {
-                continue;
-            }
-            self.remove(&claim.key, claim.mod_revision).await?;
-            if !several.is_empty() {
+            let is_right = several.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]);
+            if !is_right && ports::remove_if_leaked(allocator, &claim).await? && !several.is_empty() {
                 holders.insert(port, several);
             }
         }

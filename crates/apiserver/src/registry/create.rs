@@ -258,8 +258,9 @@ async fn create_named(
         if admission.dry_run {
             return Ok(Some(Cached::new(&key, bytes, 0)));
         }
-        let txn = claims.join(storage::creation(&store_key, bytes.clone()));
-        if let Committed::Done(revision) = charge.commit(&registry.backend, txn).await? {
+        let txn = storage::creation(&store_key, bytes.clone());
+        let commit = |txn| charge.commit(&registry.backend, txn);
+        if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
         // The name or an allocation was taken; the next attempt finds out which.

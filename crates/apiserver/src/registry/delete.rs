@@ -98,14 +98,14 @@ pub async fn delete_object(
         if options.dry_run {
             return Ok((gone, Cached::new(&key, bytes, stored.revision)));
         }
-        let txn = if gone {
-            allocation::plan(&registry.allocator, call, Some(&old), None)
-                .await?
-                .join(storage::removal(&store_key, stored.revision))
+        let (claims, txn) = if gone {
+            let released = allocation::plan(&registry.allocator, call, Some(&old), None).await?;
+            (released, storage::removal(&store_key, stored.revision))
         } else {
-            storage::replacement(&store_key, stored.revision, bytes.clone())
+            (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
         };
-        if let Committed::Done(revision) = registry.backend.commit(txn).await? {
+        let commit = |txn| registry.backend.commit(txn);
+        if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
             return Ok((gone, Cached::new(&key, bytes, revision)));
         }
     }

@@ -312,20 +312,24 @@ impl Change<'_> {
             return Ok(Some(Changed::Stored(Cached::new(&key, bytes, stored.revision))));
         }
         let done = super::delete::is_done(&new);
-        let txn = if done {
-            allocation::plan(&registry.allocator, call, Some(old), None)
-                .await?
-                .join(storage::removal(&store_key, stored.revision))
+        let (claims, txn) = if done {
+            let released = allocation::plan(&registry.allocator, call, Some(old), None).await?;
+            (released, storage::removal(&store_key, stored.revision))
         } else {
-            claims.join(storage::replacement(&store_key, stored.revision, bytes.clone()))
+            (claims, storage::replacement(&store_key, stored.revision, bytes.clone()))
         };
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((before, new));
-        Ok(match charge.commit(&registry.backend, txn).await? {
-            Committed::Done(revision) if done => Some(Changed::Removed(Cached::new(&key, bytes, revision))),
-            Committed::Done(revision) => Some(Changed::Stored(Cached::new(&key, bytes, revision))),
-            Committed::Conflict => None,
-        })
+        Ok(
+            match claims.commit(&registry.allocator, txn, |txn| charge.commit(&registry.backend, txn)).await?
+            {
+                Committed::Done(revision) if done => {
+                    Some(Changed::Removed(Cached::new(&key, bytes, revision)))
+                }
+                Committed::Done(revision) => Some(Changed::Stored(Cached::new(&key, bytes, revision))),
+                Committed::Conflict => None,
+            },
+        )
     }
 }
 

@@ -59,8 +59,10 @@ pub struct Config {
     pub shared_store: bool,
     /// Whether scheduler and controllers run in this process, which ends when one of them does.
     pub runs_components: bool,
-    /// Whether consistent reads fall back to the last known state, with a warning, while the store has no quorum.
+    /// Whether people's consistent reads fall back to the last known state, with a warning, while the store has no quorum.
     pub stale_reads_without_quorum: bool,
+    /// The value of `--etcd-prefix`, for the code that opens the store.
+    pub etcd_prefix: Option<String>,
     /// Which traffic uses the tunnels that nodes open.
     pub egress: Mode,
     /// The front proxy client certificate. Without it, aggregated servers do not trust the forwarded user.
@@ -122,6 +124,7 @@ impl Default for Config {
             shared_store: false,
             runs_components: false,
             stale_reads_without_quorum: false,
+            etcd_prefix: None,
             egress: Mode::default(),
             proxy_client: None,
             explain: None,

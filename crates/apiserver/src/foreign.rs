@@ -38,6 +38,12 @@ impl Foreign {
         Self { catalog, resources }
     }
 
+    /// The group and the plural name of each built-in resource, by the prefix of its keys.
+    pub fn resource_names(&self) -> BTreeMap<String, (String, String)> {
+        let names = |resource: &Resource| (resource.group.to_string(), resource.plural.to_string());
+        self.resources.iter().map(|(prefix, resource)| (prefix.clone(), names(resource))).collect()
+    }
+
     /// Returns a value in our stored format. Values of unknown kinds are returned unchanged.
     ///
     /// # Errors

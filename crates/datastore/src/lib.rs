@@ -1,5 +1,7 @@
 //! Opens the control plane's store: the embedded one in the data directory, or an etcd that several servers share.
 
+mod etcd;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use apiserver::Foreign;
 use apiserver::catalog::Catalog;
-use clap::Args;
+use clap::{ArgAction, Args};
 use component::identity::Identity;
 use component::options::refuse_url_credentials;
 use data_dir::checks::{self, StoreKind};
@@ -39,14 +41,23 @@ pub struct DatastoreFlags {
     /// Private key file for --datastore-certfile
     #[arg(long, env = "SKIFF_DATASTORE_KEYFILE", requires = "datastore_certfile")]
     pub datastore_keyfile: Option<PathBuf>,
+    /// User name for etcd's password authentication
+    #[arg(long, env = "SKIFF_DATASTORE_USERNAME", requires = "datastore_password_file")]
+    pub datastore_username: Option<String>,
+    /// File with the password of --datastore-username
+    #[arg(long, env = "SKIFF_DATASTORE_PASSWORD_FILE", requires = "datastore_username")]
+    pub datastore_password_file: Option<PathBuf>,
+    /// Prefix of all keys in etcd, so that several clusters can share one; /registry by default
+    #[arg(long, env = "SKIFF_DATASTORE_PREFIX")]
+    pub datastore_prefix: Option<String>,
     /// Whether to take over an etcd that a stock API server left.
     #[arg(skip)]
     pub adopt: bool,
     /// Where these settings come from.
     #[arg(skip)]
     pub origin: Origin,
-    /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
-    #[arg(long)]
+    /// While etcd has no quorum, serve people's reads from the last known state, with a warning
+    #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub stale_reads_without_quorum: bool,
 }
 
@@ -140,6 +151,7 @@ impl DatastoreFlags {
     ) -> Result<CheckedDatastore<'a>> {
         let [endpoints, cafile, certfile, _] = self.origin.names();
         refuse_url_credentials(&self.datastore_endpoint).context(endpoints)?;
+        self.validate()?;
         let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
         if kind == StoreKind::Embedded
             && (self.datastore_cafile.is_some() || self.datastore_certfile.is_some())
@@ -154,11 +166,7 @@ impl DatastoreFlags {
             checks::require_keys(directory, &keys, "the embedded store holds data")?;
         }
         if kind == StoreKind::Etcd {
-            let options = EtcdOptions {
-                tls: checked.tls.clone(),
-                patience: ETCD_STARTUP_TIMEOUT,
-                ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
-            };
+            let options = self.options_with(checked.tls.clone());
             let owner = EtcdStore::owner(&options)
                 .await
                 .with_context(|| format!("cannot use the etcd of {endpoints}"))?;
@@ -183,10 +191,9 @@ impl DatastoreFlags {
         let path = data_dir.join(CA);
         let ca = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let options = EtcdOptions {
-            tls: self.tls()?,
             encryption: encryption(data_dir)?,
-            patience: ETCD_STARTUP_TIMEOUT,
-            ..EtcdOptions::new(self.datastore_endpoint.clone(), identity(&ca)?)
+            identity: identity(&ca)?,
+            ..self.etcd_options()?
         };
         let etcd = EtcdStore::open(options).await?;
         let embedded = embedded_store(data_dir)?;
@@ -222,12 +229,12 @@ impl DatastoreFlags {
         };
         let others = Foreign::new(Catalog::built_in());
         let options = EtcdOptions {
-            tls,
             adopt: self.adopt,
+            resource_names: others.resource_names(),
             translate: Some(Arc::new(move |key, value| others.read(key, value))),
             encryption,
-            patience: ETCD_STARTUP_TIMEOUT,
-            ..EtcdOptions::new(self.datastore_endpoint.clone(), identity(ca)?)
+            identity: identity(ca)?,
+            ..self.options_with(tls)
         };
         let store = EtcdStore::open(options).await;
         let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({shared})"))?;

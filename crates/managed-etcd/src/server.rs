@@ -75,6 +75,7 @@ impl HighAvailability {
             !is_managed || (datastore.datastore_cafile.is_none() && datastore.datastore_certfile.is_none()),
             "--datastore-cafile and --datastore-certfile require --datastore-endpoint"
         );
+        datastore.validate()?;
         ensure!(
             start == Start::Join
                 || data_dir.join(CA).exists()

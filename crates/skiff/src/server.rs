@@ -51,6 +51,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let joins = crate::high_availability::configure(&mut ha, &mut flags)?;
     let mut plan = ServerConfig::of(&flags)?;
+    flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     plan.config.join = Some(joins);
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {

@@ -51,11 +51,17 @@ pub struct KubeApiserverFlags {
     /// Private key file for --etcd-certfile
     #[arg(long, requires = "etcd_certfile")]
     pub etcd_keyfile: Option<PathBuf>,
+    /// User name for etcd's password authentication
+    #[arg(long, requires = "etcd_password_file")]
+    pub etcd_username: Option<String>,
+    /// File with the password of --etcd-username
+    #[arg(long, requires = "etcd_username")]
+    pub etcd_password_file: Option<PathBuf>,
     /// Adopt an etcd that this cluster's upstream API server has written to; both can keep using it
     #[arg(long, requires = "etcd_servers", conflicts_with = "data_dir")]
     pub adopt_etcd: bool,
-    /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
-    #[arg(long)]
+    /// While etcd has no quorum, serve people's reads from the last known state, with a warning
+    #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub stale_reads_without_quorum: bool,
     /// IP address that the API server listens on
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]

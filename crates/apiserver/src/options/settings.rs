@@ -28,6 +28,9 @@ pub struct ApiserverSettings {
     /// Interval between compactions of the store's history; 0s leaves them to etcd's own settings
     #[arg(long, default_value = "5m0s", value_parser = parse_setting)]
     pub etcd_compaction_interval: Duration,
+    /// Prefix of all keys in etcd, so that several clusters can share one; /registry by default
+    #[arg(long)]
+    pub etcd_prefix: Option<String>,
     /// Timeout of requests other than watches and streams
     #[arg(long, default_value = "1m0s", value_parser = up_to_a_day)]
     pub request_timeout: Duration,
@@ -143,6 +146,7 @@ impl ApiserverSettings {
         let never_if_zero = |time: Duration| if time.is_zero() { Duration::MAX } else { time };
         Ok(crate::Config {
             event_ttl: never_if_zero(self.event_ttl),
+            etcd_prefix: self.etcd_prefix.clone(),
             compact_every: never_if_zero(self.etcd_compaction_interval),
             request_timeout: self.request_timeout,
             min_watch_seconds: self.min_request_timeout.into(),

@@ -1,5 +1,6 @@
 //! `pods/NAME/log`: streams a container's log from its kubelet. Redirects are never forwarded.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::field::{Errors, Path};
@@ -14,9 +15,10 @@ use serde_json::Value;
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::body::full;
 use crate::call::ResourceCall;
-use crate::registry::{Answer, current};
+use crate::registry::Answer;
 use crate::storage::StorageBackend;
 use crate::types::Body;
+use crate::watch::Cached;
 
 /// The limits on reading a kubelet's error response.
 const MAX_ERROR_BYTES: usize = 10 << 10;
@@ -28,7 +30,16 @@ pub(crate) async fn log(
     call: &ResourceCall,
 ) -> Result<Answer, ApiError> {
     let options = log_options(call)?;
-    let pod = current(backend, call).await?.and_then(|pod| pod.value());
+    let pod = match backend.store.get(&call.store_key()).await {
+        Ok(found) => found.map(|item| Arc::new(Cached::new(&call.key(), item.value, item.mod_revision))),
+        // The log itself is current: it comes from the kubelet.
+        Err(error) => {
+            kubelets.cache.despite(error, &call.user)?;
+            kubelets.cache.resource(&call.stored).and_then(|pods| pods.get(&call.key()))
+        }
+    };
+    pod.iter().try_for_each(|pod| pod.require_readable(&call.stored))?;
+    let pod = pod.and_then(|pod| pod.value());
     let pod = pod.ok_or_else(|| call.not_found())?;
     let container = container(call, &pod)?;
     if crate::references::node_name(&pod).is_empty() {

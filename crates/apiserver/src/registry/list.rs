@@ -86,7 +86,7 @@ fn cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>,
 pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     let options = ListOptions::parse(&call.query, false)?;
     let selection = call.selection()?;
-    let list = List { registry, call, selection, limit: options.limit };
+    let mut list = List { registry, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
     let mut page = if let Some(token) = &options.continue_token {
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
@@ -101,7 +101,9 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
                 list.read_cache().await?
             }
             (None, _) => {
-                freshness = registry.cache.catch_up().await?;
+                freshness = registry.cache.catch_up_for(&call.user).await?;
+                // Further pages would be read from the store.
+                list.limit = list.limit.filter(|_| freshness == Freshness::Newest);
                 list.read_cache().await?
             }
         }
@@ -208,7 +210,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Answer, A
             if initial == Some(false) && revision > 0 { Start::After(revision) } else { start(initial) }
         }
         (None, _) => {
-            freshness = all.catch_up().await?;
+            freshness = all.catch_up_for(&call.user).await?;
             start(initial)
         }
     };

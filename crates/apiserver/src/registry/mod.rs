@@ -62,7 +62,7 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
                 found.map(|item| Arc::new(Cached::new(&call.key(), item.value, item.mod_revision)))
             }
             (Err(error), Some(cache)) => {
-                freshness = registry.cache.despite(error)?;
+                freshness = registry.cache.despite(error, &call.user)?;
                 cache.get(&call.key())
             }
             (Err(error), None) => return Err(store_error(error)),

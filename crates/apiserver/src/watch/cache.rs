@@ -28,7 +28,7 @@ use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
 use crate::storage::store_error;
 use crate::storage_keys::{REGISTRY, key, places, prefix_of};
-use crate::types::Lookup;
+use crate::types::{Lookup, UserInfo};
 
 /// How long a read waits for the cache to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +65,7 @@ impl Freshness {
 /// The watch caches of all resources.
 pub struct Cache {
     store: Arc<dyn Store>,
-    /// Whether the last known state will do while the store has no quorum.
+    /// Whether people get the last known state while the store has no quorum.
     stale: bool,
     /// Built-in resources, by key prefix.
     built_in: Resources,
@@ -134,7 +134,7 @@ impl Cache {
     /// An object. A miss is confirmed after catching up with the store.
     async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Cached>>, ApiError> {
         match cache.get(key) {
-            None => self.catch_up().await.map(|_| cache.get(key)),
+            None => self.catch_up().await.map(|()| cache.get(key)),
             found => Ok(found),
         }
     }
@@ -191,16 +191,21 @@ impl Cache {
     }
 
     /// Waits until the cache holds everything that was committed before the call, by whichever server.
-    pub async fn catch_up(&self) -> Result<Freshness, ApiError> {
+    pub async fn catch_up(&self) -> Result<(), ApiError> {
+        self.reach(self.store.newest_revision().await.map_err(store_error)?).await
+    }
+
+    /// Like [`Cache::catch_up`], for a read that may be served from the last known state.
+    pub async fn catch_up_for(&self, user: &UserInfo) -> Result<Freshness, ApiError> {
         match self.store.newest_revision().await {
             Ok(newest) => self.reach(newest).await.map(|()| Freshness::Newest),
-            Err(error) => self.despite(error),
+            Err(error) => self.despite(error, user),
         }
     }
 
-    /// Whether a read may go on with the last known state after the store failed.
-    pub fn despite(&self, error: StoreError) -> Result<Freshness, ApiError> {
-        if self.stale && matches!(error, StoreError::Unavailable(_)) {
+    /// Whether this user's read may continue with the last known state after the store failed.
+    pub fn despite(&self, error: StoreError, user: &UserInfo) -> Result<Freshness, ApiError> {
+        if self.stale && matches!(error, StoreError::Unavailable(_)) && is_person(user) {
             tracing::debug!(%error, "serving a read from the last known state");
             return Ok(Freshness::LastKnown);
         }
@@ -398,6 +403,14 @@ impl Cache {
     }
 }
 
+/// Whether a user is not a node, a component or a service account. Those act on what they read, and ignore warnings.
+fn is_person(user: &UserInfo) -> bool {
+    let is_reserved = ["system:", "skiff:"].iter().any(|prefix| user.name.starts_with(prefix));
+    let machines = ["system:nodes", "system:serviceaccounts", "system:bootstrappers"];
+    // k3s gives its administrator this name.
+    (!is_reserved || user.name == "system:admin") && !machines.iter().any(|group| user.in_group(group))
+}
+
 /// Upstream's error for a resource version in the future.
 fn too_large(asked: u64, current: u64) -> ApiError {
     ApiError::timeout(format_args!("Too large resource version: {asked}, current: {current}"), 1).with_cause(
@@ -463,6 +476,6 @@ impl Lookup for Cache {
     }
 
     async fn fresh(&self) -> Result<(), ApiError> {
-        self.catch_up().await.map(|_| ())
+        self.catch_up().await
     }
 }

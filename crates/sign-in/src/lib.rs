@@ -1,1 +1,21 @@
-//! The authenticators and authorizers that flags and configuration files add to the built-in ones.
+//! The authenticators and authorizers that flags and configuration files add to the built-in ones: OIDC, token files, ABAC
+//! and webhooks.
+//!
+//! [`SignInFlags::load`] validates all settings without connecting anywhere. Files are checked for changes, and providers'
+//! keys for their age, when a request needs them, so an idle server does nothing. Tokens are kept only as digests, and appear
+//! in no error.
+
+pub mod authn;
+pub mod authz;
+mod cache;
+mod expression;
+mod file;
+mod log_limit;
+mod options;
+mod review_client;
+#[cfg(test)]
+mod test_server;
+mod user;
+
+pub use options::{SignIn, SignInFlags};
+pub use user::User;

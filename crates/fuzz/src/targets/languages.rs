@@ -33,6 +33,11 @@ fn text(input: &[u8]) -> Option<&str> {
 
 const NO_TEXT: &str = "no text";
 
+/// ID tokens, key sets, token files and AuthenticationConfigurations.
+pub fn sign_in(input: &[u8]) -> String {
+    text(input).map_or(NO_TEXT.to_owned(), |text| format!("{} formats", ::sign_in::authn::parse_all(text)))
+}
+
 /// Label selectors in both forms: what is printed reads back.
 pub fn label_selectors(input: &[u8]) -> String {
     let Some(text) = text(input) else { return NO_TEXT.to_owned() };

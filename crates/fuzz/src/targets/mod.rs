@@ -43,6 +43,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "protobuf", run: server::protobuf },
     Target { name: "quantities", run: languages::quantities },
     Target { name: "requests", run: server::requests },
+    Target { name: "sign_in", run: languages::sign_in },
     Target { name: "spdy_frames", run: streams::spdy_frames },
     Target { name: "strategic_merge_patches", run: values::strategic_merge_patches },
     Target { name: "tokens", run: languages::tokens },

@@ -1,0 +1,240 @@
+//! The OIDC issuers of one configuration, and the verification of their tokens.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api_machinery::decode::yaml;
+use api_machinery::field::{Errors, Path};
+use instrumentation::{API_SERVER, Histogram};
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::config::{AuthenticationConfiguration, JwtAuthenticator};
+use super::jwt::{ALGORITHMS, Jwt};
+use super::mapping::{ClaimMapper, Source};
+use super::provider::{Location, Provider};
+use super::{Anonymous, validation};
+use crate::cache::{Cache, Digest, digest};
+use crate::file;
+use crate::user::User;
+
+const MAX_ISSUERS: usize = 64;
+/// How long a verified token is not verified again, unless it expires or the keys change.
+const CACHE_TTL: Duration = Duration::from_secs(10);
+/// How many other issuers of distributed claims are remembered for each issuer.
+const MAX_CLAIM_PROVIDERS: usize = 16;
+
+static LATENCY: Histogram<2> = Histogram::new(
+    &API_SERVER,
+    "apiserver_authentication_jwt_authenticator_latency_seconds",
+    "[ALPHA] Time to verify a token of a configured issuer that was not in the cache.",
+    &["result", "jwt_issuer_hash"],
+    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0],
+);
+
+/// The compiled configuration.
+pub struct Issuers {
+    /// The file's `anonymous` field.
+    pub anonymous: Option<Anonymous>,
+    issuers: Vec<Issuer>,
+    algorithms: Vec<String>,
+    verified: Cache<Verified>,
+}
+
+struct Issuer {
+    provider: Arc<Provider>,
+    /// The label of its metrics.
+    hash: String,
+    audiences: Vec<String>,
+    mapper: ClaimMapper,
+    claim_providers: Mutex<Vec<Arc<Provider>>>,
+}
+
+#[derive(Clone)]
+struct Verified {
+    user: Arc<User>,
+    expiry: Timestamp,
+    issuer: usize,
+    generation: u64,
+}
+
+impl Issuers {
+    /// Compiles a file. Providers that `previous` has too keep their keys, and new ones are fetched.
+    pub fn parse(text: &str, disallowed: &[String], previous: Option<&Issuers>) -> Result<Issuers, String> {
+        let config: AuthenticationConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+        file::check_kind(&config.api_version, &config.kind, "AuthenticationConfiguration")?;
+        let mut errors = Errors::new();
+        let issuers = compile(&config.jwt, disallowed, previous, &mut errors)?;
+        let anonymous = config.anonymous.map(|anonymous| validation::anonymous(&anonymous, &mut errors));
+        if previous.is_some_and(|previous| previous.anonymous != anonymous) {
+            errors.forbidden(&Path::new("anonymous"), "changed from initial configuration file");
+        }
+        file::report(&errors, text).map_err(|why| format!("invalid authentication configuration: {why}"))?;
+        let issuers = Issuers {
+            anonymous,
+            issuers,
+            algorithms: ALGORITHMS.map(str::to_owned).into(),
+            verified: Cache::default(),
+        };
+        if previous.is_some() {
+            issuers.prefetch();
+        }
+        Ok(issuers)
+    }
+
+    /// The one issuer of the `--oidc-*` flags.
+    pub fn single(
+        config: JwtAuthenticator,
+        algorithms: Vec<String>,
+        disallowed: &[String],
+    ) -> Result<Issuers, String> {
+        let mut errors = Errors::new();
+        let issuers = compile(&[config], disallowed, None, &mut errors)?;
+        file::report(&errors, "").map_err(|why| format!("invalid authentication configuration: {why}"))?;
+        Ok(Issuers { anonymous: None, issuers, algorithms, verified: Cache::default() })
+    }
+
+    pub fn prefetch(&self) {
+        for issuer in &self.issuers {
+            issuer.provider.fetch();
+        }
+    }
+
+    pub fn cached(&self, token: &Digest, now: Timestamp) -> Option<Arc<User>> {
+        let Verified { user, expiry, issuer, generation } = self.verified.get(token)?;
+        (now <= expiry && self.issuers[issuer].provider.generation() == generation).then_some(user)
+    }
+
+    /// The user of a token, or `None` if it is not a JWT of one of the issuers.
+    pub async fn verify(&self, token: &str, now: Timestamp) -> Result<Option<Arc<User>>, String> {
+        let Some(jwt) = Jwt::parse(token) else { return Ok(None) };
+        let found = self.issuers.iter().position(|issuer| issuer.provider.location().issuer == jwt.issuer());
+        let Some(index) = found else { return Ok(None) };
+        let (issuer, started) = (&self.issuers[index], Instant::now());
+        let result = issuer.verify(jwt, &self.algorithms, now).await;
+        let outcome = if result.is_ok() { "success" } else { "failure" };
+        LATENCY.with([outcome, &issuer.hash]).observe_duration(started.elapsed());
+        let (user, expiry, generation) = result?;
+        let verified = Verified { user: user.clone(), expiry, issuer: index, generation };
+        self.verified.insert(digest(token.as_bytes()), verified, user.size(), CACHE_TTL);
+        Ok(Some(user))
+    }
+}
+
+/// The result is incomplete if errors were added.
+fn compile(
+    configs: &[JwtAuthenticator],
+    disallowed: &[String],
+    previous: Option<&Issuers>,
+    errors: &mut Errors,
+) -> Result<Vec<Issuer>, String> {
+    let (list, mut issuers) = (Path::new("jwt"), Vec::new());
+    if configs.len() > MAX_ISSUERS {
+        errors.too_many(&list, configs.len(), MAX_ISSUERS);
+        return Ok(issuers);
+    }
+    for (index, config) in configs.iter().enumerate() {
+        let (item, issuer) = (list.index(index), &config.issuer);
+        let at = item.child("issuer");
+        validation::issuer(issuer, disallowed, &at, errors);
+        let mapper = validation::mapper(config, &item, errors);
+        let earlier = || configs[..index].iter().map(|earlier| &earlier.issuer);
+        if earlier().any(|earlier| earlier.url == issuer.url) {
+            errors.duplicate(&at.child("url"), issuer.url.as_str());
+        }
+        if !issuer.discovery_url.is_empty()
+            && earlier().any(|earlier| earlier.discovery_url == issuer.discovery_url)
+        {
+            errors.duplicate(&at.child("discoveryURL"), issuer.discovery_url.as_str());
+        }
+        if !errors.is_empty() {
+            continue;
+        }
+        let location = Location {
+            issuer: issuer.url.clone(),
+            discovery_url: issuer.discovery_url.clone(),
+            authorities: issuer.certificate_authority.clone(),
+        };
+        let mut known =
+            previous.into_iter().flat_map(|previous| &previous.issuers).map(|known| &known.provider);
+        let provider = match known.find(|known| *known.location() == location) {
+            Some(known) => known.clone(),
+            None => Arc::new(Provider::new(location)?),
+        };
+        let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+        let (hash, audiences) = (format!("sha256:{hex}"), issuer.audiences.clone());
+        issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });
+    }
+    Ok(issuers)
+}
+
+impl Issuer {
+    /// The user, the token's expiry, and the generation of the keys.
+    async fn verify(
+        &self,
+        mut jwt: Jwt<'_>,
+        algorithms: &[String],
+        now: Timestamp,
+    ) -> Result<(Arc<User>, Timestamp, u64), String> {
+        let expiry = self.check(&jwt, algorithms, now).map_err(|why| format!("oidc: verify token: {why}"))?;
+        let generation = self.provider.verify(&jwt).await?;
+        if let Source::Claim { name, .. } = &self.mapper.groups
+            && jwt.claims.get(name).is_none()
+            && let Some(source) = jwt.claims["_claim_names"].get(name)
+        {
+            let source = &jwt.claims["_claim_sources"][source.as_str().unwrap_or_default()];
+            let groups = self.distributed_claim(name, source, algorithms, now).await;
+            jwt.claims[name] =
+                groups.map_err(|why| format!("oidc: could not expand distributed claims: {why}"))?;
+        }
+        Ok((Arc::new(self.mapper.user(&jwt.claims)?), expiry, generation))
+    }
+
+    fn check(&self, jwt: &Jwt<'_>, algorithms: &[String], now: Timestamp) -> Result<Timestamp, String> {
+        let expiry = jwt.check_claims(&self.audiences, now)?;
+        jwt.check_header(algorithms).map(|()| expiry)
+    }
+
+    /// Fetches a claim from the endpoint that a verified token names. As upstream, an aggregated claim counts as absent.
+    async fn distributed_claim(
+        &self,
+        name: &str,
+        source: &Value,
+        algorithms: &[String],
+        now: Timestamp,
+    ) -> Result<Value, String> {
+        if !source.is_object() {
+            return Err(format!("_claim_sources lacks the source of the claim {name:?}"));
+        }
+        let Some(url) = source["endpoint"].as_str().filter(|url| !url.is_empty()) else {
+            return Ok(Value::Null);
+        };
+        let body = self.provider.get(url, source["access_token"].as_str().unwrap_or_default()).await;
+        let body = body.map_err(|why| format!("while getting distributed claim {name:?}: {why}"))?;
+        let jwt = str::from_utf8(&body).ok().and_then(|text| Jwt::parse(text.trim()));
+        let jwt = jwt.ok_or("the endpoint did not return a JWT")?;
+        self.check(&jwt, algorithms, now)?;
+        let provider = self.claim_provider(jwt.issuer())?;
+        provider.verify(&jwt).await?;
+        jwt.claims
+            .get(name)
+            .cloned()
+            .ok_or_else(|| format!("the endpoint's JWT does not contain the claim {name:?}"))
+    }
+
+    fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>, String> {
+        let mut others = self.claim_providers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) =
+            others.iter().chain([&self.provider]).find(|known| known.location().issuer == issuer)
+        {
+            return Ok(known.clone());
+        }
+        let authorities = self.provider.location().authorities.clone();
+        let location = Location { issuer: issuer.to_owned(), discovery_url: String::new(), authorities };
+        let provider = Arc::new(Provider::new(location)?);
+        others.truncate(MAX_CLAIM_PROVIDERS - 1);
+        others.insert(0, provider.clone());
+        Ok(provider)
+    }
+}

@@ -1,0 +1,200 @@
+//! Maps the claims of a verified token to a user, and applies the validation rules. Pure.
+
+use cel::value::Value as CelValue;
+use serde_json::{Value, json};
+
+use crate::expression::Expression;
+use crate::user::User;
+
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+const NOT_STRINGS: &str = "expression must return a string or a list of strings";
+
+/// Where an attribute of the user comes from.
+#[derive(Default)]
+pub enum Source {
+    #[default]
+    None,
+    Claim {
+        name: String,
+        prefix: String,
+    },
+    Expression(Box<Expression>),
+}
+
+/// A condition, and the message if it is false.
+pub struct Rule {
+    pub condition: Expression,
+    pub message: String,
+}
+
+/// The compiled mappings and rules of one issuer.
+#[derive(Default)]
+pub struct ClaimMapper {
+    /// Claims and their required values.
+    pub required: Vec<(String, String)>,
+    pub claim_rules: Vec<Rule>,
+    pub username: Source,
+    pub groups: Source,
+    pub uid: Source,
+    pub extra: Vec<(String, Expression)>,
+    pub user_rules: Vec<Rule>,
+}
+
+impl ClaimMapper {
+    pub fn user(&self, claims: &Value) -> Result<User, String> {
+        let input =
+            for_expressions(claims, self.expressions().any(|expression| expression.source.contains("__")));
+        let mut user = User { name: self.username(claims, &input)?, ..User::default() };
+        user.groups = match &self.groups {
+            Source::None => Vec::new(),
+            Source::Claim { name, prefix } => {
+                let groups = strings(&claims[name]);
+                let groups = groups.ok_or_else(|| {
+                    format!("oidc: parse groups claim {name:?}: not a string or a list of strings")
+                })?;
+                groups.into_iter().map(|group| format!("{prefix}{group}")).collect()
+            }
+            Source::Expression(groups) => evaluate_strings(groups, &input)
+                .map_err(|why| format!("oidc: error evaluating group claim expression: {why}"))?,
+        };
+        user.uid = match &self.uid {
+            Source::None => String::new(),
+            Source::Claim { name, .. } => string(claims, name)
+                .map_err(|why| format!("oidc: parse uid claim {name:?}: {why}"))?
+                .to_owned(),
+            Source::Expression(uid) => evaluate_string(uid, "uid", &input)?,
+        };
+        if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
+            user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
+        }
+        for (key, expression) in &self.extra {
+            let values = evaluate_strings(expression, &input).map_err(|why| {
+                format!("oidc: error evaluating extra claim expression: {}: {why}", expression.source)
+            })?;
+            if !values.is_empty() {
+                user.extra.insert(key.clone(), values);
+            }
+        }
+        self.check_required(claims)?;
+        check(&self.claim_rules, &input)
+            .map_err(|why| format!("oidc: error evaluating claim validation expression: {why}"))?;
+        let info =
+            json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
+        check(&self.user_rules, &info)
+            .map_err(|why| format!("oidc: error evaluating user info validation rule: {why}"))?;
+        Ok(user.authenticated())
+    }
+
+    fn expressions(&self) -> impl Iterator<Item = &Expression> {
+        let sources =
+            [&self.username, &self.groups, &self.uid].into_iter().filter_map(|source| match source {
+                Source::Expression(expression) => Some(&**expression),
+                _ => None,
+            });
+        let rules = self.claim_rules.iter().map(|rule| &rule.condition);
+        sources.chain(rules).chain(self.extra.iter().map(|(_, value)| value))
+    }
+
+    fn username(&self, claims: &Value, input: &Value) -> Result<String, String> {
+        let (name, prefix) = match &self.username {
+            Source::Claim { name, prefix } => (name, prefix),
+            Source::Expression(expression) => {
+                let username =
+                    Some(evaluate_string(expression, "username", input)?).filter(|name| !name.is_empty());
+                return username
+                    .ok_or_else(|| "oidc: empty username via CEL expression is not allowed".to_owned());
+            }
+            Source::None => return Err("oidc: no username mapping".to_owned()),
+        };
+        let username = string(claims, name)
+            .and_then(|text| if text.is_empty() { Err("the claim is empty") } else { Ok(text) });
+        let username = username.map_err(|why| format!("oidc: parse username claims {name:?}: {why}"))?;
+        match claims.get("email_verified").filter(|_| name == "email") {
+            None | Some(Value::Bool(true)) => Ok(format!("{prefix}{username}")),
+            Some(Value::Bool(false) | Value::Null) => Err("oidc: email not verified".to_owned()),
+            Some(_) => Err("oidc: parse 'email_verified' claim: not a boolean".to_owned()),
+        }
+    }
+
+    fn check_required(&self, claims: &Value) -> Result<(), String> {
+        for (name, wanted) in &self.required {
+            if claims.get(name).is_none() {
+                return Err(format!("oidc: required claim {name} not present in ID token"));
+            }
+            let found = string(claims, name).map_err(|why| format!("oidc: parse claim {name}: {why}"))?;
+            if found != wanted {
+                return Err(format!(
+                    "oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn string<'a>(claims: &'a Value, name: &str) -> Result<&'a str, &'static str> {
+    claims.get(name).ok_or("claim not present")?.as_str().ok_or("not a string")
+}
+
+/// A claim that is a string, a list of strings, or absent.
+pub fn strings(claim: &Value) -> Option<Vec<&str>> {
+    match claim {
+        Value::Null => Some(Vec::new()),
+        Value::Array(items) => items.iter().map(Value::as_str).collect(),
+        other => other.as_str().map(|text| vec![text]),
+    }
+}
+
+/// The claims as upstream's expressions see them: numbers are doubles, and with `escapes` a name such as `a.b` is also
+/// found as `a__dot__b`. The JSON parser has bounded the depth.
+fn for_expressions(value: &Value, escapes: bool) -> Value {
+    match value {
+        Value::Number(number) => number.as_f64().into(),
+        Value::Array(items) => items.iter().map(|item| for_expressions(item, escapes)).collect(),
+        Value::Object(fields) => {
+            let rename =
+                |name: &String| cel::types::escape(name).filter(|escaped| escapes && escaped != name);
+            let mut converted = serde_json::Map::new();
+            for (name, field) in fields {
+                // Only the copy under the escaped name is converted recursively, or the size would double at each level.
+                let alias = rename(name).map(|escaped| (escaped, for_expressions(field, true)));
+                converted.insert(name.clone(), for_expressions(field, escapes && alias.is_none()));
+                converted.extend(alias);
+            }
+            converted.into()
+        }
+        other => other.clone(),
+    }
+}
+
+fn evaluate_string(expression: &Expression, what: &str, input: &Value) -> Result<String, String> {
+    let text = expression.evaluate(input).and_then(|value| match value {
+        CelValue::String(text) => Ok(text.as_str().to_owned()),
+        _ => Err(format!("{what} claim expression must return a string")),
+    });
+    text.map_err(|why| format!("oidc: error evaluating {what} claim expression: {why}"))
+}
+
+/// Empty strings and null count as no value.
+fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String>, String> {
+    let values: Vec<CelValue<'_>> = match expression.evaluate(input)? {
+        CelValue::Null => Vec::new(),
+        CelValue::List(list) => list.iter().collect(),
+        other => vec![other],
+    };
+    let mut texts = Vec::new();
+    for value in values {
+        let CelValue::String(text) = value else { return Err(NOT_STRINGS.to_owned()) };
+        texts.extend(Some(text.as_str().to_owned()).filter(|text| !text.is_empty()));
+    }
+    Ok(texts)
+}
+
+fn check(rules: &[Rule], input: &Value) -> Result<(), String> {
+    for Rule { condition, message } in rules {
+        if !condition.is_true(input)? {
+            return Err(format!("validation expression '{}' failed: {message}", condition.source));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,242 @@
+//! Discovers an OIDC provider and keeps its keys current.
+//!
+//! Keys are fetched when a token needs them and they are old, or when none of them verifies it. A fetch runs in a task, so a
+//! client cannot cancel it. While the provider is down the last keys stay in use, as upstream's do.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
+use http::{Request, Uri};
+use http_client::Client;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::jwt::{Jwt, Key};
+use crate::review_client::shorten;
+
+/// Older keys are fetched again before they are used, so that a removed key stops working.
+pub const MAX_KEY_AGE: Duration = Duration::from_secs(60);
+/// Tokens that no key verifies cause a burst of fetches, and then one in each interval.
+pub const FETCH_INTERVAL: Duration = Duration::from_secs(5);
+pub const FETCH_BURST: u32 = 3;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a token waits for a fetch.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+const MAX_REDIRECTS: usize = 5;
+
+/// Where a provider is, and how it is verified.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Location {
+    pub issuer: String,
+    /// Empty for the well-known path below the issuer.
+    pub discovery_url: String,
+    pub authorities: String,
+}
+
+/// An OIDC provider.
+pub struct Provider {
+    shared: Arc<Shared>,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+struct Shared {
+    location: Location,
+    client: Client,
+    state: Mutex<State>,
+    /// Notified at the end of each fetch.
+    fetched: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` until a fetch has succeeded.
+    keys: Option<Arc<Vec<Key>>>,
+    /// Changes with the keys.
+    generation: u64,
+    jwks_uri: Option<String>,
+    /// When the last fetch ended.
+    checked: Option<Instant>,
+    error: Option<String>,
+    is_fetching: bool,
+    /// When the whole burst of fetches is available again.
+    replenished: Option<Instant>,
+}
+
+impl Provider {
+    pub fn new(location: Location) -> Result<Provider, String> {
+        let client = Client::new(location.authorities.as_bytes())?;
+        let shared = Shared { location, client, state: Mutex::default(), fetched: watch::Sender::new(()) };
+        Ok(Provider { shared: Arc::new(shared), tasks: Mutex::default() })
+    }
+
+    pub fn location(&self) -> &Location {
+        &self.shared.location
+    }
+
+    /// A number that changes when the keys do.
+    pub fn generation(&self) -> u64 {
+        self.shared.state().generation
+    }
+
+    /// Verifies a signature, and returns the generation of the keys that did.
+    pub async fn verify(&self, token: &Jwt<'_>) -> Result<u64, String> {
+        let (is_old, is_healthy) = {
+            let state = self.shared.state();
+            (state.checked.is_none_or(|checked| checked.elapsed() >= MAX_KEY_AGE), state.error.is_none())
+        };
+        // No token with a known key waits for a provider that is known to be down.
+        let fetch = if is_old { self.fetch().filter(|_| is_healthy) } else { None };
+        let has_waited = wait(fetch).await;
+        let verified = self.verify_with_current_keys(token);
+        if verified.is_ok() || has_waited || !wait(self.fetch()).await {
+            return verified;
+        }
+        self.verify_with_current_keys(token)
+    }
+
+    fn verify_with_current_keys(&self, token: &Jwt<'_>) -> Result<u64, String> {
+        let state = self.shared.state();
+        let (keys, generation, error) = (state.keys.clone(), state.generation, state.error.clone());
+        drop(state);
+        let why = match (keys, error) {
+            (Some(keys), _) if token.is_signed_by(&keys) => return Ok(generation),
+            (None, _) => return Err("oidc: authenticator not initialized".to_owned()),
+            (_, Some(error)) => format!("fetching keys {error}"),
+            _ => "failed to verify id token signature".to_owned(),
+        };
+        Err(format!("oidc: verify token: failed to verify signature: {why}"))
+    }
+
+    /// Starts a fetch or joins the running one. `None` if there have been too many.
+    pub fn fetch(&self) -> Option<watch::Receiver<()>> {
+        let mut state = self.shared.state();
+        if !state.is_fetching {
+            let now = Instant::now();
+            let replenished = state.replenished.map_or(now, |time| time.max(now)) + FETCH_INTERVAL;
+            if replenished > now + FETCH_INTERVAL * FETCH_BURST {
+                return None;
+            }
+            (state.replenished, state.is_fetching) = (Some(replenished), true);
+            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(self.shared.clone().refresh());
+        }
+        Some(self.shared.fetched.subscribe())
+    }
+
+    /// Fetches a document with this provider's CAs.
+    pub async fn get(&self, url: &str, access_token: &str) -> Result<Bytes, String> {
+        self.shared.get(url, access_token).await
+    }
+}
+
+/// Waits a limited time for a fetch. Returns whether there was one.
+async fn wait(fetch: Option<watch::Receiver<()>>) -> bool {
+    let Some(mut fetch) = fetch else { return false };
+    if tokio::time::timeout(MAX_WAIT, fetch.changed()).await.is_err() {
+        tracing::debug!("the OIDC provider is slow; continuing with the known keys");
+    }
+    true
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn refresh(self: Arc<Self>) {
+        // After a failure the provider is discovered again.
+        let known = self.state().jwks_uri.take();
+        let result = self.fetch_keys(known).await;
+        let (mut state, issuer) = (self.state(), self.location.issuer.as_str());
+        let last_error = state.error.take();
+        match result {
+            Ok((jwks_uri, keys)) => {
+                let is_changed = state.keys.as_deref() != Some(&keys);
+                if is_changed && keys.is_empty() {
+                    tracing::error!(
+                        issuer,
+                        "the OIDC provider has no RSA key of 2048 bits or more, and no P-256 or P-384 key"
+                    );
+                } else if is_changed || last_error.is_some() {
+                    tracing::info!(issuer, keys = keys.len(), "fetched the keys of an OIDC provider");
+                }
+                state.generation += u64::from(is_changed);
+                (state.keys, state.jwks_uri) = (Some(Arc::new(keys)), Some(jwks_uri));
+            }
+            Err(error) => {
+                let error = shorten(error);
+                if last_error.as_ref() != Some(&error) {
+                    tracing::error!(issuer, error, "failed to fetch the keys of an OIDC provider");
+                }
+                state.error = Some(error);
+            }
+        }
+        (state.checked, state.is_fetching) = (Some(Instant::now()), false);
+        self.fetched.send_replace(());
+    }
+
+    async fn fetch_keys(&self, jwks_uri: Option<String>) -> Result<(String, Vec<Key>), String> {
+        let jwks_uri = match jwks_uri {
+            Some(known) => known,
+            None => self.discover().await?,
+        };
+        let set = serde_json::from_slice(&self.get(&jwks_uri, "").await?).unwrap_or_default();
+        let keys =
+            Key::all(&set).ok_or("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
+        Ok((jwks_uri, keys))
+    }
+
+    /// The URL of the key set.
+    async fn discover(&self) -> Result<String, String> {
+        let Location { issuer, discovery_url, .. } = &self.location;
+        let well_known =
+            format!("{}/.well-known/openid-configuration", issuer.strip_suffix('/').unwrap_or(issuer));
+        let document =
+            self.get(if discovery_url.is_empty() { &well_known } else { discovery_url }, "").await?;
+        let document: Value = serde_json::from_slice(&document)
+            .map_err(|error| format!("oidc: failed to decode provider discovery object: {error}"))?;
+        let found = document["issuer"].as_str().unwrap_or_default();
+        if found != issuer {
+            return Err(format!(
+                "oidc: issuer did not match the issuer returned by provider, expected {issuer:?} got {found:?}"
+            ));
+        }
+        Ok(document["jwks_uri"].as_str().ok_or("oidc: the discovery document has no jwks_uri")?.to_owned())
+    }
+
+    /// Follows redirects, but never to plain HTTP and never with the access token.
+    async fn get(&self, url: &str, mut access_token: &str) -> Result<Bytes, String> {
+        let mut url = url.to_owned();
+        for _ in 0..=MAX_REDIRECTS {
+            let shown = url.split('?').next().unwrap_or_default().to_owned();
+            let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
+            let uri = uri.ok_or_else(|| format!("{shown:?} is not an https URL"))?;
+            let origin = format!(
+                "https://{}",
+                uri.authority().map(|authority| authority.as_str()).unwrap_or_default()
+            );
+            let mut request = Request::get(uri).header(ACCEPT, "application/json, */*");
+            if !access_token.is_empty() {
+                request =
+                    request.header(AUTHORIZATION, format!("Bearer {}", std::mem::take(&mut access_token)));
+            }
+            let request = request.body(Bytes::new()).map_err(|error| error.to_string())?;
+            let response = self.client.send(request, MAX_DOCUMENT_BYTES, REQUEST_TIMEOUT).await;
+            let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+            let target = head.headers.get(LOCATION).and_then(|target| target.to_str().ok());
+            url = match target.filter(|_| head.status.is_redirection()) {
+                Some(path) if path.starts_with('/') => format!("{origin}{path}"),
+                Some(target) => target.to_owned(),
+                None if head.status.is_success() => return Ok(body),
+                None => return Err(format!("Get {shown:?}: {}", head.status)),
+            };
+        }
+        Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    }
+}

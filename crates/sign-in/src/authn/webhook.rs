@@ -1,0 +1,98 @@
+//! Authenticates tokens by sending a TokenReview to a webhook.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_client::CallError;
+use serde_json::{Value, json};
+
+use super::{Identity, intersection};
+use crate::cache::{Cache, digest};
+use crate::review_client::{ReviewClient, ReviewError, field};
+use crate::user::User;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A token webhook and its cache. Failed calls are not cached.
+pub struct TokenWebhook {
+    client: ReviewClient,
+    ttl: Duration,
+    accepted: Cache<Identity>,
+    /// Separate, so that invalid tokens cannot displace valid ones.
+    rejected: Cache<()>,
+}
+
+impl TokenWebhook {
+    pub fn new(kubeconfig: &Path, version: &str, ttl: Duration) -> Result<TokenWebhook, String> {
+        let client = ReviewClient::new(
+            kubeconfig,
+            format!("authentication.k8s.io/{version}"),
+            "TokenReview",
+            TIMEOUT,
+        )?;
+        Ok(TokenWebhook { client, ttl, accepted: Cache::default(), rejected: Cache::default() })
+    }
+
+    /// `None` if the webhook rejects the token without a reason.
+    pub async fn verify(
+        &self,
+        token: &str,
+        own: &[String],
+        wanted: &[String],
+    ) -> Result<Option<Identity>, String> {
+        let spec = json!({"token": token, "audiences": wanted});
+        let key = digest(spec.to_string().as_bytes());
+        if let Some(identity) = self.accepted.get(&key) {
+            return Ok(Some(identity));
+        }
+        if self.rejected.get(&key).is_some() {
+            return Ok(None);
+        }
+        let status = self.client.review(key, &spec).await.map_err(describe)?;
+        if let Some(identity) = identity(&status, own, wanted).map_err(describe)? {
+            let size = identity.user.size()
+                + identity.audiences.iter().map(|audience| audience.len() + 48).sum::<usize>();
+            self.accepted.insert(key, identity.clone(), size, self.ttl);
+            return Ok(Some(identity));
+        }
+        let reason: String = field(&status, "error").map_err(describe)?;
+        if !reason.is_empty() {
+            return Err(reason.replace(token, "[token]"));
+        }
+        self.rejected.insert(key, (), 0, self.ttl);
+        Ok(None)
+    }
+}
+
+/// An error page may repeat the request and its token, so it is not quoted.
+fn describe(error: ReviewError) -> String {
+    match error {
+        ReviewError::Call(CallError::Status { code, .. }) => {
+            format!("the token webhook responded with the status code {code}")
+        }
+        other => other.to_string(),
+    }
+}
+
+fn identity(status: &Value, own: &[String], wanted: &[String]) -> Result<Option<Identity>, ReviewError> {
+    // A webhook that knows no audiences validates the token for the server's own.
+    let valid: Vec<String> = field(status, "audiences")?;
+    let audiences = intersection(wanted, if valid.is_empty() { own } else { &valid });
+    if !field::<bool>(status, "authenticated")? || audiences.is_empty() {
+        return Ok(None);
+    }
+    let info = &status["user"];
+    let extra: BTreeMap<String, Option<Vec<String>>> = field(info, "extra")?;
+    let user = User {
+        name: field(info, "username")?,
+        uid: field(info, "uid")?,
+        groups: field(info, "groups")?,
+        extra: extra.into_iter().map(|(key, values)| (key, values.unwrap_or_default())).collect(),
+    };
+    if user.name.is_empty() {
+        return Err(ReviewError::Malformed("the user has no username".to_owned()));
+    }
+    Ok(Some(Identity { user: Arc::new(user.authenticated()), audiences }))
+}

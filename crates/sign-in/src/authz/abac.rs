@@ -1,0 +1,106 @@
+//! The ABAC authorizer: a file with one JSON policy on each line, read once.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Attributes;
+
+const VERSION: &str = "abac.authorization.kubernetes.io/v1beta1";
+const AUTHENTICATED: &str = "system:authenticated";
+
+/// The policies of a file.
+pub struct AbacPolicy(Vec<Policy>);
+
+/// Unknown fields are errors, since a misspelled `readonly` would grant writes.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct Policy {
+    user: String,
+    group: String,
+    readonly: bool,
+    api_group: String,
+    resource: String,
+    namespace: String,
+    non_resource_path: String,
+}
+
+impl AbacPolicy {
+    /// Parses a policy file. The error names the line.
+    pub fn parse(text: &str) -> Result<AbacPolicy, String> {
+        let lines = (1..)
+            .zip(text.lines().map(str::trim))
+            .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let policies =
+            lines.map(|(number, line)| Policy::parse(line).map_err(|why| format!("line {number}: {why}")));
+        policies.collect::<Result<_, _>>().map(AbacPolicy)
+    }
+
+    /// Whether a policy allows the request.
+    pub fn allows(&self, request: &Attributes<'_>) -> bool {
+        let is_read = matches!(request.verb, "get" | "list" | "watch");
+        self.0.iter().any(|policy| {
+            let prefix =
+                policy.non_resource_path.strip_suffix('*').map(|prefix| prefix.trim_end_matches('*'));
+            let is_covered = match request.path {
+                Some(path) => {
+                    policy.non_resource_path == path || prefix.is_some_and(|prefix| path.starts_with(prefix))
+                }
+                None => {
+                    covers(&policy.namespace, request.namespace)
+                        && covers(&policy.resource, request.resource)
+                        && covers(&policy.api_group, request.group)
+                }
+            };
+            is_covered && (is_read || !policy.readonly) && policy.applies_to(request.user, request.groups)
+        })
+    }
+
+    /// What a user may do in a namespace, as RBAC rules.
+    pub fn rules(&self, user: &str, groups: &[String], namespace: &str) -> Vec<Value> {
+        let mut rules = Vec::new();
+        for policy in self
+            .0
+            .iter()
+            .filter(|policy| policy.applies_to(user, groups) && covers(&policy.namespace, namespace))
+        {
+            let verbs: &[&str] = if policy.readonly { &["get", "list", "watch"] } else { &["*"] };
+            if !policy.resource.is_empty() {
+                rules.push(
+                    json!({"verbs": verbs, "apiGroups": [policy.api_group], "resources": [policy.resource]}),
+                );
+            }
+            if !policy.non_resource_path.is_empty() {
+                rules.push(json!({"verbs": verbs, "nonResourceURLs": [policy.non_resource_path]}));
+            }
+        }
+        rules
+    }
+}
+
+fn covers(pattern: &str, value: &str) -> bool {
+    pattern == "*" || pattern == value
+}
+
+impl Policy {
+    fn parse(line: &str) -> Result<Policy, String> {
+        let object: Value = serde_json::from_str(line)
+            .map_err(|error| format!("invalid JSON at column {}", error.column()))?;
+        if object["apiVersion"] != VERSION || object["kind"] != "Policy" {
+            return Err(format!(
+                "expected apiVersion {VERSION} and kind Policy; unversioned policies are not supported"
+            ));
+        }
+        let mut policy = Policy::deserialize(&object["spec"]).map_err(|error| format!("spec: {error}"))?;
+        // As upstream, a wildcard does not include anonymous users.
+        if policy.user == "*" || policy.group == "*" {
+            (policy.user, policy.group) = (String::new(), AUTHENTICATED.to_owned());
+        }
+        Ok(policy)
+    }
+
+    fn applies_to(&self, user: &str, groups: &[String]) -> bool {
+        !(self.user.is_empty() && self.group.is_empty())
+            && (self.user.is_empty() || self.user == user)
+            && (self.group.is_empty() || groups.contains(&self.group))
+    }
+}

@@ -1,0 +1,263 @@
+//! Validates an AuthorizationConfiguration, with upstream's messages, and builds its chain.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::decode::yaml;
+use api_machinery::field::{Errors, Path};
+use api_machinery::names::is_dns1123_subdomain;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{AbacPolicy, Link, MODES, Mode, WebhookAuthorizer, WebhookSettings};
+use crate::expression::{Expression, Variable, list_schema, object_schema};
+use crate::file;
+
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_CONDITIONS: usize = 64;
+const MAX_AUTHORIZERS: usize = 64;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct AuthorizationConfiguration {
+    api_version: String,
+    kind: String,
+    authorizers: Vec<AuthorizerConfig>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct AuthorizerConfig {
+    r#type: String,
+    name: String,
+    webhook: Option<WebhookConfig>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct WebhookConfig {
+    timeout: String,
+    #[serde(rename = "authorizedTTL")]
+    authorized_ttl: String,
+    #[serde(rename = "unauthorizedTTL")]
+    unauthorized_ttl: String,
+    cache_authorized_requests: Option<bool>,
+    cache_unauthorized_requests: Option<bool>,
+    subject_access_review_version: String,
+    match_condition_subject_access_review_version: String,
+    failure_policy: String,
+    connection_info: ConnectionInfo,
+    match_conditions: Vec<MatchCondition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct ConnectionInfo {
+    r#type: String,
+    kube_config_file: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct MatchCondition {
+    expression: String,
+}
+
+/// Builds the chain of a file. `previous` is the chain that it would replace.
+pub fn parse(
+    text: &str,
+    abac: Option<&Arc<AbacPolicy>>,
+    previous: Option<&[Link]>,
+) -> Result<Vec<Link>, String> {
+    let config: AuthorizationConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+    file::check_kind(&config.api_version, &config.kind, "AuthorizationConfiguration")?;
+    let (list, mut errors, mut webhooks) = (Path::new("authorizers"), Errors::new(), Vec::new());
+    match config.authorizers.len() {
+        0 => errors.required(&list, "at least one authorization mode must be defined"),
+        count if count > MAX_AUTHORIZERS => errors.too_many(&list, count, MAX_AUTHORIZERS),
+        _ => {}
+    }
+    for (index, authorizer) in config.authorizers.iter().enumerate().take(MAX_AUTHORIZERS) {
+        webhooks.push(validate(authorizer, &config.authorizers[..index], &list.index(index), &mut errors));
+    }
+    file::report(&errors, text)?;
+    let mut links = Vec::new();
+    for (authorizer, webhook) in config.authorizers.iter().zip(webhooks) {
+        links.push(match webhook {
+            Some(settings) => Link::new(Mode::Webhook(Box::new(WebhookAuthorizer::new(settings)?))),
+            None => Link::of_type(&authorizer.r#type, abac)?,
+        });
+    }
+    previous.map_or(Ok(()), |previous| check_reload(previous, &links))?;
+    Ok(links)
+}
+
+/// A reload may change webhooks and the order, but not which of the other authorizers grant access.
+fn check_reload(previous: &[Link], links: &[Link]) -> Result<(), String> {
+    for kind in ["ABAC", "AlwaysAllow", "Node", "RBAC"] {
+        match [previous, links].map(|chain| chain.iter().any(|link| link.kind == kind)) {
+            [true, false] => return Err(format!("missing required types: [{kind}]")),
+            [false, true] => {
+                return Err(format!(
+                    "authorizer type {kind} is not allowed if it was not enabled at initial server startup"
+                ));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns the settings of a webhook, which are incomplete if errors were added.
+fn validate(
+    authorizer: &AuthorizerConfig,
+    earlier: &[AuthorizerConfig],
+    at: &Path<'_>,
+    errors: &mut Errors,
+) -> Option<WebhookSettings> {
+    let (kind, name, path) = (authorizer.r#type.as_str(), authorizer.name.as_str(), at.child("name"));
+    if !choice(kind, &MODES, &at.child("type"), errors) {
+        return None;
+    }
+    if kind != "Webhook" && earlier.iter().any(|earlier| earlier.r#type == kind) {
+        errors.duplicate(&at.child("type"), kind);
+        return None;
+    }
+    let (problems, expected) = (is_dns1123_subdomain(name), kind.to_lowercase());
+    if name.is_empty() {
+        errors.required(&path, "");
+    } else if earlier.iter().any(|earlier| earlier.name == name) {
+        errors.duplicate(&path, name);
+    } else if !problems.is_empty() {
+        errors.invalid(&path, name, format!("authorizer name is invalid: {}", problems.join(", ")));
+    } else if kind != "Webhook" && name != expected {
+        errors.invalid(
+            &path,
+            name,
+            format!("expected name {expected} for authorizer {kind} instead of {name}"),
+        );
+    }
+    match (kind, &authorizer.webhook) {
+        ("Webhook", Some(config)) => return Some(webhook(name, config, at, errors)),
+        ("Webhook", None) => errors.required(&at.child("webhook"), "required when type=Webhook"),
+        (_, Some(_)) => {
+            errors.invalid(&at.child("webhook"), "non-null", "may only be specified when type=Webhook")
+        }
+        (_, None) => {}
+    }
+    None
+}
+
+fn webhook(name: &str, config: &WebhookConfig, at: &Path<'_>, errors: &mut Errors) -> WebhookSettings {
+    let (path, range) = (at.child("timeout"), "must be > 0s and <= 30s");
+    let timeout = duration(&config.timeout, range, &path, errors);
+    match timeout {
+        Some(Duration::ZERO) => errors.required(&path, ""),
+        Some(timeout) if timeout > MAX_TIMEOUT => errors.invalid(&path, config.timeout.as_str(), range),
+        _ => {}
+    }
+    let mut ttl = |text: &str, field: &str, is_cached: Option<bool>, default: u64| {
+        let ttl = duration(text, "must be > 0s", &at.child(field), errors).filter(|ttl| !ttl.is_zero());
+        if is_cached == Some(false) { Duration::ZERO } else { ttl.unwrap_or(Duration::from_secs(default)) }
+    };
+    let authorized_ttl = ttl(&config.authorized_ttl, "authorizedTTL", config.cache_authorized_requests, 300);
+    let unauthorized_ttl =
+        ttl(&config.unauthorized_ttl, "unauthorizedTTL", config.cache_unauthorized_requests, 30);
+    let version = &config.subject_access_review_version;
+    choice(version, &["v1", "v1beta1"], &at.child("subjectAccessReviewVersion"), errors);
+    let path = at.child("matchConditionSubjectAccessReviewVersion");
+    match config.match_condition_subject_access_review_version.as_str() {
+        "" if !config.match_conditions.is_empty() => {
+            errors.required(&path, "required if match conditions are specified")
+        }
+        "" | "v1" => {}
+        other => errors.not_supported(&path, other, &["v1"]),
+    }
+    choice(&config.failure_policy, &["NoOpinion", "Deny"], &at.child("failurePolicy"), errors);
+    connection(&config.connection_info, &at.child("connectionInfo"), errors);
+    WebhookSettings {
+        name: name.to_owned(),
+        kubeconfig: config.connection_info.kube_config_file.clone().into(),
+        version: version.clone(),
+        timeout: timeout.unwrap_or_default(),
+        authorized_ttl,
+        unauthorized_ttl,
+        denies_on_failure: config.failure_policy == "Deny",
+        conditions: conditions(&config.match_conditions, &at.child("matchConditions"), errors),
+    }
+}
+
+/// Returns whether a required field has one of its values.
+fn choice(value: &str, supported: &[&str], at: &Path<'_>, errors: &mut Errors) -> bool {
+    if value.is_empty() {
+        errors.required(at, "");
+    } else if !supported.contains(&value) {
+        errors.not_supported(at, value, supported);
+    }
+    supported.contains(&value)
+}
+
+/// Zero if the field is absent. `range` is the message for a negative value.
+fn duration(text: &str, range: &str, at: &Path<'_>, errors: &mut Errors) -> Option<Duration> {
+    let nanoseconds = if text.is_empty() { Some(0) } else { api_machinery::duration::nanoseconds(text) };
+    match nanoseconds.map(u64::try_from) {
+        Some(Ok(nanoseconds)) => return Some(Duration::from_nanos(nanoseconds)),
+        Some(Err(_)) => errors.invalid(at, text, range),
+        None => errors.invalid(at, text, "must be a duration such as 3s"),
+    }
+    None
+}
+
+fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
+    if info.r#type == "InClusterConfig" {
+        return errors.invalid(
+            &at.child("type"),
+            "InClusterConfig",
+            "kube-apiserver supports only KubeConfigFile",
+        );
+    }
+    if !choice(&info.r#type, &["InClusterConfig", "KubeConfigFile"], &at.child("type"), errors) {
+        return;
+    }
+    let (at, path) = (at.child("kubeConfigFile"), info.kube_config_file.as_str());
+    match std::fs::metadata(path) {
+        _ if path.is_empty() => errors.required(&at, ""),
+        _ if !path.starts_with('/') => errors.invalid(&at, path, "must be an absolute path"),
+        Err(error) => errors.invalid(&at, path, format!("error loading file: {error}")),
+        Ok(found) if !found.is_file() => errors.invalid(&at, path, "must be a regular file"),
+        Ok(_) => {}
+    }
+}
+
+fn conditions(conditions: &[MatchCondition], list: &Path<'_>, errors: &mut Errors) -> Vec<Expression> {
+    let (request, mut compiled) = (request_variable(), Vec::new());
+    if conditions.len() > MAX_CONDITIONS {
+        errors.too_many(list, conditions.len(), MAX_CONDITIONS);
+        return compiled;
+    }
+    for (index, MatchCondition { expression }) in conditions.iter().enumerate() {
+        let item = list.index(index);
+        let at = item.child("expression");
+        if expression.trim().is_empty() {
+            errors.required(&at, "");
+        } else if conditions[..index].iter().any(|earlier| earlier.expression == *expression) {
+            errors.duplicate(&at, expression.as_str());
+        } else {
+            compiled.extend(request.compile_condition(expression, &at, errors));
+        }
+    }
+    compiled
+}
+
+/// `request`, the `spec` of a SubjectAccessReview in v1.
+fn request_variable() -> Variable {
+    let requirement =
+        object_schema(&["key", "operator"], json!({"values": list_schema(json!({"type": "string"}))}));
+    let selector = object_schema(&["rawSelector"], json!({"requirements": list_schema(requirement)}));
+    let strings = ["namespace", "verb", "group", "version", "resource", "subresource", "name"];
+    let attributes = json!({
+        "resourceAttributes": object_schema(&strings, json!({"fieldSelector": selector, "labelSelector": selector})),
+        "nonResourceAttributes": object_schema(&["path", "verb"], json!({})),
+    });
+    Variable::with_user("request", "kubernetes.SubjectAccessReviewSpec", "user", attributes)
+}

@@ -1,0 +1,182 @@
+//! Reads configuration files, reloads them when they change, and reports their errors with lines.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api_machinery::clock::Clock;
+use api_machinery::decode::yaml;
+use api_machinery::field::{Errors, FieldError, aggregate};
+use instrumentation::{Counter, Gauge};
+use tokio::time::Instant;
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The minimum time between two checks of a file.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REPORTED_ERRORS: usize = 32;
+
+/// The text of a file, without its byte order mark.
+pub fn read(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| format!("cannot read the file: {error}"))? as u64 > MAX_FILE_BYTES {
+        return Err("the file is larger than 1 MiB".to_owned());
+    }
+    Ok(yaml::text(&bytes).map_err(|error| error.to_string())?.into_owned())
+}
+
+/// Checks `apiVersion` and `kind`.
+pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<(), String> {
+    let version = api_version.strip_prefix("apiserver.config.k8s.io/");
+    if kind == expected && matches!(version, Some("v1" | "v1beta1" | "v1alpha1")) {
+        return Ok(());
+    }
+    Err(format!(
+        "expected apiVersion apiserver.config.k8s.io/v1 and kind {expected}, found {api_version:?} and {kind:?}"
+    ))
+}
+
+/// Fails with all errors, each with the line in `text` of its field or of the nearest parent.
+pub fn report(errors: &Errors, text: &str) -> Result<(), String> {
+    let describe = |error: &FieldError| {
+        // Upstream's paths leave out the field `webhook`.
+        let (mut path, mut below) = (error.field.clone(), error.field.replacen("].", "].webhook.", 1));
+        loop {
+            if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &below)) {
+                return format!("line {line}: {error}");
+            }
+            let Some(end) = path.rfind(['.', '[']) else { return error.to_string() };
+            path.truncate(end);
+            below.truncate(below.rfind(['.', '[']).unwrap_or_default());
+        }
+    };
+    let messages: Vec<String> = errors.iter().take(MAX_REPORTED_ERRORS).map(describe).collect();
+    if messages.is_empty() { Ok(()) } else { Err(aggregate(&messages)) }
+}
+
+/// The count and the last time of reloads, by status.
+pub type ReloadMetrics = (&'static Counter<1>, &'static Gauge<1>);
+
+/// Builds a value from a file's text, given the current value if there is one.
+type Builder<T> = Box<dyn Fn(&str, Option<&T>) -> Result<T, String> + Send>;
+
+/// A value that is rebuilt when its file changes. While the file is invalid, the last good value stays in use.
+pub struct Reloading<T>(Mutex<State<T>>);
+
+struct State<T> {
+    value: Arc<T>,
+    source: Option<(Source, Builder<T>)>,
+}
+
+struct Source {
+    flag: &'static str,
+    path: PathBuf,
+    metrics: Option<ReloadMetrics>,
+    loaded: String,
+    checked: Instant,
+    last_error: Option<String>,
+}
+
+impl<T> Reloading<T> {
+    /// A value that never changes.
+    pub fn fixed(value: T) -> Self {
+        Reloading(Mutex::new(State { value: Arc::new(value), source: None }))
+    }
+
+    /// Loads the file that `flag` names. A pipe is never read a second time.
+    pub fn load(
+        flag: &'static str,
+        path: &Path,
+        metrics: Option<ReloadMetrics>,
+        build: Builder<T>,
+    ) -> Result<Self, String> {
+        let with_name = |why: String| format!("{flag}: {}: {why}", path.display());
+        let loaded = read(path).map_err(with_name)?;
+        let value = Arc::new(build(&loaded, None).map_err(with_name)?);
+        let absolute = std::path::absolute(path).map_err(|error| with_name(error.to_string()))?;
+        let source =
+            Source { flag, path: absolute, metrics, loaded, checked: Instant::now(), last_error: None };
+        Ok(Reloading(Mutex::new(State { value, source: path.is_file().then_some((source, build)) })))
+    }
+
+    /// The current value.
+    pub fn get(&self) -> Arc<T> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let State { value, source } = &mut *state;
+        if let Some((source, build)) = source {
+            source.check(&mut |text| {
+                let new = build(text, Some(&**value))?;
+                *value = Arc::new(new);
+                Ok(())
+            });
+        }
+        value.clone()
+    }
+}
+
+impl Source {
+    /// Calls `apply` if a check is due and the text differs from the one that is in use.
+    fn check(&mut self, apply: &mut dyn FnMut(&str) -> Result<(), String>) {
+        if self.checked.elapsed() < CHECK_INTERVAL {
+            return;
+        }
+        let last_error = self.last_error.take();
+        match read(&self.path)
+            .and_then(|text| if text == self.loaded { Ok(None) } else { apply(&text).map(|()| Some(text)) })
+        {
+            Ok(None) => {}
+            Ok(Some(text)) => {
+                tracing::info!(flag = self.flag, file = %self.path.display(), "reloaded the configuration");
+                self.loaded = text;
+                self.record("success");
+            }
+            Err(error) => {
+                if last_error.as_ref() != Some(&error) {
+                    let file = self.path.display();
+                    tracing::error!(flag = self.flag, %file, error, "failed to reload; keeping the old configuration");
+                    self.record("failure");
+                }
+                self.last_error = Some(error);
+            }
+        }
+        self.checked = Instant::now();
+    }
+
+    fn record(&self, status: &str) {
+        if let Some((count, time)) = self.metrics {
+            count.with([status]).inc();
+            time.with([status]).set(Clock::system().now().as_second() as f64);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_invalid_or_missing_file_keeps_the_old_value() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("number");
+        let load = || {
+            Reloading::<u8>::load(
+                "--flag",
+                &path,
+                None,
+                Box::new(|text, _| text.parse().map_err(|_| "no".to_owned())),
+            )
+        };
+        assert!(load().is_err_and(|error| error.starts_with("--flag: /") && error.contains("cannot read")));
+        std::fs::write(&path, "1").expect("written");
+        let number = load().expect("loaded");
+        for (contents, expected) in [(Some("2"), 2), (Some("x"), 2), (None, 2), (Some("3"), 3)] {
+            contents
+                .map_or_else(|| std::fs::remove_file(&path), |text| std::fs::write(&path, text))
+                .expect("changed");
+            tokio::time::advance(CHECK_INTERVAL).await;
+            assert_eq!(*number.get(), expected, "{contents:?}");
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! The flags of authentication and authorization, and loading the files that they name.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::duration::parse_setting;
+use clap::{ArgAction, Args};
+use instrumentation::{API_SERVER, Counter, Gauge};
+
+use crate::authn::{
+    ALGORITHMS, Anonymous, Authentication, ClaimRule, Issuers, JwtAuthenticator, Mapping, TokenFile,
+    TokenWebhook,
+};
+use crate::authz::{self, AbacPolicy, Authorizers, Chain, Link, Mode, WebhookAuthorizer, WebhookSettings};
+use crate::file::{self, Reloading};
+
+const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
+
+static AUTHENTICATION_RELOADS: Counter<1> = Counter::new(
+    &API_SERVER,
+    "apiserver_authentication_config_controller_automatic_reloads_total",
+    "[BETA] Reloads of the authentication configuration.",
+    &["status"],
+);
+static AUTHENTICATION_RELOADED: Gauge<1> = Gauge::new(
+    &API_SERVER,
+    "apiserver_authentication_config_controller_automatic_reload_last_timestamp_seconds",
+    "[BETA] Time of the last reload of the authentication configuration.",
+    &["status"],
+);
+static AUTHORIZATION_RELOADS: Counter<1> = Counter::new(
+    &API_SERVER,
+    "apiserver_authorization_config_controller_automatic_reloads_total",
+    "[BETA] Reloads of the authorization configuration.",
+    &["status"],
+);
+static AUTHORIZATION_RELOADED: Gauge<1> = Gauge::new(
+    &API_SERVER,
+    "apiserver_authorization_config_controller_automatic_reload_last_timestamp_seconds",
+    "[BETA] Time of the last reload of the authorization configuration.",
+    &["status"],
+);
+
+/// The API server's flags for authentication and authorization. Some exclude others, so their defaults are applied later.
+#[derive(Args, Clone, Debug)]
+pub struct SignInFlags {
+    /// Allow anonymous requests for health, version and cluster-info; true by default
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
+    anonymous_auth: Option<bool>,
+    /// AuthenticationConfiguration file with OIDC issuers and anonymous paths; reloaded when it changes
+    #[arg(long)]
+    authentication_config: Option<PathBuf>,
+    /// HTTPS URL of the OIDC issuer
+    #[arg(long)]
+    oidc_issuer_url: Option<String>,
+    /// Client ID that ID tokens must have as an audience
+    #[arg(long)]
+    oidc_client_id: Option<String>,
+    /// CA file for verifying the OIDC provider; defaults to the system's CAs
+    #[arg(long)]
+    oidc_ca_file: Option<PathBuf>,
+    /// Claim that holds the user name; defaults to sub
+    #[arg(long)]
+    oidc_username_claim: Option<String>,
+    /// Prefix of user names, or - for none; defaults to ISSUER# unless the claim is email
+    #[arg(long)]
+    oidc_username_prefix: Option<String>,
+    /// Claim that holds the user's groups
+    #[arg(long)]
+    oidc_groups_claim: Option<String>,
+    /// Prefix of group names
+    #[arg(long)]
+    oidc_groups_prefix: Option<String>,
+    /// Accepted signing algorithms; defaults to RS256
+    #[arg(long, value_delimiter = ',', value_parser = ALGORITHMS)]
+    oidc_signing_algs: Vec<String>,
+    /// CLAIM=VALUE that ID tokens must have; can be repeated
+    #[arg(long)]
+    oidc_required_claim: Vec<String>,
+    /// CSV file of static bearer tokens: token,user,uid,"group1,group2"; reloaded when it changes
+    #[arg(long)]
+    token_auth_file: Option<PathBuf>,
+    /// Kubeconfig of a webhook that authenticates bearer tokens
+    #[arg(long)]
+    authentication_token_webhook_config_file: Option<PathBuf>,
+    /// Version of the TokenReviews for the webhook; defaults to v1beta1
+    #[arg(long, value_parser = VERSIONS)]
+    authentication_token_webhook_version: Option<String>,
+    /// How long to cache the token webhook's responses; defaults to 2m
+    #[arg(long, value_parser = parse_setting)]
+    authentication_token_webhook_cache_ttl: Option<Duration>,
+    /// AuthorizationConfiguration file with the authorizers; reloaded when it changes
+    #[arg(long)]
+    authorization_config: Option<PathBuf>,
+    /// Authorizers to use, in order: Node, RBAC, Webhook, ABAC, AlwaysAllow, AlwaysDeny; defaults to Node,RBAC
+    #[arg(long, value_delimiter = ',')]
+    authorization_mode: Vec<String>,
+    /// Policy file of the ABAC authorizer
+    #[arg(long)]
+    authorization_policy_file: Option<PathBuf>,
+    /// Kubeconfig of the Webhook authorizer
+    #[arg(long)]
+    authorization_webhook_config_file: Option<PathBuf>,
+    /// Version of the SubjectAccessReviews for the webhook; defaults to v1beta1
+    #[arg(long, value_parser = VERSIONS)]
+    authorization_webhook_version: Option<String>,
+    /// How long to cache responses of the webhook that allow a request; defaults to 5m
+    #[arg(long, value_parser = parse_setting)]
+    authorization_webhook_cache_authorized_ttl: Option<Duration>,
+    /// How long to cache the webhook's other responses; defaults to 30s
+    #[arg(long, value_parser = parse_setting)]
+    authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
+}
+
+/// The configured authenticators and authorizers. The default adds no authenticator, and has the Node and RBAC authorizers.
+#[derive(Clone, Default)]
+pub struct SignIn {
+    /// The authenticators.
+    pub authentication: Arc<Authentication>,
+    /// The authorizers.
+    pub authorizers: Arc<Authorizers>,
+}
+
+impl std::fmt::Debug for SignIn {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("SignIn")
+    }
+}
+
+/// Upstream treats an empty flag as unset.
+fn text(flag: &Option<String>) -> &str {
+    flag.as_deref().unwrap_or_default()
+}
+
+impl SignInFlags {
+    /// Validates the flags and loads their files. `disallowed` are the issuers of service account tokens.
+    pub fn load(&self, disallowed: &[String]) -> Result<SignIn, String> {
+        let (authorizers, issuers) = (self.authorizers()?, self.issuers(disallowed)?);
+        let anonymous = match (
+            issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone()),
+            self.anonymous_auth,
+        ) {
+            (Some(_), Some(_)) => {
+                let why = "--anonymous-auth flag cannot be set when anonymous field is configured in authentication configuration file";
+                return Err(format!("anonymous: Forbidden: {why}"));
+            }
+            (Some(Anonymous::Everywhere), None) if authorizers.has("AlwaysAllow") => {
+                return Err("anonymous: Forbidden: with the AlwaysAllow authorizer, anonymous access needs conditions".to_owned());
+            }
+            (Some(configured), None) => configured,
+            (None, Some(false)) => Anonymous::Disabled,
+            (None, _) if authorizers.has("AlwaysAllow") => {
+                tracing::warn!(
+                    "anonymous requests are disabled, because the AlwaysAllow authorizer would allow them all"
+                );
+                Anonymous::Disabled
+            }
+            (None, _) => Anonymous::PublicPaths,
+        };
+        let load = |path: &PathBuf| {
+            Reloading::load("--token-auth-file", path, None, Box::new(|text, _| TokenFile::parse(text)))
+        };
+        let token_file = self.token_auth_file.as_ref().map(load).transpose()?;
+        let authentication = Authentication {
+            anonymous,
+            token_file,
+            issuers,
+            webhook: self.token_webhook()?,
+            ..Authentication::default()
+        };
+        Ok(SignIn { authentication: Arc::new(authentication), authorizers: Arc::new(authorizers) })
+    }
+
+    fn issuers(&self, disallowed: &[String]) -> Result<Option<Reloading<Issuers>>, String> {
+        let texts = [
+            &self.oidc_issuer_url,
+            &self.oidc_client_id,
+            &self.oidc_username_claim,
+            &self.oidc_username_prefix,
+            &self.oidc_groups_claim,
+            &self.oidc_groups_prefix,
+        ];
+        let has_flags = texts.into_iter().any(|flag| !text(flag).is_empty())
+            || self.oidc_ca_file.is_some()
+            || !self.oidc_signing_algs.is_empty()
+            || !self.oidc_required_claim.is_empty();
+        match (&self.authentication_config, has_flags) {
+            (None, false) => Ok(None),
+            (Some(_), true) => {
+                Err("authentication-config file and oidc-* flags are mutually exclusive".to_owned())
+            }
+            (Some(path), false) => {
+                let (disallowed, metrics) =
+                    (disallowed.to_vec(), (&AUTHENTICATION_RELOADS, &AUTHENTICATION_RELOADED));
+                let parse =
+                    move |text: &str, previous: Option<&Issuers>| Issuers::parse(text, &disallowed, previous);
+                Reloading::load("--authentication-config", path, Some(metrics), Box::new(parse)).map(Some)
+            }
+            (None, true) => {
+                let algorithms = Some(self.oidc_signing_algs.clone()).filter(|list| !list.is_empty());
+                let issuers =
+                    Issuers::single(self.oidc()?, algorithms.unwrap_or(vec!["RS256".to_owned()]), disallowed);
+                Ok(Some(Reloading::fixed(issuers.map_err(|why| format!("--oidc-*: {why}"))?)))
+            }
+        }
+    }
+
+    fn oidc(&self) -> Result<JwtAuthenticator, String> {
+        let (url, client) = (text(&self.oidc_issuer_url), text(&self.oidc_client_id));
+        if url.is_empty() || client.is_empty() {
+            return Err(
+                "oidc-issuer-url and oidc-client-id must be specified together when any oidc-* flags are set"
+                    .to_owned(),
+            );
+        }
+        let mut config = JwtAuthenticator::default();
+        (config.issuer.url, config.issuer.audiences) = (url.to_owned(), vec![client.to_owned()]);
+        if let Some(path) = &self.oidc_ca_file {
+            // An empty file must not select the system's CAs.
+            let pem = file::read(path)
+                .and_then(|pem| if pem.is_empty() { Err("the file is empty".to_owned()) } else { Ok(pem) });
+            config.issuer.certificate_authority =
+                pem.map_err(|why| format!("--oidc-ca-file: {}: {why}", path.display()))?;
+        }
+        let claim = self.oidc_username_claim.as_deref().unwrap_or("sub");
+        let prefix = match text(&self.oidc_username_prefix) {
+            "" if claim != "email" => format!("{url}#"),
+            "-" => String::new(),
+            prefix => prefix.to_owned(),
+        };
+        let mapping = |claim: &str, prefix: &str| Mapping {
+            claim: claim.to_owned(),
+            prefix: Some(prefix.to_owned()),
+            ..Mapping::default()
+        };
+        config.claim_mappings.username = mapping(claim, &prefix);
+        config.claim_mappings.groups = mapping(text(&self.oidc_groups_claim), text(&self.oidc_groups_prefix));
+        if text(&self.oidc_groups_claim).is_empty() && !text(&self.oidc_groups_prefix).is_empty() {
+            tracing::warn!("--oidc-groups-prefix has no effect without --oidc-groups-claim");
+        }
+        for required in &self.oidc_required_claim {
+            let (claim, value) =
+                required.split_once('=').ok_or("--oidc-required-claim: expected CLAIM=VALUE")?;
+            let (claim, required_value) = (claim.trim().to_owned(), value.trim().to_owned());
+            config.claim_validation_rules.push(ClaimRule { claim, required_value, ..ClaimRule::default() });
+        }
+        Ok(config)
+    }
+
+    fn token_webhook(&self) -> Result<Option<TokenWebhook>, String> {
+        let (version, ttl) = (
+            self.authentication_token_webhook_version.as_deref(),
+            self.authentication_token_webhook_cache_ttl,
+        );
+        let flag = "--authentication-token-webhook-config-file";
+        let Some(path) = &self.authentication_token_webhook_config_file else {
+            if version.is_some() || ttl.is_some() {
+                tracing::warn!("the --authentication-token-webhook-* flags have no effect without {flag}");
+            }
+            return Ok(None);
+        };
+        let webhook =
+            TokenWebhook::new(path, version.unwrap_or("v1beta1"), ttl.unwrap_or(Duration::from_secs(120)));
+        webhook.map(Some).map_err(|why| format!("{flag}: {why}"))
+    }
+
+    fn authorizers(&self) -> Result<Authorizers, String> {
+        let read_policy = |path: &PathBuf| {
+            let policy = file::read(path).and_then(|text| AbacPolicy::parse(&text));
+            policy
+                .map(Arc::new)
+                .map_err(|why| format!("--authorization-policy-file: {}: {why}", path.display()))
+        };
+        let abac = self.authorization_policy_file.as_ref().map(read_policy).transpose()?;
+        let is_tuned = self.authorization_webhook_version.is_some()
+            || self.authorization_webhook_cache_authorized_ttl.is_some()
+            || self.authorization_webhook_cache_unauthorized_ttl.is_some();
+        let (modes, has_webhook) =
+            (&self.authorization_mode, self.authorization_webhook_config_file.is_some());
+        let authorizers = match &self.authorization_config {
+            Some(_) if is_tuned || has_webhook || !modes.is_empty() => {
+                let others = "--authorization-mode or --authorization-webhook-* flags";
+                return Err(format!("--authorization-config can not be specified when {others} are defined"));
+            }
+            Some(path) => {
+                let parse = move |text: &str, previous: Option<&Vec<Link>>| {
+                    authz::parse(text, abac.as_ref(), previous.map(Vec::as_slice))
+                };
+                let metrics = Some((&AUTHORIZATION_RELOADS, &AUTHORIZATION_RELOADED));
+                Authorizers(Chain::File(Box::new(Reloading::load(
+                    "--authorization-config",
+                    path,
+                    metrics,
+                    Box::new(parse),
+                )?)))
+            }
+            None if modes.is_empty() => Authorizers::default(),
+            None => {
+                if (1..modes.len()).any(|index| modes[..index].contains(&modes[index])) {
+                    return Err(format!("authorization-mode {modes:?} has mode specified more than once"));
+                }
+                let link = |mode: &String| {
+                    if mode == "Webhook" { self.webhook() } else { Link::of_type(mode, abac.as_ref()) }
+                };
+                Authorizers(Chain::Fixed(modes.iter().map(link).collect::<Result<_, _>>()?))
+            }
+        };
+        if self.authorization_policy_file.is_some() && !authorizers.has("ABAC") {
+            return Err("cannot specify --authorization-policy-file without mode ABAC".to_owned());
+        }
+        if has_webhook && !authorizers.has("Webhook") {
+            return Err("cannot specify --authorization-webhook-config-file without mode Webhook".to_owned());
+        }
+        if is_tuned && !has_webhook {
+            tracing::warn!("the --authorization-webhook-* flags have no effect without the mode Webhook");
+        }
+        Ok(authorizers)
+    }
+
+    fn webhook(&self) -> Result<Link, String> {
+        let kubeconfig = self.authorization_webhook_config_file.clone();
+        let webhook = WebhookAuthorizer::new(WebhookSettings {
+            name: "default".to_owned(),
+            kubeconfig: kubeconfig
+                .ok_or("authorization-mode Webhook's authorization config file not passed")?,
+            version: self.authorization_webhook_version.as_deref().unwrap_or("v1beta1").to_owned(),
+            timeout: Duration::from_secs(30),
+            authorized_ttl: self
+                .authorization_webhook_cache_authorized_ttl
+                .unwrap_or(Duration::from_secs(300)),
+            unauthorized_ttl: self
+                .authorization_webhook_cache_unauthorized_ttl
+                .unwrap_or(Duration::from_secs(30)),
+            denies_on_failure: false,
+            conditions: Vec::new(),
+        });
+        let webhook = webhook.map_err(|why| format!("--authorization-webhook-config-file: {why}"))?;
+        Ok(Link::new(Mode::Webhook(Box::new(webhook))))
+    }
+}

@@ -49,6 +49,9 @@ impl ClusterGate {
         settings: Arc<AdmissionSettings>,
     ) -> ClusterGate {
         let GateConfig { clock, entropy, tokens, limits } = config;
+        let authorizer =
+            Arc::new(Authorizer::with_chain(lookup.clone(), methods.sign_in.authorizers.clone()));
+        methods.sign_in.authentication.start();
         let authenticator = Authenticator {
             lookup: lookup.clone(),
             tokens,
@@ -56,7 +59,6 @@ impl ClusterGate {
             methods,
             used: UsedSecrets::default(),
         };
-        let authorizer = Arc::new(Authorizer::new(lookup.clone()));
         ClusterGate {
             authenticator,
             admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings },

@@ -99,14 +99,11 @@ impl ComponentArgs {
         if !flags.service_account_issuer.iter().any(|issuer| issuer == ISSUER) {
             flags.service_account_issuer.push(ISSUER.to_owned());
         }
-        if !flags.anonymous_auth {
-            tracing::warn!(
-                "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
-            );
-        }
+        let methods = flags.methods(true)?;
+        warn_about_nodes(&methods);
         *config = flags.apply(config.clone())?;
         Ok(GateSettings {
-            methods: Methods { anonymous: flags.anonymous_auth, ..Methods::default() },
+            methods,
             limits: flags.limits(),
             tokens: flags.token_options()?,
             admission: flags.admission()?,
@@ -137,6 +134,23 @@ impl ComponentArgs {
     }
 }
 
+/// Warns of settings that keep nodes or the built-in components from working.
+fn warn_about_nodes(methods: &Methods) {
+    if !methods.allows_discovery() {
+        tracing::warn!(
+            "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
+        );
+    }
+    let authorizers = &methods.sign_in.authorizers;
+    for (kind, users) in [("Node", "nodes"), ("RBAC", "the scheduler, the controllers and joining nodes")] {
+        if !authorizers.has(kind) && !authorizers.has("AlwaysAllow") {
+            tracing::warn!(
+                "--kube-apiserver-arg: without the {kind} authorizer, {users} work only if another authorizer allows them"
+            );
+        }
+    }
+}
+
 impl ComponentSettings {
     /// The controllers' configuration, without the server's certificates and addresses.
     pub fn controllers(&self, server: &Arc<ApiServer>) -> (controllers::Config, Embedded) {
@@ -161,6 +175,6 @@ impl GateSettings {
             Tokens::new(key, ISSUER, entropy.clone()).and_then(|tokens| tokens.with_options(&self.tokens));
         let tokens = Arc::new(tokens.context("invalid service account signing key")?);
         let config = GateConfig { clock, entropy, tokens, limits: self.limits };
-        Ok(gate::gate_with(config, self.methods, self.admission.clone()))
+        Ok(gate::gate_with(config, self.methods.clone(), self.admission.clone()))
     }
 }

@@ -1,17 +1,34 @@
-//! Authenticates service account tokens. `tokens` verifies signature and validity; this module checks on every request
-//! that the service account and the bound object still exist, so a token expires with its pod.
+//! Authenticates bearer tokens, in order: the token file, service accounts, bootstrap tokens, OIDC, the webhook. Requests and
+//! TokenReviews take the same path. A token that the cluster signed is never sent to the webhook.
 
 use std::sync::Arc;
 
-use api_machinery::meta;
+use api_machinery::field::aggregate;
 use api_machinery::status::ApiError;
-use http::HeaderValue;
-use jiff::{SignedDuration, Timestamp};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::header::{SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
+use sign_in::authn::intersection;
+use streaming::upgrade::WEBSOCKET_TOKEN;
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token};
-use crate::tokens::{Claims, LEEWAY, Reference};
+use super::{Authenticator, bootstrap_token, service_account};
+use crate::tokens::{Claims, TokenError};
 use crate::types::UserInfo;
+
+const INVALID: &str = "invalid bearer token";
+
+/// What accepted a token, which determines the audiences that it is valid for.
+pub enum Origin {
+    ServiceAccount(Arc<Claims>),
+    /// Valid for the server's audiences.
+    Bootstrap,
+    /// From the token file, or a cached ID token. Valid for the server's audiences.
+    Known,
+    /// Accepted by an OIDC issuer or the webhook for these audiences.
+    Verified(Vec<String>),
+}
 
 pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
     // A header that is not text still counts as credentials: it becomes an empty token, which fails.
@@ -21,44 +38,54 @@ pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
 }
 
-pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
-    let own = format!("system:serviceaccounts:{namespace}");
-    UserInfo {
-        uid: uid.to_owned(),
-        ..UserInfo::new(
-            &format!("system:serviceaccount:{namespace}:{name}"),
-            &["system:serviceaccounts", &own, AUTHENTICATED],
-        )
+/// The token among the subprotocols of a WebSocket request, where browsers put it.
+pub fn websocket_token(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+    if !headers.get(UPGRADE).is_some_and(|upgrade| upgrade.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+        return Ok(None);
+    }
+    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let offered: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
+    let tokens: Vec<&str> =
+        offered.iter().filter_map(|protocol| protocol.strip_prefix(WEBSOCKET_TOKEN)).collect();
+    match tokens[..] {
+        [] => Ok(None),
+        // There must be another protocol for the server to select, so that it never echoes the token.
+        [encoded] if offered.len() > 1 => {
+            let token = URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+            token.filter(|token| !token.is_empty()).map(Some).ok_or_else(ApiError::unauthorized)
+        }
+        _ => Err(ApiError::unauthorized()),
     }
 }
 
 /// The user of a token. The reason for a rejection is logged, not returned.
-pub async fn user(authenticator: &Authenticator, token: &str) -> Result<UserInfo, ApiError> {
-    match check(authenticator, token, authenticator.tokens.audiences()).await? {
-        Ok((user, _)) => Ok(user),
-        Err(reason) => {
-            tracing::debug!(reason, "rejected a bearer token");
-            Err(ApiError::unauthorized())
-        }
-    }
+pub async fn user(authenticator: &Authenticator, token: &str) -> Result<(UserInfo, Origin), ApiError> {
+    check(authenticator, token, authenticator.tokens.audiences()).await?.map_err(|reason| {
+        tracing::debug!(reason, "rejected a bearer token");
+        ApiError::unauthorized()
+    })
 }
 
+/// Fills in the status of a TokenReview.
 pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
     let token = review.pointer("/spec/token").and_then(Value::as_str).unwrap_or_default();
-    let asked = review.pointer("/spec/audiences").and_then(Value::as_array);
-    let asked: Vec<String> =
-        asked.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
-    let audiences = if asked.is_empty() { authenticator.tokens.audiences().to_vec() } else { asked.clone() };
-    review["status"] = match check(authenticator, token, &audiences).await? {
-        Ok((user, claims)) => {
-            let matched: Vec<&String> =
-                audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
-            json!({"authenticated": true, "user": user_value(&user), "audiences": matched})
+    let listed = review.pointer("/spec/audiences").and_then(Value::as_array);
+    let listed: Vec<String> =
+        listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
+    let own = authenticator.tokens.audiences();
+    let wanted: &[String] = if listed.is_empty() { own } else { &listed };
+    let status = match check(authenticator, token, wanted).await? {
+        Ok((user, origin)) => {
+            let audiences = match origin {
+                Origin::ServiceAccount(claims) => intersection(wanted, &claims.aud),
+                Origin::Bootstrap | Origin::Known => intersection(wanted, own),
+                Origin::Verified(audiences) => audiences,
+            };
+            json!({"authenticated": true, "user": user_value(&user), "audiences": audiences})
         }
-        // Upstream joins the distinct errors of its token authenticators.
-        Err(reason) if reason == "invalid bearer token" => json!({"user": {}, "error": reason}),
-        Err(reason) => json!({"user": {}, "error": format!("[invalid bearer token, {reason}]")}),
+        Err(reason) => json!({"user": {}, "error": reason}),
     };
+    review["status"] = status;
     Ok(())
 }
 
@@ -76,84 +103,52 @@ pub fn user_value(user: &UserInfo) -> Value {
     value
 }
 
-/// The user and claims of a token, or why it is rejected. The outer error is an internal failure.
+/// The user of a token for one of the `wanted` audiences, or why it is rejected. The outer error is an internal failure.
 async fn check(
     authenticator: &Authenticator,
     token: &str,
-    audiences: &[String],
-) -> Result<Result<(UserInfo, Arc<Claims>), String>, ApiError> {
-    let now = authenticator.clock.now();
-    let claims = match authenticator.tokens.verify(token, audiences, now) {
-        Ok(claims) => claims,
-        Err(error) => return Ok(Err(error.to_string())),
-    };
-    let bound = &claims.kubernetes;
-    let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
-    wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
-    if let Some(name) = claims.held_by() {
-        if let Err(reason) = legacy_token::check(authenticator, &bound.namespace, name, token).await? {
-            return Ok(Err(reason));
+    wanted: &[String],
+) -> Result<Result<(UserInfo, Origin), String>, ApiError> {
+    let (now, own) = (authenticator.clock.now(), authenticator.tokens.audiences());
+    let configured = &authenticator.methods.sign_in.authentication;
+    let is_for_server = || wanted.iter().any(|audience| own.contains(audience));
+    // Upstream joins the distinct errors of its token authenticators.
+    let rejected = |reasons: &[String]| aggregate(&[&[INVALID.to_owned()][..], reasons].concat());
+    if let Some(user) = configured.known_user(token, now).filter(|_| is_for_server()) {
+        return Ok(Ok((user_info(&user), Origin::Known)));
+    }
+    match authenticator.tokens.verify(token, wanted, now) {
+        Ok(claims) => {
+            let user = service_account::user(authenticator, token, &claims, now).await?;
+            return Ok(user
+                .map(|user| (user, Origin::ServiceAccount(claims)))
+                .map_err(|reason| rejected(&[reason])));
         }
-    } else {
-        wanted.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
+        Err(TokenError::Invalid) => {}
+        Err(error) => return Ok(Err(rejected(&[error.to_string()]))),
     }
-    // The node in a pod's token is informational; a token without a pod is bound to its node.
-    if bound.pod.is_none() {
-        wanted.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
+    if let Some((id, secret)) = bootstrap_token::parse(token)
+        && authenticator.methods.bootstrap_tokens
+        && is_for_server()
+        && let Some(user) = bootstrap_token::user(authenticator, id, secret).await?
+    {
+        return Ok(Ok((user, Origin::Bootstrap)));
     }
-    for (plural, namespace, reference) in wanted {
-        let found = authenticator.lookup.get("", plural, namespace, &reference.name).await?;
-        if let Err(reason) = lives(found, plural, reference, now) {
-            return Ok(Err(reason));
-        }
-    }
-    if claims.sub != format!("system:serviceaccount:{}:{}", bound.namespace, bound.serviceaccount.name) {
-        return Ok(Err("the subject is not the service account".to_owned()));
-    }
-    Ok(Ok((user_of(&claims), claims)))
+    Ok(match configured.verify(token, own, wanted, now).await {
+        Ok(identity) => Ok((user_info(&identity.user), Origin::Verified(identity.audiences))),
+        Err(reasons) => Err(rejected(&reasons)),
+    })
 }
 
-fn lives(
-    found: Option<Arc<Value>>,
-    plural: &str,
-    reference: &Reference,
-    now: Timestamp,
-) -> Result<(), String> {
-    let name = &reference.name;
-    let Some(found) = found else { return Err(format!("{plural} {name} is gone")) };
-    if meta::uid(&found) != reference.uid {
-        return Err(format!("{plural} {name} has a different UID"));
-    }
-    let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY)).unwrap_or(now);
-    match meta::deletion_timestamp(&found) {
-        Some(deadline) if deadline < horizon => Err(format!("{plural} {name} has been deleted")),
-        _ => Ok(()),
-    }
-}
-
-fn user_of(claims: &Claims) -> UserInfo {
-    let bound = &claims.kubernetes;
-    let mut user = account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
-    let mut extra = |key: &str, value: &str| {
-        if !value.is_empty() {
-            user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
-        }
-    };
-    for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {
-        if let Some(reference) = reference {
-            extra(&format!("{kind}-name"), &reference.name);
-            extra(&format!("{kind}-uid"), &reference.uid);
-        }
-    }
-    if !claims.jti.is_empty() {
-        user.extra.insert(CREDENTIAL.to_owned(), vec![format!("JTI={}", claims.jti)]);
-    }
-    user
+fn user_info(user: &sign_in::User) -> UserInfo {
+    let sign_in::User { name, uid, groups, extra } = user.clone();
+    UserInfo { name, uid, groups, extra }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::authn::account_user;
 
     #[test]
     fn headers() {
@@ -182,5 +177,20 @@ mod tests {
             ["system:serviceaccounts", "system:serviceaccounts:ns", "system:authenticated"]
         );
         assert_eq!(user_value(&user)["uid"], "u");
+    }
+
+    #[test]
+    fn websocket_subprotocols() {
+        let token = |upgrade: &'static str, offered: &str| {
+            let offered = HeaderValue::from_str(&offered.replace('@', WEBSOCKET_TOKEN)).expect("a header");
+            let headers = [(UPGRADE, HeaderValue::from_static(upgrade)), (SEC_WEBSOCKET_PROTOCOL, offered)];
+            websocket_token(&HeaderMap::from_iter(headers)).map_err(|error| error.code())
+        };
+        assert_eq!(token("websocket", "v4.channel.k8s.io, @YWJj"), Ok(Some("abc".to_owned())));
+        assert_eq!(token("websocket", "v4.channel.k8s.io"), Ok(None));
+        assert_eq!(token("SPDY/3.1", "v4.channel.k8s.io, @YWJj"), Ok(None));
+        for invalid in ["@YWJj", "a, @YWJj, @YWJj", "a, @!"] {
+            assert_eq!(token("websocket", invalid), Err(401), "{invalid}");
+        }
     }
 }

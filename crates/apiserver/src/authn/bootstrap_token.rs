@@ -23,17 +23,18 @@ pub fn parse(token: &str) -> Option<(&str, &str)> {
 }
 
 /// The user of a token. The reason for a rejection is logged, not returned.
-pub async fn user(authenticator: &Authenticator, id: &str, secret: &str) -> Result<UserInfo, ApiError> {
+pub async fn user(
+    authenticator: &Authenticator,
+    id: &str,
+    secret: &str,
+) -> Result<Option<UserInfo>, ApiError> {
     let name = format!("bootstrap-token-{id}");
     let found = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
     let checked = match &found {
         Some(found) => check(found, id, secret, authenticator.clock.now()),
         None => Err("there is no such token".to_owned()),
     };
-    checked.map_err(|reason| {
-        tracing::info!(token = id, reason, "rejected a bootstrap token");
-        ApiError::unauthorized()
-    })
+    Ok(checked.inspect_err(|reason| tracing::info!(token = id, reason, "rejected a bootstrap token")).ok())
 }
 
 fn check(found: &Value, id: &str, secret: &str, now: Timestamp) -> Result<UserInfo, String> {

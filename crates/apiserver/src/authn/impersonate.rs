@@ -7,8 +7,8 @@ use http::HeaderMap;
 use percent_encoding::percent_decode_str;
 
 use super::{AUTHENTICATED, UNAUTHENTICATED, account_user};
-use crate::authz::{Authorizer, forbidden};
-use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
+use crate::authz::{Authorizer, Verdict, forbidden};
+use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const EXTRA: &str = "impersonate-extra-";
 /// The limit on the parts of an identity, each of which is authorized separately.
@@ -111,7 +111,9 @@ pub async fn apply(
 ) -> Result<UserInfo, ApiError> {
     let Some(asked) = Impersonation::of(headers)? else { return Ok(user) };
     for right in asked.rights() {
-        if let Decision::Deny(reason) = authorizer.decide(&user, &right).await? {
+        if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
+            authorizer.explain(&user, &right).await?
+        {
             tracing::warn!(user = user.name, impersonated = asked.user, "rejected impersonation");
             return Err(forbidden(&user, &right, &reason));
         }

@@ -1,5 +1,5 @@
-//! Authentication, in order: front proxy headers, client certificates, bootstrap tokens, service account tokens. A
-//! request without credentials is anonymous, and is accepted on a few paths only.
+//! Authentication, in order: front proxy headers, client certificates, bearer tokens. A request without credentials is
+//! anonymous, and by default is accepted on a few paths only.
 
 mod bearer;
 mod bootstrap_token;
@@ -7,7 +7,10 @@ mod certificate;
 pub mod front_proxy;
 mod impersonate;
 pub mod legacy_token;
+mod metrics;
+mod service_account;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use api_machinery::LOCAL_CONNECTION_EXTRA;
@@ -15,11 +18,16 @@ use api_machinery::clock::Clock;
 use api_machinery::status::ApiError;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
+use sign_in::SignIn;
+use sign_in::authn::Anonymous;
+use tokio::time::Instant;
 
-pub use self::bearer::{account_user, review, user_value};
+use self::bearer::Origin;
+pub use self::bearer::{review, user_value};
 pub use self::certificate::{ClientCertificate, PeerCertificate, ends as certificate_ends};
 use self::front_proxy::FrontProxy;
 use self::legacy_token::UsedSecrets;
+pub use self::service_account::account_user;
 use crate::authz::Authorizer;
 use crate::tokens::Tokens;
 use crate::types::{ANONYMOUS, LocalConnection, Lookup, UserInfo};
@@ -28,23 +36,42 @@ use crate::types::{ANONYMOUS, LocalConnection, Lookup, UserInfo};
 pub const AUTHENTICATED: &str = "system:authenticated";
 /// The group of anonymous requests.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The paths that accept anonymous requests. Authorization still applies.
+/// The paths that accept anonymous requests by default. Authorization still applies.
 const ANONYMOUS_PATHS: [&str; 6] = ["/healthz", "/livez", "/readyz", "/version", "/version/", CLUSTER_INFO];
 /// A joining node reads this ConfigMap to discover the cluster.
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 
-/// The optional authentication methods. Certificates and service account tokens are always enabled.
-#[derive(Clone, Copy, Debug)]
+/// The optional methods of authentication and authorization. Certificates and service account tokens are always enabled.
+#[derive(Clone, Debug)]
 pub struct Methods {
-    /// Whether anonymous requests are accepted on the public paths.
+    /// Whether any anonymous request is accepted.
     pub anonymous: bool,
-    /// Nodes that join may show a bootstrap token.
+    /// Whether joining nodes may use bootstrap tokens.
     pub bootstrap_tokens: bool,
+    /// OIDC, the token file, webhooks, anonymous paths and the chain of authorizers.
+    pub sign_in: SignIn,
 }
 
 impl Default for Methods {
     fn default() -> Methods {
-        Methods { anonymous: true, bootstrap_tokens: true }
+        Methods { anonymous: true, bootstrap_tokens: true, sign_in: SignIn::default() }
+    }
+}
+
+impl Methods {
+    /// Whether a joining node can discover the cluster without credentials.
+    pub fn allows_discovery(&self) -> bool {
+        self.allows_anonymous(CLUSTER_INFO)
+    }
+
+    fn allows_anonymous(&self, path: &str) -> bool {
+        self.anonymous
+            && match &self.sign_in.authentication.anonymous {
+                Anonymous::Disabled => false,
+                Anonymous::PublicPaths => ANONYMOUS_PATHS.contains(&path),
+                Anonymous::Paths(paths) => paths.iter().any(|allowed| allowed == path),
+                Anonymous::Everywhere => true,
+            }
     }
 }
 
@@ -60,8 +87,11 @@ pub struct Authenticator {
 impl Authenticator {
     /// Identifies the user, and applies impersonation.
     pub async fn authenticate(&self, request: &Parts, authorizer: &Authorizer) -> Result<UserInfo, ApiError> {
-        let user = self.identify(request).await?;
-        impersonate::apply(user, &request.headers, authorizer).await
+        let started = Instant::now();
+        self.methods.sign_in.authentication.reload();
+        let user = self.identify(request).await;
+        metrics::record(&user, request.headers.contains_key(AUTHORIZATION), started.elapsed());
+        impersonate::apply(user?, &request.headers, authorizer).await
     }
 
     async fn identify(&self, request: &Parts) -> Result<UserInfo, ApiError> {
@@ -76,23 +106,24 @@ impl Authenticator {
                 return Ok(user.clone());
             }
         }
-        match bearer::token(request.headers.get(AUTHORIZATION)) {
-            Some(token) => match bootstrap_token::parse(token) {
-                Some((id, secret)) if self.methods.bootstrap_tokens => {
-                    let mut user = bootstrap_token::user(self, id, secret).await?;
-                    let is_csr = request.uri.path().ends_with("/certificatesigningrequests");
-                    if is_csr && request.extensions.get::<LocalConnection>().is_some() {
-                        user.extra.insert(LOCAL_CONNECTION_EXTRA.to_owned(), vec!["true".to_owned()]);
-                    }
-                    Ok(user)
-                }
-                _ => bearer::user(self, token).await,
-            },
-            None if self.methods.anonymous && ANONYMOUS_PATHS.contains(&request.uri.path()) => {
-                Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]))
-            }
-            None => Err(ApiError::unauthorized()),
+        let token = match bearer::token(request.headers.get(AUTHORIZATION)) {
+            Some(token) => Some(Cow::Borrowed(token)),
+            None => bearer::websocket_token(&request.headers)?.map(Cow::Owned),
+        };
+        let Some(token) = token else {
+            return match self.methods.allows_anonymous(request.uri.path()) {
+                true => Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED])),
+                false => Err(ApiError::unauthorized()),
+            };
+        };
+        let (mut user, origin) = bearer::user(self, &token).await?;
+        if matches!(origin, Origin::Bootstrap)
+            && request.uri.path().ends_with("/certificatesigningrequests")
+            && request.extensions.get::<LocalConnection>().is_some()
+        {
+            user.extra.insert(LOCAL_CONNECTION_EXTRA.to_owned(), vec!["true".to_owned()]);
         }
+        Ok(user)
     }
 }
 

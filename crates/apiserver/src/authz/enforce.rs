@@ -1,14 +1,35 @@
 //! Turns an authorizer's decision into upstream's 403. It runs before a client can learn whether an object exists.
 
 use api_machinery::status::ApiError;
+use instrumentation::{API_SERVER, Counter, Histogram, exponential_buckets};
+use tokio::time::Instant;
 
 use crate::types::{Decision, Gate, RequestInfo, UserInfo};
 
+static ATTEMPTS: Counter<1> = Counter::new(
+    &API_SERVER,
+    "authorization_attempts_total",
+    "[ALPHA] Authorization attempts by result.",
+    &["result"],
+);
+static DURATION: Histogram<1> = Histogram::new(
+    &API_SERVER,
+    "authorization_duration_seconds",
+    "[ALPHA] Duration of authorization by result.",
+    &["result"],
+    &exponential_buckets::<15>(0.001, 2.0),
+);
+
 pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Result<(), ApiError> {
-    match gate.authorize(user, info).await? {
-        Decision::Allow => Ok(()),
-        Decision::Deny(reason) => Err(forbidden(user, info, &reason)),
-    }
+    let started = Instant::now();
+    let (result, outcome) = match gate.authorize(user, info).await {
+        Ok(Decision::Allow) => ("allowed", Ok(())),
+        Ok(Decision::Deny(reason)) => ("no-opinion", Err(forbidden(user, info, &reason))),
+        Err(error) => ("error", Err(error)),
+    };
+    ATTEMPTS.with([result]).inc();
+    DURATION.with([result]).observe_duration(started.elapsed());
+    outcome
 }
 
 /// `pods "x" is forbidden: User "y" cannot get resource "pods" in API group "" in the namespace "z"`.

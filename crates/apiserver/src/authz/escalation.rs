@@ -47,12 +47,7 @@ async fn role(authorizer: &Authorizer, request: &AdmissionRequest<'_>, role: &Va
     let aggregated = role.get("aggregationRule").filter(|rule| !rule.is_null());
     let before = request.old.and_then(|old| old.get("aggregationRule"));
     if aggregated.is_some() && aggregated != before {
-        let all = || vec!["*".to_owned()];
-        let everything = [
-            Rule { verbs: all(), groups: all(), resources: all(), ..Rule::default() },
-            Rule { verbs: all(), urls: all(), ..Rule::default() },
-        ];
-        let held = holds(authorizer, request, role, &everything).await;
+        let held = holds(authorizer, request, role, &Rule::everything()).await;
         return held.map_err(|_| {
             refuse(request, role, "must have cluster-admin privileges to use the aggregationRule".to_owned())
         });

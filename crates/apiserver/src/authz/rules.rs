@@ -37,6 +37,15 @@ impl Rule {
         }
     }
 
+    /// The rules of a cluster administrator.
+    pub fn everything() -> [Rule; 2] {
+        let all = || vec!["*".to_owned()];
+        [
+            Rule { verbs: all(), groups: all(), resources: all(), ..Rule::default() },
+            Rule { verbs: all(), urls: all(), ..Rule::default() },
+        ]
+    }
+
     pub fn of_role(role: &Value) -> Vec<Rule> {
         let rules = role.get("rules").and_then(Value::as_array);
         rules.into_iter().flatten().map(Rule::from_value).collect()

@@ -245,12 +245,9 @@ impl KubeApiserverFlags {
         tokens.and_then(|tokens| tokens.with_options(&options)).context(flag)
     }
 
-    /// The optional authentication methods that are enabled.
-    pub fn methods(&self) -> Methods {
-        Methods {
-            anonymous: self.settings.anonymous_auth,
-            bootstrap_tokens: self.enable_bootstrap_token_auth,
-        }
+    /// Loads the methods of authentication and authorization.
+    pub fn methods(&self) -> Result<Methods> {
+        self.settings.methods(self.enable_bootstrap_token_auth)
     }
 }
 
@@ -288,11 +285,11 @@ mod tests {
             only.map(|only| only.flags).map_err(|error| error.to_string())
         };
         let flags = parse("--etcd-servers https://a:2379").expect("no directory is needed");
-        assert!(flags.methods().anonymous && !flags.methods().bootstrap_tokens);
+        assert!(flags.methods().is_ok_and(|methods| methods.anonymous && !methods.bootstrap_tokens));
         let usual = "--data-dir /g --enable-bootstrap-token-auth --allow-privileged --enable-admission-plugins \
                      NodeRestriction,PodSecurity --kubelet-preferred-address-types=InternalIP";
         let flags = parse(usual).expect("flags");
-        assert!(flags.methods().bootstrap_tokens);
+        assert!(flags.methods().is_ok_and(|methods| methods.bootstrap_tokens));
         assert_eq!(flags.settings.kubelet_preferred_address_types, ["InternalIP"]);
         for (more, words) in [
             ("", "--data-dir"),

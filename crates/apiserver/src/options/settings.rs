@@ -13,6 +13,7 @@ use crate::ADMISSION_PLUGINS;
 use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
 use crate::catalog::Catalog;
 use crate::config::Serving;
+use crate::gate::Methods;
 use crate::limits::Limits;
 use crate::tokens::{TokenOptions, Tokens};
 
@@ -61,12 +62,9 @@ pub struct ApiserverSettings {
     /// How long to keep serving after SIGTERM while /readyz fails, so that a load balancer can remove this server
     #[arg(long, default_value = "0s", value_parser = parse_setting)]
     pub shutdown_delay_duration: Duration,
-    /// Allow anonymous requests for health, version and cluster-info
-    #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
-    pub anonymous_auth: bool,
-    /// Authorizers to use; only Node,RBAC is supported
-    #[arg(long, value_delimiter = ',', default_value = "Node,RBAC")]
-    pub authorization_mode: Vec<String>,
+    /// Authentication and authorization.
+    #[command(flatten)]
+    pub sign_in: sign_in::SignInFlags,
     /// Issuer of service account tokens; if repeated, the first issues tokens and all are accepted
     #[arg(long)]
     pub service_account_issuer: Vec<String>,
@@ -130,12 +128,6 @@ fn privileged(text: &str) -> Result<String, &'static str> {
 impl ApiserverSettings {
     /// Validates the flags and applies them to `config`.
     pub fn apply(&self, config: crate::Config) -> Result<crate::Config> {
-        let mut modes: Vec<&str> = self.authorization_mode.iter().map(String::as_str).collect();
-        modes.sort_unstable();
-        ensure!(
-            modes == ["Node", "RBAC"],
-            "--authorization-mode: only Node,RBAC is supported: both authorizers always run, and there are no others"
-        );
         for entry in &self.runtime_config {
             check_runtime_config(entry).with_context(|| format!("--runtime-config: {entry:?}"))?;
         }
@@ -176,6 +168,13 @@ impl ApiserverSettings {
             strict_transport_security: header.transpose().context(flag)?,
             shutdown_delay: self.shutdown_delay_duration,
         })
+    }
+
+    /// Loads the methods of authentication and authorization.
+    pub fn methods(&self, bootstrap_tokens: bool) -> Result<Methods> {
+        let sign_in = self.sign_in.load(&self.service_account_issuer).map_err(anyhow::Error::msg)?;
+        let anonymous = sign_in.authentication.anonymous != sign_in::authn::Anonymous::Disabled;
+        Ok(Methods { anonymous, bootstrap_tokens, sign_in })
     }
 
     /// The admission plugins and their configuration.
@@ -271,7 +270,10 @@ mod tests {
     fn apply(args: &str) -> Result<crate::Config, String> {
         let args: Vec<&str> = args.split_whitespace().chain(["service-account-issuer=a"]).collect();
         let (settings, _) = super::super::PROGRAM.parse_args::<ApiserverSettings>(&args)?;
-        let config = settings.token_options().and_then(|_| settings.apply(crate::Config::default()));
+        let config = settings
+            .methods(true)
+            .and_then(|_| settings.token_options())
+            .and_then(|_| settings.apply(crate::Config::default()));
         config.map_err(|error| format!("{error:#}"))
     }
 
@@ -282,7 +284,7 @@ mod tests {
         let config = apply(usual).expect("valid");
         assert_eq!((config.request_timeout.as_secs(), config.min_watch_seconds), (300, 7));
         for (arg, message) in [
-            ("authorization-mode=AlwaysAllow", "only Node,RBAC"),
+            ("authorization-mode=Webhook", "config file not passed"),
             ("runtime-config=batch/v1=false", "cannot be disabled"),
             ("runtime-config=batch/v2alpha1", "not implemented"),
             ("request-timeout=0s", "greater than 0"),

@@ -2,14 +2,14 @@
 
 mod token;
 
+use api_machinery::field::aggregate;
 use api_machinery::resource::Resource;
-use api_machinery::selector::{FieldSelector, LabelSelector};
+use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
 use serde_json::{Map, Value, json};
 
 pub use self::token::request as token_request;
 use crate::authn::{self, Authenticator, user_value};
-use crate::authz::node::identity;
 use crate::authz::rules::Rule;
 use crate::authz::{Authorizer, Verdict};
 use crate::references::text;
@@ -77,31 +77,66 @@ fn asked(review: &Value) -> RequestInfo {
     RequestInfo {
         verb: of("verb"),
         api_group: of("group"),
-        api_version: of("version"),
+        api_version: Some(of("version"))
+            .filter(|version| !version.is_empty())
+            .unwrap_or_else(|| "*".to_owned()),
         resource: of("resource"),
         subresource: of("subresource"),
         namespace: of("namespace"),
         name: of("name"),
         is_resource: true,
-        field_selector: text(attributes, "/fieldSelector/rawSelector").to_owned(),
-        label_selector: text(attributes, "/labelSelector/rawSelector").to_owned(),
+        field_selector: field_selector(&attributes["fieldSelector"]),
+        label_selector: label_selector(&attributes["labelSelector"]),
         ..RequestInfo::default()
     }
 }
 
+/// The string form of a review's field selector. Leaving out an unusable requirement can only broaden the request.
+fn field_selector(selector: &Value) -> String {
+    let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
+        return text(selector, "/rawSelector").to_owned();
+    };
+    let term = |requirement: &Value| {
+        let (field, operator) = (text(requirement, "/key"), text(requirement, "/operator"));
+        let [Value::String(value)] = &requirement["values"].as_array()?[..] else { return None };
+        let is_usable = matches!(operator, "In" | "NotIn") && !field.contains([',', '=', '!', '\\']);
+        is_usable.then(|| FieldTerm {
+            field: field.to_owned(),
+            negated: operator == "NotIn",
+            value: value.clone(),
+        })
+    };
+    requirements.iter().filter_map(term).collect::<FieldSelector>().to_string()
+}
+
+/// Like [`field_selector`].
+fn label_selector(selector: &Value) -> String {
+    let Some(requirements) = selector["requirements"].as_array().filter(|list| !list.is_empty()) else {
+        return text(selector, "/rawSelector").to_owned();
+    };
+    let convert = |requirement: &Value| {
+        LabelSelector::from_object(Some(&json!({"matchExpressions": [requirement]}))).ok()
+    };
+    requirements.iter().filter_map(convert).map(|one| one.to_string()).collect::<Vec<_>>().join(",")
+}
+
 async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
-    let (allowed, reason) = match authorizer.explain(user, &asked(review)).await? {
-        Verdict::Allow(reason) => (true, reason),
-        Verdict::NoOpinion(reason) => (false, reason),
+    let (allowed, denied, reason, error) = match authorizer.explain(user, &asked(review)).await? {
+        Verdict::Allow(reason) => (true, false, reason, None),
+        Verdict::NoOpinion(reason) => (false, false, reason, None),
+        Verdict::Deny(reason) => (false, true, reason, None),
+        Verdict::Failed { denied, reason, error } => (false, denied, reason, Some(error)),
     };
     let mut status = json!({"allowed": allowed});
+    if denied {
+        status["denied"] = true.into();
+    }
     if !reason.is_empty() {
         status["reason"] = reason.into();
     }
-    let errors: Vec<String> = ["fieldSelector", "labelSelector"]
-        .into_iter()
-        .filter_map(|name| selector_error(review, name))
-        .collect();
+    let selectors =
+        ["fieldSelector", "labelSelector"].into_iter().filter_map(|name| selector_error(review, name));
+    let errors: Vec<String> = error.into_iter().chain(selectors).collect();
     if !errors.is_empty() {
         status["evaluationError"] = errors.join("; ").into();
     }
@@ -131,10 +166,7 @@ fn selector_error(review: &Value, name: &str) -> Option<String> {
 
 async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
     let namespace = text(review, "/spec/namespace").to_owned();
-    let (found, mut errors) = authorizer.rbac().rules(user, &namespace).await?;
-    if identity(user).is_some() {
-        errors.push("node authorizer does not support user rule resolution".to_owned());
-    }
+    let (found, errors) = authorizer.rules(user, &namespace).await?;
     let (mut resources, mut others) = (Vec::new(), Vec::new());
     for rule in &found {
         let value = rule_value(rule);
@@ -144,7 +176,7 @@ async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> 
         "resourceRules": resources, "nonResourceRules": others, "incomplete": !errors.is_empty(),
     });
     if !errors.is_empty() {
-        status["evaluationError"] = errors.join(", ").into();
+        status["evaluationError"] = aggregate(&errors).into();
     }
     review["status"] = status;
     Ok(())

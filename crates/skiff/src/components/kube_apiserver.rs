@@ -35,6 +35,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let kubelets =
         Arc::new(kubelets.with_certificate_resolver(identity.context("--kubelet-client-certificate")?));
     let (tokens, admission) = (Arc::new(flags.tokens(&entropy)?), flags.settings.admission()?);
+    let methods = flags.methods()?;
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let ca = &config.authentication.client_ca;
@@ -47,7 +48,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
         kubelets,
     };
     let gate = GateConfig { clock, entropy, tokens, limits: flags.settings.limits() };
-    let gate = gate::gate_with(gate, flags.methods(), admission);
+    let gate = gate::gate_with(gate, methods, admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
     tracing::info!(%address, "the API server is ready");
     apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown).await;

@@ -1,0 +1,51 @@
+//! The metrics of authentication.
+
+use std::time::Duration;
+
+use api_machinery::status::ApiError;
+use instrumentation::{API_SERVER, Counter, Histogram, exponential_buckets};
+
+use crate::types::UserInfo;
+
+static ATTEMPTS: Counter<1> = Counter::new(
+    &API_SERVER,
+    "authentication_attempts",
+    "[ALPHA] Authentication attempts by result.",
+    &["result"],
+);
+static DURATION: Histogram<1> = Histogram::new(
+    &API_SERVER,
+    "authentication_duration_seconds",
+    "[ALPHA] Duration of authentication by result.",
+    &["result"],
+    &exponential_buckets::<15>(0.001, 2.0),
+);
+static USERS: Counter<1> = Counter::new(
+    &API_SERVER,
+    "authenticated_user_requests",
+    "[ALPHA] Authenticated requests by kind of user name.",
+    &["username"],
+);
+
+/// As upstream, a rejected token is an `error`, and a request without credentials a `failure`.
+pub fn record(outcome: &Result<UserInfo, ApiError>, has_token: bool, duration: Duration) {
+    let result = match outcome {
+        Ok(user) => {
+            let name = match user.name.as_str() {
+                name @ ("admin"
+                | "client"
+                | "kube_proxy"
+                | "kubelet"
+                | "system:serviceaccount:kube-system:default") => name,
+                name if name.contains('@') => "email_id",
+                _ => "other",
+            };
+            USERS.with([name]).inc();
+            "success"
+        }
+        Err(_) if has_token => "error",
+        Err(_) => "failure",
+    };
+    ATTEMPTS.with([result]).inc();
+    DURATION.with([result]).observe_duration(duration);
+}

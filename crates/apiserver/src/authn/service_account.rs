@@ -1,0 +1,95 @@
+//! Authenticates service account tokens. `tokens` verifies signature and validity; this module checks on every request
+//! that the service account and the bound object still exist, so a token expires with its pod.
+
+use std::sync::Arc;
+
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token};
+use crate::tokens::{Claims, LEEWAY, Reference};
+use crate::types::UserInfo;
+
+pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
+    let own = format!("system:serviceaccounts:{namespace}");
+    UserInfo {
+        uid: uid.to_owned(),
+        ..UserInfo::new(
+            &format!("system:serviceaccount:{namespace}:{name}"),
+            &["system:serviceaccounts", &own, AUTHENTICATED],
+        )
+    }
+}
+
+/// The user of a verified token, or why it is rejected. The outer error is an internal failure.
+pub async fn user(
+    authenticator: &Authenticator,
+    token: &str,
+    claims: &Claims,
+    now: Timestamp,
+) -> Result<Result<UserInfo, String>, ApiError> {
+    let bound = &claims.kubernetes;
+    let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
+    wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
+    if let Some(name) = claims.held_by() {
+        if let Err(reason) = legacy_token::check(authenticator, &bound.namespace, name, token).await? {
+            return Ok(Err(reason));
+        }
+    } else {
+        wanted.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
+    }
+    // The node in a pod's token is informational; a token without a pod is bound to its node.
+    if bound.pod.is_none() {
+        wanted.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
+    }
+    for (plural, namespace, reference) in wanted {
+        let found = authenticator.lookup.get("", plural, namespace, &reference.name).await?;
+        if let Err(reason) = lives(found, plural, reference, now) {
+            return Ok(Err(reason));
+        }
+    }
+    if claims.sub != format!("system:serviceaccount:{}:{}", bound.namespace, bound.serviceaccount.name) {
+        return Ok(Err("the subject is not the service account".to_owned()));
+    }
+    Ok(Ok(user_of(claims)))
+}
+
+fn lives(
+    found: Option<Arc<Value>>,
+    plural: &str,
+    reference: &Reference,
+    now: Timestamp,
+) -> Result<(), String> {
+    let name = &reference.name;
+    let Some(found) = found else { return Err(format!("{plural} {name} is gone")) };
+    if meta::uid(&found) != reference.uid {
+        return Err(format!("{plural} {name} has a different UID"));
+    }
+    let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY)).unwrap_or(now);
+    match meta::deletion_timestamp(&found) {
+        Some(deadline) if deadline < horizon => Err(format!("{plural} {name} has been deleted")),
+        _ => Ok(()),
+    }
+}
+
+fn user_of(claims: &Claims) -> UserInfo {
+    let bound = &claims.kubernetes;
+    let mut user = account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
+    let mut extra = |key: &str, value: &str| {
+        if !value.is_empty() {
+            user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
+        }
+    };
+    for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {
+        if let Some(reference) = reference {
+            extra(&format!("{kind}-name"), &reference.name);
+            extra(&format!("{kind}-uid"), &reference.uid);
+        }
+    }
+    if !claims.jti.is_empty() {
+        user.extra.insert(CREDENTIAL.to_owned(), vec![format!("JTI={}", claims.jti)]);
+    }
+    user
+}

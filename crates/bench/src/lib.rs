@@ -4,6 +4,7 @@
 mod api;
 mod measure;
 pub mod nodes;
+pub mod overload;
 pub mod requests;
 pub mod services;
 pub mod writes;

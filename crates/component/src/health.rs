@@ -23,7 +23,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
 
 use tokio_rustls::TlsAcceptor;
-use transport::accept::ConnectionLimit;
+use transport::fair::FairConnectionLimit;
 use transport::tls::TlsOptions;
 
 use crate::Context;
@@ -171,16 +171,13 @@ impl Server {
 
     async fn serve(self, context: Context, metrics: Option<Metrics>) {
         let routes = Arc::new(Routes { metrics, public_paths: self.public_paths, component: self.component });
-        let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+        let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
         loop {
-            let (stream, _, permit) = limit.accept(&self.listener).await;
+            let (stream, _, slot) = limit.accept(&self.listener).await;
             let tls = self.tls.as_ref().map(Reloading::get);
             let (serving, shutdown) =
                 (connection(stream, tls, context.clone(), routes.clone()), context.shutdown.clone());
-            context.tasks.spawn(async move {
-                shutdown.run_until_cancelled(serving).await;
-                drop(permit);
-            });
+            context.tasks.spawn(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
     }
 }

@@ -14,6 +14,10 @@ const MAX_ATTEMPTS: usize = 10;
 /// The longest `Retry-After` that is honoured.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
+/// An extension of a request whose sender handles a 429 itself.
+#[derive(Clone, Copy, Debug)]
+pub struct NoRetry;
+
 /// Sends a request, retrying while it is throttled.
 pub(crate) async fn send_with_retries<B, E, F>(
     mut request: Request<Body>,
@@ -23,7 +27,7 @@ where
     F: Future<Output = Result<Response<B>, E>>,
 {
     for _ in 1..MAX_ATTEMPTS {
-        let copy = copy(&request);
+        let copy = if request.extensions().get::<NoRetry>().is_some() { None } else { copy(&request) };
         let response = send(request).await?;
         match (pause(&response), copy) {
             (Some(pause), Some(copy)) => {

@@ -1,7 +1,7 @@
 //! The subcommands of `skiff bench`.
 
 use anyhow::{Context as _, Result};
-use bench::{nodes, requests, services, writes};
+use bench::{nodes, overload, requests, services, writes};
 use clap::{Args, Subcommand};
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,7 @@ pub struct BenchFlags {
 impl BenchFlags {
     /// Whether this process only generates load for another one.
     pub fn is_client(&self) -> bool {
-        matches!(self.load, Benchmark::Nodes(_) | Benchmark::Requests(_))
+        matches!(self.load, Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Overload(_))
     }
 }
 
@@ -30,6 +30,8 @@ enum Benchmark {
     Nodes(nodes::NodesFlags),
     /// Measure one server's request rates, watch throughput and Deployment scale-up
     Requests(requests::RequestsFlags),
+    /// Measure the latency of node Lease renewals while one tenant overloads a server
+    Overload(overload::OverloadFlags),
     /// Measure the API server's CPU time per request in this process, without network, controllers or nodes
     Writes {
         #[command(flatten)]
@@ -46,7 +48,9 @@ pub fn isolate(flags: &BenchFlags) -> Result<()> {
             host::network::isolate().context("cannot create a network namespace; run as root")
         }
         // These only make API requests.
-        Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Writes { .. } => Ok(()),
+        Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Overload(_) | Benchmark::Writes { .. } => {
+            Ok(())
+        }
     }
 }
 
@@ -55,6 +59,7 @@ pub async fn run(flags: BenchFlags, shutdown: CancellationToken) -> Result<()> {
         Benchmark::Services(flags) => services::run(flags, shutdown).await,
         Benchmark::Nodes(flags) => nodes::run(flags, shutdown).await,
         Benchmark::Requests(flags) => requests::run(flags, shutdown).await,
+        Benchmark::Overload(flags) => overload::run(flags, shutdown).await,
         Benchmark::Writes { flags, server } => {
             let (server, datastore) = crate::server::bare(&server).await?;
             let measured = writes::run(flags, &server, shutdown).await;

@@ -35,6 +35,7 @@ use crate::identity::Identity;
 use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
 use crate::reload::Reloading;
 use crate::throttling;
+pub use crate::throttling::NoRetry;
 use crate::token_file::TokenFile;
 
 /// Interval of HTTP/2 pings, and the timeout of each.

@@ -35,7 +35,7 @@ pub struct Config {
     pub new_cluster_annotations: BTreeMap<String, String>,
     /// The limit on a request body, in bytes.
     pub max_body: usize,
-    /// The limit on open connections.
+    /// The limit on open connections. The limits on memory and on open files may lower it.
     pub max_connections: usize,
     /// The limit on long lists that are being sent to users.
     pub max_long_lists: usize,
@@ -111,7 +111,7 @@ impl Default for Config {
             dns_service: true,
             new_cluster_annotations: BTreeMap::new(),
             max_body: 3 << 20,
-            max_connections: 2048,
+            max_connections: 65_536,
             max_long_lists: 400,
             loopback_kubelets: false,
             kubelet_address_types: ["InternalIP", "ExternalIP"].map(str::to_owned).into(),

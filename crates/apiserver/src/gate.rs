@@ -1,4 +1,4 @@
-//! Combines authentication, flow control, authorization, admission plugins, reviews and token requests into a [`Gate`].
+//! Combines authentication, authorization, admission plugins, reviews and token requests into a [`Gate`].
 
 use std::sync::Arc;
 
@@ -15,10 +15,9 @@ pub use crate::authn::Methods;
 use crate::authn::legacy_token::UsedSecrets;
 use crate::authn::{AUTHENTICATED, Authenticator, account_user};
 use crate::authz::{Authorizer, bootstrap_policy, escalation};
-use crate::limits::{FlowControl, Limits};
 use crate::reviews;
 use crate::tokens::Tokens;
-use crate::types::{AdmissionRequest, Decision, Gate, Lookup, Permit, RequestInfo, UserInfo};
+use crate::types::{AdmissionRequest, Decision, Gate, Limits, Lookup, RequestInfo, UserInfo};
 
 /// The dependencies of a [`ClusterGate`].
 pub struct GateConfig {
@@ -37,7 +36,7 @@ pub struct ClusterGate {
     authenticator: Authenticator,
     authorizer: Arc<Authorizer>,
     admission: Admission,
-    flow: FlowControl,
+    limits: Limits,
 }
 
 impl ClusterGate {
@@ -63,7 +62,7 @@ impl ClusterGate {
             authenticator,
             admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings },
             authorizer,
-            flow: FlowControl::new(limits),
+            limits,
         }
     }
 }
@@ -127,8 +126,8 @@ impl Gate for ClusterGate {
         self.authenticator.authenticate(request, &self.authorizer).await
     }
 
-    async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
-        self.flow.enter(user, info).await
+    fn limits(&self) -> Option<Limits> {
+        Some(self.limits)
     }
 
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError> {

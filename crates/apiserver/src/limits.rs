@@ -1,9 +1,10 @@
-//! Flow control: limits on requests in flight. Excess requests queue in FIFO order, with only their headers read, for a
-//! limited time; the rest get 429.
+//! Limits by count: on streams and slow uploads, and on all requests if API Priority and Fairness is disabled.
 //!
+//! In that case excess requests queue in FIFO order, with only their headers read, for a limited time; the rest get 429.
 //! Nodes and control plane components have limits of their own, so user load cannot keep a Lease from being renewed.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
@@ -11,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::authz::node::{LEASES, NODES};
+pub use crate::types::Limits;
 use crate::types::{Permit, RequestInfo, UserInfo};
 
 /// The `Retry-After` of a 429.
@@ -19,25 +21,53 @@ const RETRY_AFTER_SECONDS: u32 = 1;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Queued requests per request in flight: a thousand nodes may connect at once after a server starts.
 const QUEUE_LENGTH_PER_SLOT: usize = 8;
+/// What a user may hold of the reserve of a [`UserLimit`].
+const RESERVE_PER_USER: usize = 10;
 
-/// The maximum number of requests in flight, by class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Reads by users.
-    pub readonly: usize,
-    /// Writes by users.
-    pub mutating: usize,
-    /// Requests of nodes and of the cluster's own components.
-    pub system: usize,
-    /// Node leases, and nothing else.
-    pub leases: usize,
-    /// Logs and connections to pods, Services and nodes.
-    pub streams: usize,
+#[derive(Default)]
+struct UserCounts {
+    total: usize,
+    by_user: BTreeMap<String, usize>,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { readonly: 400, mutating: 200, system: 400, leases: 200, streams: 1000 }
+/// A limit on what clients hold for as long as they like. Beyond it, a reserve of a tenth is kept for users who hold
+/// little, so that one user cannot exclude the others.
+pub(crate) struct UserLimit {
+    max: usize,
+    counts: Arc<Mutex<UserCounts>>,
+}
+
+struct UserPermit {
+    counts: Arc<Mutex<UserCounts>>,
+    user: String,
+}
+
+impl UserLimit {
+    pub fn new(max: usize) -> UserLimit {
+        UserLimit { max, counts: Arc::default() }
+    }
+
+    /// Takes a permit, or fails with 429.
+    pub fn acquire(&self, user: &UserInfo) -> Result<Permit, ApiError> {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = counts.by_user.get(&user.name).copied().unwrap_or(0);
+        let reserve = if held < RESERVE_PER_USER { self.max / 10 } else { 0 };
+        if counts.total >= self.max + reserve {
+            return Err(too_many_requests());
+        }
+        counts.total += 1;
+        counts.by_user.insert(user.name.clone(), held + 1);
+        Ok(Permit::holding(UserPermit { counts: self.counts.clone(), user: user.name.clone() }))
+    }
+}
+
+impl Drop for UserPermit {
+    fn drop(&mut self) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.total -= 1;
+        if let Some((user, held)) = counts.by_user.remove_entry(&self.user).filter(|(_, held)| *held > 1) {
+            counts.by_user.insert(user, held - 1);
+        }
     }
 }
 
@@ -46,17 +76,29 @@ struct InflightLimiter {
     free: Arc<Semaphore>,
     /// The queue.
     waiting: Semaphore,
+    /// The sizes of `free` and `waiting`.
+    limits: [usize; 2],
 }
 
 impl InflightLimiter {
-    fn new(limiter: usize, waiting: usize) -> InflightLimiter {
-        let new = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
-        InflightLimiter { free: Arc::new(new(limiter)), waiting: new(waiting) }
+    fn new(limit: usize, waiting: usize) -> InflightLimiter {
+        let limits = [limit, waiting].map(|count| count.min(Semaphore::MAX_PERMITS));
+        InflightLimiter {
+            free: Arc::new(Semaphore::new(limits[0])),
+            waiting: Semaphore::new(limits[1]),
+            limits,
+        }
+    }
+
+    /// The requests that execute, and those that wait.
+    fn requests(&self) -> [u32; 2] {
+        [self.limits[0] - self.free.available_permits(), self.limits[1] - self.waiting.available_permits()]
+            .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
     }
 
     async fn enter(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = self.free.clone().try_acquire_owned() {
-            return Some(place);
+        if let Ok(permit) = self.free.clone().try_acquire_owned() {
+            return Some(permit);
         }
         let _waiting = self.waiting.try_acquire().ok()?;
         timeout(QUEUE_TIMEOUT, self.free.clone().acquire_owned()).await.ok()?.ok()
@@ -69,7 +111,7 @@ pub struct FlowControl {
     mutating: InflightLimiter,
     system: InflightLimiter,
     leases: InflightLimiter,
-    streams: InflightLimiter,
+    streams: UserLimit,
 }
 
 impl FlowControl {
@@ -82,19 +124,29 @@ impl FlowControl {
             system: limiter(limits.system),
             leases: limiter(limits.leases),
             // Streams last as long as their clients like, so queueing is pointless.
-            streams: InflightLimiter::new(limits.streams, 0),
+            streams: UserLimit::new(limits.streams),
         }
     }
 
     /// Waits for a permit, or fails with 429.
     pub async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
+        if is_stream(info) {
+            return self.enter_stream(user);
+        }
         self.limiter(user, info).enter().await.map(Permit::holding).ok_or_else(too_many_requests)
     }
 
+    pub(crate) fn enter_stream(&self, user: &UserInfo) -> Result<Permit, ApiError> {
+        self.streams.acquire(user)
+    }
+
+    /// The read-only and the mutating requests of users that execute, and then those that wait.
+    pub(crate) fn requests(&self) -> [[u32; 2]; 2] {
+        let (read_only, mutating) = (self.readonly.requests(), self.mutating.requests());
+        [0, 1].map(|phase| [read_only[phase], mutating[phase]])
+    }
+
     fn limiter(&self, user: &UserInfo, info: &RequestInfo) -> &InflightLimiter {
-        if is_stream(info) {
-            return &self.streams;
-        }
         let node = user.in_group(NODES);
         if node && info.resource == "leases" && info.namespace == LEASES {
             return &self.leases;
@@ -111,7 +163,12 @@ impl FlowControl {
 
 /// The 429 of an exhausted limit.
 pub fn too_many_requests() -> ApiError {
-    ApiError::too_many_requests("Too many requests, please try again later.", RETRY_AFTER_SECONDS)
+    retry_after(RETRY_AFTER_SECONDS)
+}
+
+/// A 429 with this `Retry-After`.
+pub(crate) fn retry_after(seconds: u32) -> ApiError {
+    ApiError::too_many_requests("Too many requests, please try again later.", seconds)
 }
 
 /// Nodes and the cluster's own components.
@@ -127,7 +184,7 @@ fn is_component(user: &UserInfo) -> bool {
 }
 
 /// Whether a request lasts as long as the client likes. A watch counts as an ordinary read until it streams.
-fn is_stream(info: &RequestInfo) -> bool {
+pub(crate) fn is_stream(info: &RequestInfo) -> bool {
     matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 
@@ -148,7 +205,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn users_do_not_keep_out_nodes() {
-        let flow = FlowControl::new(Limits { readonly: 2, mutating: 1, system: 1, leases: 1, streams: 1 });
+        let flow = FlowControl::new(Limits {
+            readonly: 2,
+            mutating: 1,
+            system: 1,
+            leases: 1,
+            streams: 1,
+            priority_and_fairness: false,
+        });
         let user = UserInfo::new("ann", &["system:masters"]);
         let node = UserInfo::new("system:node:a", &[NODES]);
         let scheduler = UserInfo::new("system:kube-scheduler", &[]);
@@ -170,6 +234,16 @@ mod tests {
         drop((held, write, own, stream));
         enter(&user, "list", "", "pods", "").await.expect("places are given back");
         enter(&scheduler, "list", "", "pods", "").await.expect("places are given back");
+    }
+
+    #[test]
+    fn a_user_that_exhausts_a_limit_leaves_the_reserve_to_others() {
+        let (limit, ann, bob) = (UserLimit::new(20), UserInfo::new("ann", &[]), UserInfo::new("bob", &[]));
+        let take = |user| (0..100).map_while(|_| limit.acquire(user).ok()).collect::<Vec<_>>();
+        let held = [take(&ann), take(&bob)];
+        assert_eq!(held.each_ref().map(Vec::len), [20, 2]);
+        drop(held);
+        assert_eq!(take(&bob).len(), 20);
     }
 
     #[tokio::test(start_paused = true)]

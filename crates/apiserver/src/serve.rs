@@ -24,15 +24,20 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use transport::accept::{ConnectionLimit, ConnectionPermit};
 use transport::cork::Corked;
+use transport::fair::{ConnectionHandle, FairConnectionLimit, raise_open_file_limit};
 
-use crate::config::Serving;
+use crate::authn::PeerCertificate;
+use crate::config::{Config, Serving};
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
 use crate::tls::{Tls, TlsError};
 
+/// Connections on which no request has authenticated yet.
+const MAX_UNAUTHENTICATED: usize = 1024;
+/// The open files that connections leave for the store and for outgoing connections, unless that is over a quarter.
+const RESERVED_FILES: u64 = 4096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for the headers of an HTTP/1 request, which is also the idle timeout of such a connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,12 +71,12 @@ pub async fn listen_reloading(
     tls: impl Fn() -> Tls,
     shutdown: CancellationToken,
 ) {
-    let limit = ConnectionLimit::new(server.config().max_connections);
+    let limit = connection_limit(server.config());
     let mut connections = JoinSet::new();
     let (mut stopping, shutdown) = (pin!(delay(&server, shutdown)), CancellationToken::new());
     let mut restricted = None;
     loop {
-        let (stream, address, permit) = tokio::select! {
+        let (stream, address, slot) = tokio::select! {
             biased;
             () = &mut stopping => break,
             accepted = limit.accept(&listener) => accepted,
@@ -90,9 +95,9 @@ pub async fn listen_reloading(
             address,
             streams: server.tasks().clone(),
             shutdown: shutdown.clone(),
-            _permit: permit,
+            handle: slot.handle(),
         };
-        connections.spawn(connection.serve(stream));
+        connections.spawn(slot.run(connection.serve(stream)));
     }
     shutdown.cancel();
     drop(listener);
@@ -106,6 +111,21 @@ pub async fn listen_reloading(
         );
         connections.shutdown().await;
     }
+}
+
+/// Limits connections to what the process can keep open.
+fn connection_limit(config: &Config) -> FairConnectionLimit {
+    let wanted = config.max_connections;
+    let files = raise_open_file_limit(wanted as u64 + RESERVED_FILES);
+    let total = wanted.min((files - RESERVED_FILES.min(files / 4)) as usize);
+    if total < wanted.min(2 * MAX_UNAUTHENTICATED) {
+        tracing::warn!(
+            files,
+            connections = total,
+            "the limit on open files allows few connections; raise it"
+        );
+    }
+    FairConnectionLimit::with_unauthenticated(total, (total / 2).clamp(2, MAX_UNAUTHENTICATED))
 }
 
 /// Returns when the listener has to close.
@@ -136,7 +156,7 @@ struct Connection {
     address: SocketAddr,
     streams: TaskTracker,
     shutdown: CancellationToken,
-    _permit: ConnectionPermit,
+    handle: ConnectionHandle,
 }
 
 impl Connection {
@@ -160,8 +180,12 @@ impl Connection {
         if local {
             peer.insert(LocalConnection);
         }
+        let certificate = peer.get::<PeerCertificate>();
+        if let Some(Ok(user)) = certificate.map(|certificate| certificate.0.user(self.server.clock().now())) {
+            self.handle.authenticate(&user.name);
+        }
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        let handler = Handler { server: self.server.clone(), peer };
+        let handler = Handler { server: self.server.clone(), peer, connection: self.handle.clone() };
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
@@ -203,6 +227,7 @@ fn http1() -> http1::Builder {
 struct Handler {
     server: Arc<ApiServer>,
     peer: http::Extensions,
+    connection: ConnectionHandle,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -213,6 +238,9 @@ impl Service<Request<Incoming>> for Handler {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         parts.extensions.extend(self.peer.clone());
+        if !self.connection.is_authenticated() {
+            parts.extensions.insert(self.connection.clone());
+        }
         let body = body.map_err(Into::into).boxed_unsync();
         let answer = self.server.handle(Request::from_parts(parts, body));
         let directives = self.server.config().serving.strict_transport_security.clone();

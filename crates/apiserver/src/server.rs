@@ -22,7 +22,9 @@ use crate::catalog::Catalog;
 use crate::computed::{ComponentStatuses, ComputedResources, ResourceMetrics};
 use crate::config::Config;
 use crate::controllers::endpoint_reconciler::EndpointReconciler;
-use crate::controllers::{cluster_authentication, crd, event_ttl, legacy_token_tracking};
+use crate::controllers::{
+    cluster_authentication, crd, event_ttl, legacy_token_tracking, priority_and_fairness,
+};
 use crate::conversion::Converter;
 use crate::egress::Routes;
 use crate::egress::connect::TunnelAcceptor;
@@ -33,7 +35,7 @@ use crate::metrics::Metrics;
 use crate::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
 use crate::proxy::{KubeletClient, Kubelets, Proxy};
 use crate::registry::Registry;
-use crate::request::RequestHandler;
+use crate::request::{FlowStage, RequestHandler};
 use crate::response::{LongListLimiter, Responder};
 use crate::storage::StorageBackend;
 use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
@@ -101,6 +103,9 @@ impl ApiServer {
         };
         let bootstrap = Bootstrap { context: context.clone(), gate: gate.clone() };
         bootstrap::run(&bootstrap, config, allocation::range(allocator)).await?;
+        if let Some(dispatcher) = self.handler.flow.dispatcher.clone() {
+            priority_and_fairness::start(context.clone(), dispatcher).await;
+        }
         if config.shared_store && bootstrap::reachable(config.advertise_address) {
             lifecycle
                 .tasks
@@ -269,6 +274,7 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
     };
     RequestHandler {
         gate: gate.clone(),
+        flow: FlowStage::new(gate.limits(), cache.clone(), lifecycle.tasks.clone(), config.request_timeout),
         tunnels: TunnelAcceptor {
             routes,
             cache: cache.clone(),

@@ -227,6 +227,47 @@ pub enum Decision {
     Deny(String),
 }
 
+/// The maximum number of requests in flight, by class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Whether API Priority and Fairness shares [`Limits::seats`] among all requests but streams, in place of the classes.
+    pub priority_and_fairness: bool,
+    /// Reads by users.
+    pub readonly: usize,
+    /// Writes by users.
+    pub mutating: usize,
+    /// Requests of nodes and of the cluster's own components.
+    pub system: usize,
+    /// Node leases, and nothing else.
+    pub leases: usize,
+    /// Logs and connections to pods, Services and nodes.
+    pub streams: usize,
+}
+
+impl Limits {
+    /// More requests than a server can hold in flight.
+    pub const UNLIMITED: usize = 1 << 24;
+
+    /// The sum of the limits on reads and writes. As upstream, one that is turned off adds nothing.
+    pub fn seats(self) -> u32 {
+        let limited = [self.readonly, self.mutating].into_iter().filter(|limit| *limit < Limits::UNLIMITED);
+        limited.reduce(|sum, limit| sum + limit).unwrap_or(Limits::UNLIMITED) as u32
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            priority_and_fairness: true,
+            readonly: 400,
+            mutating: 200,
+            system: 400,
+            leases: 200,
+            streams: 1000,
+        }
+    }
+}
+
 /// Counts a request against its in-flight limit until dropped.
 pub struct Permit(#[expect(dead_code, reason = "held for its Drop")] Option<Box<dyn Send + Sync>>);
 
@@ -242,15 +283,17 @@ impl Permit {
     }
 }
 
-/// The checks in front of the registry (authentication, flow control, authorization, admission), and the reviews and
+/// The checks in front of the registry (authentication, authorization, admission), and the reviews and
 /// tokens that use the same state.
 #[async_trait]
 pub trait Gate: Send + Sync {
     /// Identifies the user of a network request. No credentials mean `system:anonymous`; invalid ones are a 401.
     async fn authenticate(&self, request: &http::request::Parts) -> Result<UserInfo, ApiError>;
 
-    /// Waits for a permit, or fails with 429 and Retry-After. Watches release theirs once they stream.
-    async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError>;
+    /// The limits that flow control applies, if any.
+    fn limits(&self) -> Option<Limits> {
+        None
+    }
 
     /// Whether an admission plugin runs that is not part of the gate: quotas, webhooks and policies.
     fn runs_plugin(&self, _name: &str) -> bool {

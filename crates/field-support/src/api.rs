@@ -30,14 +30,8 @@ pub const ROOTS: &[(&str, &str, &str, &str)] = &[
 ];
 
 /// Kinds that no Skiff component acts on: group, kinds and explanation.
-pub const STORED_ONLY: &[(&str, &[&str], &str)] = &[
-    (
-        "flowcontrol.apiserver.k8s.io",
-        &["FlowSchema", "PriorityLevelConfiguration"],
-        "API priority and fairness is not implemented",
-    ),
-    ("storage.k8s.io", &["CSIStorageCapacity"], "the scheduler does not check storage capacity"),
-];
+pub const STORED_ONLY: &[(&str, &[&str], &str)] =
+    &[("storage.k8s.io", &["CSIStorageCapacity"], "the scheduler does not check storage capacity")];
 
 /// Service annotations whose value `Auto` has no effect.
 pub const TOPOLOGY_ANNOTATIONS: [&str; 2] =

@@ -14,6 +14,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("api-protobuf", &["api-catalog", "api-machinery"]),
     ("pki", &["api-machinery"]),
     ("streaming", &["api-machinery"]),
+    ("flow-control", &["api-machinery"]),
     ("http-client", &["api-machinery", "streaming"]),
     ("sign-in", &["api-machinery", "cel", "http-client"]),
     (
@@ -23,6 +24,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "api-machinery",
             "api-protobuf",
             "cel",
+            "flow-control",
             "http-client",
             "pki",
             "pod-rules",

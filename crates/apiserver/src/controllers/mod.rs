@@ -7,3 +7,4 @@ pub mod crd;
 pub mod endpoint_reconciler;
 pub mod event_ttl;
 pub mod legacy_token_tracking;
+pub mod priority_and_fairness;

@@ -18,7 +18,7 @@ use crate::limits::Limits;
 use crate::tokens::{TokenOptions, Tokens};
 
 /// More requests than a server can hold in flight.
-pub(super) const UNLIMITED_REQUESTS: usize = 1 << 24;
+pub(super) const UNLIMITED_REQUESTS: usize = Limits::UNLIMITED;
 
 /// The API server's flags that name neither its addresses nor its credentials nor its store.
 #[derive(Args, Clone, Debug)]
@@ -38,10 +38,13 @@ pub struct ApiserverSettings {
     /// A watch without timeoutSeconds lasts between this many seconds and twice as long
     #[arg(long, default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub min_request_timeout: u32,
-    /// Maximum number of concurrent read-only requests; 0 for no limit
+    /// Queue requests fairly by FlowSchemas and priority levels, which share the sum of the two inflight limits
+    #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
+    pub enable_priority_and_fairness: bool,
+    /// Seats of priority and fairness, added to the next flag; without it, the limit on read-only requests, 0 for none
     #[arg(long, default_value_t = 400)]
     pub max_requests_inflight: usize,
-    /// Maximum number of concurrent mutating requests; 0 for no limit
+    /// Further seats of priority and fairness; without it, the limit on mutating requests, 0 for none
     #[arg(long, default_value_t = 200)]
     pub max_mutating_requests_inflight: usize,
     /// Minimum TLS version: VersionTLS12 (the default) or VersionTLS13
@@ -225,6 +228,7 @@ impl ApiserverSettings {
         Limits {
             readonly: limit(self.max_requests_inflight),
             mutating: limit(self.max_mutating_requests_inflight),
+            priority_and_fairness: self.enable_priority_and_fairness,
             ..Limits::default()
         }
     }

@@ -3,11 +3,13 @@
 //!
 //! No kind is named here, and no stage knows the pipeline.
 
+mod flow;
 mod observe;
 mod path;
 mod route;
 mod timeout;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +21,8 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 
+pub use self::flow::FlowStage;
+use self::flow::{DUMP_PATH, FlowState, NestedRequest};
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
@@ -41,6 +45,7 @@ use crate::{authz, decode};
 /// The stages of a request.
 pub struct RequestHandler {
     pub gate: Arc<dyn Gate>,
+    pub flow: Arc<FlowStage>,
     pub tunnels: TunnelAcceptor,
     pub join: Option<Arc<dyn JoinHandler>>,
     pub aggregation: Arc<ApiServiceIndex>,
@@ -58,6 +63,7 @@ pub struct RequestHandler {
 /// What the stages leave for the response, including that of an error.
 struct RequestState {
     observation: Observation,
+    flow: FlowState,
     /// The warnings of an error response: the resource's deprecation, and those of a write before it failed.
     warnings: Vec<String>,
     /// Present if the client requests a protocol upgrade.
@@ -77,6 +83,7 @@ impl RequestHandler {
         let method = parts.method.clone();
         let mut state = RequestState {
             observation: Observation::received(&parts),
+            flow: FlowState::default(),
             warnings: Vec::new(),
             upgrade: parts.headers.contains_key(UPGRADE).then(UpgradeSlot::default),
         };
@@ -91,7 +98,7 @@ impl RequestHandler {
         }
         self.non_resource.metrics.count(&method, response.status());
         let response = if head { encode::without_body(response) } else { response };
-        state.observation.responded(response, state.upgrade)
+        state.observation.responded(self.flow.finish(state.flow, response), state.upgrade)
     }
 
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
@@ -113,7 +120,7 @@ impl RequestHandler {
         state.observation.parsed(&parsed.info);
         let user = self.authenticate(&parts).await?;
         state.observation.authenticated(&user, &parsed.info);
-        let mut permit = self.gate.enter(&user, &parsed.info).await?;
+        let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
         }
@@ -122,18 +129,29 @@ impl RequestHandler {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
         }
         if let Some(remote) = self.aggregation.responsible(&parsed.info) {
+            state.flow.forward();
             let request = Request::from_parts(parts, body);
             let passing = aggregation::AggregatedRequest { user, info: parsed.info, request, permit };
             return Box::pin(aggregation::pass(&self.backends, &remote, passing)).await;
         }
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
         match route::find(&self.registry.cache, self.request_timeout, &parts, parsed, query, user).await? {
-            Route::Document(call) => Box::pin(non_resource::serve(&self.non_resource, &call)).await,
+            Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {
+                self.flow.dump(&call, self.registry.clock.now())
+            }
+            Route::Document(call) => {
+                self.flow
+                    .pace(&state.flow)
+                    .run(Box::pin(non_resource::serve(&self.non_resource, &call)).as_mut())
+                    .await
+            }
             Route::Proxy(call, tail) => {
                 let passing = ProxyRequest { call, tail, parts, body, permit };
                 Box::pin(proxy::pass(&self.proxy, passing)).await
             }
-            Route::Read(call) => self.serve_read(call, parts, permit, state).await,
+            Route::Read(call) => {
+                self.flow.pace(&state.flow).run(pin!(self.serve_read(call, parts, permit, state))).await
+            }
             Route::Write(call) => self.serve_write(call, body, permit, state).await,
         }
     }
@@ -166,8 +184,7 @@ impl RequestHandler {
     ) -> Result<Response<Body>, ApiError> {
         state.warnings.extend(call.deprecation.clone());
         let reading = decode::read(&call.headers, body, self.max_body);
-        let body = tokio::time::timeout(self.request_timeout, reading).await;
-        let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
+        let body = self.flow.upload(&mut state.flow, &call, reading).await?;
         let this = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
@@ -179,10 +196,12 @@ impl RequestHandler {
                 Err(error) => Err((error, warnings)),
             })
         };
-        self.detach(Box::pin(work)).await?.map_err(|(error, warnings)| {
-            state.warnings.extend(warnings);
-            error
-        })
+        self.detach(self.flow.pace_write(&mut state.flow, Box::pin(work))).await?.map_err(
+            |(error, warnings)| {
+                state.warnings.extend(warnings);
+                error
+            },
+        )
     }
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.
@@ -199,7 +218,7 @@ impl RequestHandler {
 
     async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Answer, ApiError> {
         if call.resource.storage == Storage::Computed {
-            computed::read(&self.computed, call, &|| self.client(call.user.clone())).await
+            computed::read(&self.computed, call, &|| self.new_client(call.user.clone(), true)).await
         } else if call.info.subresource == "log" {
             proxy::log(&self.registry.backend, &self.proxy.kubelets, call).await
         } else {
@@ -227,8 +246,16 @@ impl RequestHandler {
 
     /// An in-process client that acts as `user`. Flow control, authorization and admission apply to it.
     pub fn client(self: &Arc<Self>, user: UserInfo) -> kube::Client {
+        self.new_client(user, false)
+    }
+
+    /// With `nested`, the client serves a request that already holds seats.
+    fn new_client(self: &Arc<Self>, user: UserInfo, nested: bool) -> kube::Client {
         let handler = self.clone();
-        let service = tower::service_fn(move |request| {
+        let service = tower::service_fn(move |mut request: Request<kube::client::Body>| {
+            if nested {
+                request.extensions_mut().insert(NestedRequest);
+            }
             let (handler, user) = (handler.clone(), user.clone());
             async move { Ok::<_, std::convert::Infallible>(handler.call(user, request).await) }
         });

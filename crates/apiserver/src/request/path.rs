@@ -115,6 +115,9 @@ pub fn is_passed_on(raw: &str) -> bool {
 
 /// Where the subresource `proxy` ends in a path.
 fn proxy_end(raw: &str) -> Option<usize> {
+    if !raw.contains("/proxy") {
+        return None;
+    }
     let segments: Vec<&str> = raw.strip_prefix('/')?.split('/').take(8).collect();
     let base = match *segments.first()? {
         "api" => 2,

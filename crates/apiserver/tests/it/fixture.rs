@@ -9,9 +9,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use apiserver::catalog::Catalog;
 use apiserver::proxy::{Kubelets, NoKubelets};
-use apiserver::types::{
-    ANONYMOUS, AdmissionRequest, Body, Decision, Gate, Lookup, Permit, RequestInfo, UserInfo,
-};
+use apiserver::types::{ANONYMOUS, AdmissionRequest, Body, Decision, Gate, Lookup, RequestInfo, UserInfo};
 use apiserver::{ApiServer, Config, Dependencies, PeerCertificate};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -47,10 +45,6 @@ impl Gate for OpenGate {
             return Ok(tester());
         }
         Ok(UserInfo::new(ANONYMOUS, &["system:unauthenticated"]))
-    }
-
-    async fn enter(&self, _: &UserInfo, _: &RequestInfo) -> Result<Permit, ApiError> {
-        Ok(Permit::free())
     }
 
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError> {

@@ -266,6 +266,35 @@ async fn connections_beyond_the_limit_wait() {
     secured.stop().await;
 }
 
+#[tokio::test]
+async fn idle_connections_without_credentials_give_way() {
+    let config = Config { max_connections: 64, ..Config::default() };
+    let fixture =
+        Fixture::with(config, Arc::new(apiserver::proxy::NoKubelets), store::simdisk::SimDisk::new(1)).await;
+    let secured = Secured::start(fixture, Config::default()).await;
+    let path = "/api/v1/namespaces/default/configmaps";
+    let with_token = async |client: &Client, method: &str, target: &str, body: Option<&serde_json::Value>| {
+        let mut request = request(method, target, body);
+        request.headers_mut().insert("authorization", "Bearer good".parse().expect("a header"));
+        tokio::time::timeout(WAIT_TIMEOUT, client.send(request)).await.expect("a response")
+    };
+    let client = Client::new(&secured, Version::Http1, None).await;
+    let mut watch = Events::new(with_token(&client, "GET", &format!("{path}?watch=true"), None).await);
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        idle.push(
+            tokio::time::timeout(WAIT_TIMEOUT, client.connect()).await.expect("capacity").expect("TLS"),
+        );
+    }
+    let created = with_token(&client, "POST", path, Some(&json!({"metadata": {"name": "m"}}))).await;
+    assert_eq!(created.status(), 201);
+    assert!(watch.next().await.is_some(), "the oldest connection has authenticated, and stays open");
+    let closed = tokio::time::timeout(WAIT_TIMEOUT, idle[0].read(&mut [0])).await.expect("an eviction");
+    assert!(matches!(closed, Ok(0) | Err(_)));
+    drop(idle);
+    secured.stop().await;
+}
+
 /// One HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small frame").to_be_bytes();

@@ -1,0 +1,180 @@
+//! Applies the stored FlowSchemas and PriorityLevelConfigurations, maintains the default ones, and writes the `Dangling`
+//! condition.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::meta;
+use flow_control::Dispatcher;
+use flow_control::ensure::{self, Resource, Write};
+use futures::{StreamExt, stream};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{Request, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use retry::Backoff;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::loopback::{ControllerContext, send};
+use crate::watch::{Selection, Subscription};
+
+const GROUP: &str = "flowcontrol.apiserver.k8s.io";
+/// Upstream's field managers of the default objects and of the condition.
+const PRODUCER: &str = "api-priority-and-fairness-config-producer-v1";
+const CONSUMER: &str = "api-priority-and-fairness-config-consumer-v1";
+/// How long the server's start waits for the first writes, which a webhook or a full store may block.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a default object stays deleted, so that a user can replace it.
+const RECREATE_DELAY: Duration = Duration::from_secs(5);
+/// How long it stays changed, so that a user can annotate it, and servers of two versions do not write without pause.
+const REVERT_DELAY: Duration = Duration::from_secs(30);
+/// Backoff while the same write is needed again and again.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 30_000);
+const MAX_CONCURRENT_WRITES: usize = 32;
+
+/// The stored configuration, and cursors for its changes.
+struct Stored {
+    schemas: Vec<Arc<Value>>,
+    levels: Vec<Arc<Value>>,
+    changes: [Subscription; 2],
+}
+
+impl Stored {
+    fn load(context: &ControllerContext) -> Option<Stored> {
+        let load = |resource: Resource| {
+            let cache = context.cache.by_name(GROUP, resource.plural())?;
+            let (objects, changes) = cache.list_and_subscribe(&Selection::all(""));
+            Some((objects.iter().filter_map(|object| object.content()).collect(), changes))
+        };
+        let ((schemas, first), (levels, second)) = (load(Resource::Schemas)?, load(Resource::Levels)?);
+        Some(Stored { schemas, levels, changes: [first, second] })
+    }
+
+    /// Returns at the next change, or at `deadline`.
+    async fn changed(self, deadline: Option<Instant>) {
+        let Stored { schemas, levels, changes: [mut first, mut second] } = self;
+        drop((schemas, levels));
+        tokio::select! {
+            biased;
+            () = first.wait() => {}
+            () = second.wait() => {}
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+        }
+    }
+}
+
+/// Starts the controller, and waits until the default configuration is in effect.
+pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
+    let (lifecycle, settled) = (context.lifecycle.clone(), Arc::new(Notify::new()));
+    lifecycle.spawn_until_shutdown(dispatcher.clone().run());
+    let signal = settled.clone();
+    lifecycle.spawn_until_shutdown(async move {
+        // One task, so that an older configuration cannot be applied after a newer one.
+        futures::future::join(follow(&context, &dispatcher), maintain(&context, &dispatcher, &signal)).await;
+    });
+    if timeout(START_TIMEOUT, settled.notified()).await.is_err() {
+        tracing::warn!(
+            "the default FlowSchemas and priority levels are not written yet; starting without them"
+        );
+    }
+}
+
+/// Applies each change at once, even while a write of this controller is blocked.
+async fn follow(context: &ControllerContext, dispatcher: &Dispatcher) {
+    while let Some(stored) = Stored::load(context) {
+        dispatcher.configure(&stored.schemas, &stored.levels);
+        stored.changed(None).await;
+    }
+}
+
+async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled: &Notify) {
+    let (mut restore_at, mut backoff, mut written) = (Some(Instant::now()), RETRY_BACKOFF, BTreeSet::new());
+    while let Some(stored) = Stored::load(context) {
+        // A client that sees the condition may rely on the configuration.
+        dispatcher.configure(&stored.schemas, &stored.levels);
+        let (now, (mut requests, delay)) = (Instant::now(), restorations(&stored));
+        restore_at = delay.map(|delay| restore_at.map_or(now + delay, |at| at.min(now + delay)));
+        if restore_at.take_if(|at| *at <= now).is_none() {
+            let time = context.clock.now_rfc3339();
+            let statuses =
+                stored.schemas.iter().filter_map(|schema| ensure::status(schema, &stored.levels, &time));
+            requests = statuses.map(|status| apply_status(&status)).collect();
+        }
+        let previous =
+            std::mem::replace(&mut written, requests.iter().map(|one| one.uri().to_string()).collect());
+        if requests.is_empty() {
+            backoff = RETRY_BACKOFF;
+            settled.notify_one();
+            stored.changed(restore_at).await;
+            continue;
+        }
+        drop(stored);
+        let writes = stream::iter(requests)
+            .for_each_concurrent(MAX_CONCURRENT_WRITES, |request| write(context, request));
+        writes.await;
+        if let Err(error) = context.cache.catch_up().await {
+            tracing::warn!(%error, "the watch cache did not catch up after the flow control configuration was written");
+        }
+        if !previous.is_disjoint(&written) {
+            settled.notify_one();
+            backoff.wait().await;
+        }
+    }
+    settled.notify_one();
+}
+
+/// The requests that restore the default objects, and how long they may be delayed.
+fn restorations(stored: &Stored) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
+    let (mut requests, mut delays) = (Vec::new(), Vec::new());
+    for (resource, objects) in [(Resource::Levels, &stored.levels), (Resource::Schemas, &stored.schemas)] {
+        let collection = format!("/apis/{GROUP}/v1/{}", resource.plural());
+        for write in ensure::defaults(resource, objects) {
+            delays.push(if matches!(write, Write::Create(_)) { RECREATE_DELAY } else { REVERT_DELAY });
+            requests.push(match write {
+                Write::Create(object) => {
+                    send("POST", &format!("{collection}?fieldManager={PRODUCER}"), &object)
+                }
+                Write::Update(object) => send(
+                    "PUT",
+                    &format!("{collection}/{}?fieldManager={PRODUCER}", meta::name(&object)),
+                    &object,
+                ),
+                Write::Delete(object) => {
+                    let options =
+                        json!({"preconditions": {"resourceVersion": meta::resource_version(&object)}});
+                    send("DELETE", &format!("{collection}/{}", encoded_name(&object)), &options)
+                }
+            });
+        }
+    }
+    (requests, delays.into_iter().min())
+}
+
+fn encoded_name(object: &Value) -> PercentEncode<'_> {
+    utf8_percent_encode(meta::name(object), NON_ALPHANUMERIC)
+}
+
+fn apply_status(status: &Value) -> Request<Vec<u8>> {
+    let path = format!(
+        "/apis/{GROUP}/v1/flowschemas/{}/status?fieldManager={CONSUMER}&force=true",
+        encoded_name(status)
+    );
+    let mut request = send("PATCH", &path, status);
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/apply-patch+yaml"));
+    request
+}
+
+async fn write(context: &ControllerContext, request: Request<Vec<u8>>) {
+    let path = request.uri().path().to_owned();
+    // A user or another server wrote first. The next round sees that.
+    let raced = [StatusCode::CONFLICT, StatusCode::NOT_FOUND].map(|code| code.as_u16());
+    match context.client.request::<Value>(request).await {
+        Ok(_) => {}
+        Err(kube::Error::Api(status)) if raced.contains(&status.code) => {}
+        Err(error) => {
+            tracing::warn!(%error, path, "failed to write the flow control configuration; retrying")
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Upstream's mandatory and suggested FlowSchemas and PriorityLevelConfigurations.
+
+use serde_json::{Value, json};
+
+pub const API_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";
+/// The annotation that says whether the server maintains an object's spec.
+pub const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
+pub const EXEMPT: &str = "exempt";
+pub const CATCH_ALL: &str = "catch-all";
+pub const GLOBAL_DEFAULT: &str = "global-default";
+pub const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
+const SCHEDULER: &str = "system:kube-scheduler";
+
+/// The suggested levels: name, shares, lendable percent, queues and hand size.
+const QUEUED_LEVELS: [(&str, u32, u32, u32, u32); 6] = [
+    ("system", 30, 33, 64, 6),
+    ("node-high", 40, 25, 64, 6),
+    ("leader-election", 10, 0, 16, 4),
+    ("workload-high", 40, 50, 128, 6),
+    ("workload-low", 100, 90, 128, 6),
+    (GLOBAL_DEFAULT, 20, 50, 128, 6),
+];
+
+/// Whether the FlowSchema or the level with this name is in effect even if it is not stored.
+pub fn is_mandatory(name: &str) -> bool {
+    name == EXEMPT || name == CATCH_ALL
+}
+
+fn object(kind: &str, name: &str, spec: Value) -> Value {
+    let metadata = json!({"name": name, "annotations": {AUTO_UPDATE: "true"}});
+    json!({"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec})
+}
+
+pub fn levels() -> Vec<Value> {
+    let level = |name: &str, spec: Value| object("PriorityLevelConfiguration", name, spec);
+    let limited = |shares: u32, lendable: u32, response: Value| {
+        let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response});
+        json!({"type": "Limited", "limited": limited})
+    };
+    let mut levels = vec![
+        level(
+            EXEMPT,
+            json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}),
+        ),
+        level(CATCH_ALL, limited(5, 0, json!({"type": "Reject"}))),
+    ];
+    for (name, shares, lendable, queues, hand_size) in QUEUED_LEVELS {
+        let queuing = json!({"queues": queues, "handSize": hand_size, "queueLengthLimit": 50});
+        levels.push(level(name, limited(shares, lendable, json!({"type": "Queue", "queuing": queuing}))));
+    }
+    levels
+}
+
+fn schema(
+    name: &str,
+    level: &str,
+    precedence: u32,
+    distinguisher: &str,
+    subjects: &[&Value],
+    rule: &Value,
+) -> Value {
+    let mut rule = rule.clone();
+    rule["subjects"] = subjects.iter().copied().cloned().collect();
+    let mut spec = json!({"priorityLevelConfiguration": {"name": level}, "matchingPrecedence": precedence, "rules": [rule]});
+    if !distinguisher.is_empty() {
+        spec["distinguisherMethod"] = json!({"type": distinguisher});
+    }
+    object("FlowSchema", name, spec)
+}
+
+fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster_scope: bool) -> Value {
+    let mut rule = json!({"verbs": verbs, "apiGroups": [group], "resources": resources, "namespaces": ["*"]});
+    if cluster_scope {
+        rule["clusterScope"] = true.into();
+    }
+    rule
+}
+
+pub fn schemas() -> Vec<Value> {
+    let group = |name: &str| json!({"kind": "Group", "group": {"name": name}});
+    let [manager, scheduler] =
+        [CONTROLLER_MANAGER, SCHEDULER].map(|name| json!({"kind": "User", "user": {"name": name}}));
+    let system_accounts =
+        json!({"kind": "ServiceAccount", "serviceAccount": {"namespace": "kube-system", "name": "*"}});
+    let [masters, nodes, accounts, unauthenticated, authenticated] =
+        ["masters", "nodes", "serviceaccounts", "unauthenticated", "authenticated"]
+            .map(|name| group(&format!("system:{name}")));
+    let all_users = [&unauthenticated, &authenticated];
+    let leaders = [&manager, &scheduler, &system_accounts];
+
+    let everything = json!({
+        "resourceRules": [resource_rule(&["*"], "*", &["*"], true)],
+        "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
+    });
+    let probes = json!({"nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"]}]});
+    let leases = |verbs: &[&str]| resource_rule(verbs, "coordination.k8s.io", &["leases"], false);
+    let elections = json!({"resourceRules": [leases(&["get", "create", "update"])]});
+    let heartbeats = json!({"resourceRules": [resource_rule(&["*"], "", &["nodes", "nodes/status"], true), leases(&["*"])]});
+    vec![
+        schema(EXEMPT, EXEMPT, 1, "", &[&masters], &everything),
+        schema("probes", EXEMPT, 2, "", &all_users, &probes),
+        schema("system-leader-election", "leader-election", 100, "ByUser", &leaders, &elections),
+        schema("system-node-high", "node-high", 400, "ByUser", &[&nodes], &heartbeats),
+        schema("system-nodes", "system", 500, "ByUser", &[&nodes], &everything),
+        schema("kube-controller-manager", "workload-high", 800, "ByNamespace", &[&manager], &everything),
+        schema("kube-scheduler", "workload-high", 800, "ByNamespace", &[&scheduler], &everything),
+        schema(
+            "kube-system-service-accounts",
+            "workload-high",
+            900,
+            "ByNamespace",
+            &[&system_accounts],
+            &everything,
+        ),
+        schema("service-accounts", "workload-low", 9000, "ByUser", &[&accounts], &everything),
+        schema(GLOBAL_DEFAULT, GLOBAL_DEFAULT, 9900, "ByUser", &all_users, &everything),
+        schema(CATCH_ALL, CATCH_ALL, 10000, "ByUser", &all_users, &everything),
+    ]
+}

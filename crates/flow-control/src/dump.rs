@@ -1,0 +1,173 @@
+//! The tables below `/debug/api_priority_and_fairness/`, with upstream's columns.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::dispatcher::Dispatcher;
+use crate::estimate::Nanos;
+use crate::level::{DETAIL_SEPARATOR, Level, Phase, Record};
+use crate::queues::{Queue, Reason};
+use crate::spec::LimitResponse;
+
+const LEVEL_COLUMNS: &str = "PriorityLevelName ActiveQueues IsIdle IsQuiescing WaitingRequests ExecutingRequests \
+    DispatchedRequests RejectedRequests TimedoutRequests CancelledRequests";
+const QUEUE_COLUMNS: &str = "PriorityLevelName Index PendingRequests ExecutingRequests SeatsInUse NextDispatchR \
+    InitialSeatsSum MaxSeatsSum TotalWorkSum";
+/// `FlowDistingsher` is upstream's spelling.
+const REQUEST_COLUMNS: &str = "PriorityLevelName FlowSchemaName QueueIndex RequestIndexInQueue FlowDistingsher \
+    ArriveTime InitialSeats FinalSeats AdditionalLatency StartTime";
+const DETAIL_COLUMNS: &str = " UserName Verb APIPath Namespace Name APIVersion Resource SubResource";
+/// Of a level with more queues, only these and the active ones are listed.
+const MAX_IDLE_QUEUES: u32 = 1024;
+/// The start time of a request that waits.
+const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+
+/// The table with this name, such as `dump_queues`. `details` adds each request's attributes to `dump_requests`.
+pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp) -> Option<String> {
+    let columns = match name {
+        "dump_priority_levels" => LEVEL_COLUMNS.to_owned(),
+        "dump_queues" => QUEUE_COLUMNS.to_owned(),
+        "dump_requests" => [REQUEST_COLUMNS, if details { DETAIL_COLUMNS } else { "" }].concat(),
+        _ => return None,
+    };
+    let mut rows: Vec<Vec<String>> = vec![columns.split(' ').map(str::to_owned).collect()];
+    let (levels, origin) = (dispatcher.levels(), now - Duration::from_nanos(dispatcher.timer.now()));
+    for shared in levels.all() {
+        let own = shared.with(|level| match name {
+            "dump_priority_levels" => vec![level_row(level, levels.quiescing.contains_key(&shared.name))],
+            "dump_queues" => queue_rows(level),
+            _ => request_rows(level, details, origin),
+        });
+        rows.extend(own.into_iter().map(|row| [vec![shared.name.clone()], row].concat()));
+    }
+    drop(levels);
+    Some(align(&rows))
+}
+
+fn cells(values: &[&dyn std::fmt::Display]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}
+
+fn level_row(level: &Level, quiescing: bool) -> Vec<String> {
+    let rejected =
+        |reason: Reason| level.schemas.iter().map(|schema| schema.rejected[reason as usize]).sum::<u64>();
+    cells(&[
+        &level.set.queues.values().filter(|queue| !queue.waiting.is_empty()).count(),
+        &level.is_idle(),
+        &quiescing,
+        &level.waiting.iter().sum::<u32>(),
+        &level.executing.iter().sum::<u32>(),
+        &level.schemas.iter().map(|schema| schema.dispatched).sum::<u64>(),
+        &(rejected(Reason::ConcurrencyLimit) + rejected(Reason::QueueFull)),
+        &rejected(Reason::TimeOut),
+        &rejected(Reason::Cancelled),
+    ])
+}
+
+fn queue_rows(level: &Level) -> Vec<Vec<String>> {
+    let listed = match level.spec.response {
+        LimitResponse::Queue(queuing) => queuing.queues.min(MAX_IDLE_QUEUES),
+        LimitResponse::Exempt | LimitResponse::Reject => 0,
+    };
+    let idle = Queue::default();
+    let row = |index: u32| {
+        let queue = level.set.queues.get(&index).unwrap_or(&idle);
+        cells(&[
+            &index,
+            &queue.waiting.len(),
+            &queue.executing,
+            &queue.seats_in_use,
+            &format!("{:.8}ss", queue.next_dispatch),
+            &queue.waiting.iter().map(|request| request.work.initial_seats).sum::<u32>(),
+            &queue.waiting.iter().map(|request| request.work.seats()).sum::<u32>(),
+            &format!("{:.8}ss", queue.waiting_work),
+        ])
+    };
+    (0..listed).chain(level.set.queues.range(listed..).map(|(index, _)| *index)).map(row).collect()
+}
+
+fn request_rows(level: &Level, with_details: bool, origin: Timestamp) -> Vec<Vec<String>> {
+    let time = |at: Nanos| (origin + Duration::from_nanos(at)).to_string();
+    let row = |record: &Record, position: i64| {
+        let text = |bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
+        let mut details: Vec<_> =
+            record.details.split(|byte| *byte == DETAIL_SEPARATOR).take(10).map(text).collect();
+        let latency = Duration::from_nanos(record.work.additional_latency);
+        let mut row = cells(&[
+            &level.schemas[record.schema].name,
+            &record.queue.map_or(-1, i64::from),
+            &position,
+            &details.remove(0),
+            &time(record.arrived),
+            &record.work.initial_seats,
+            &record.work.final_seats,
+            &if latency.is_zero() { "0s".to_owned() } else { format!("{latency:?}") },
+            &if record.phase == Phase::Waiting { ZERO_TIME.to_owned() } else { time(record.started) },
+        ]);
+        if with_details {
+            let group = details.remove(5);
+            if !group.is_empty() {
+                details[5] = format!("{group}/{}", details[5]);
+            }
+            row.append(&mut details);
+        }
+        row
+    };
+    let waiting = level.set.queues.values().flat_map(|queue| queue.waiting.iter().zip(0..));
+    let waiting = waiting.map(|(request, position)| row(&level.records[request.id], position));
+    let executing = level.records.iter().filter(|record| record.phase == Phase::Executing);
+    waiting.chain(executing.map(|record| row(record, -1))).collect()
+}
+
+/// Separates cells by commas, and pads them into columns.
+fn align(rows: &[Vec<String>]) -> String {
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count() + 2).max().unwrap_or(0).max(8);
+    let (widths, mut text): (Vec<_>, _) = ((0..rows[0].len() - 1).map(width).collect(), String::new());
+    for row in rows {
+        for (cell, width) in row.iter().zip(&widths) {
+            text.extend([cell.as_str(), ",", &" ".repeat(width - cell.chars().count() - 1)]);
+        }
+        text.extend([row[widths.len()].as_str(), "\n"]);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::estimate::Work;
+    use crate::{Attributes, Demand};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_one_row_whatever_its_user_is_called() {
+        let dispatcher = Dispatcher::new(10);
+        let request = Attributes {
+            user: "a\nb",
+            verb: "list",
+            api_group: "apps",
+            api_version: "v1",
+            resource: "deployments",
+            path: "/apis/apps/v1/deployments",
+            ..Attributes::default()
+        };
+        let demand = Demand { work: Work::list(250_000, 10), watches: None, unbounded: false };
+        let _seat = dispatcher.classify(&request, false).enter(&request, demand).expect("free seats");
+        let lines = |name| {
+            let text = table(&dispatcher, name, true, Timestamp::UNIX_EPOCH).expect("a table");
+            text.lines().skip(1).map(|line| line.replace(' ', "")).collect::<Vec<_>>()
+        };
+        let time = "1970-01-01T00:00:00Z";
+        let details = r"a\nb,list,/apis/apps/v1/deployments,,,apps/v1,deployments,";
+        assert_eq!(
+            lines("dump_requests"),
+            [format!(r"catch-all,catch-all,-1,-1,a\nb,{time},3,0,0s,{time},{details}")]
+        );
+        assert_eq!(
+            lines("dump_priority_levels"),
+            ["catch-all,0,false,false,0,1,1,0,0,0", "exempt,0,true,false,0,0,0,0,0,0"]
+        );
+        assert_eq!(table(&dispatcher, "other", false, Timestamp::UNIX_EPOCH), None);
+    }
+}

@@ -1,0 +1,170 @@
+//! Shares CPU time between users.
+//!
+//! Seats limit how many requests execute, but tokio runs ready tasks in order and never preempts them. A Lease renewal
+//! needs several task wake-ups, and each would wait behind all the ready work of a flood. So the time that requests spend
+//! in `poll` is charged to their user, and a task that passes through the run queue clears all charges. If that task is
+//! late, the runtime has a backlog, and the users that caused it continue one request at a time. Their other requests
+//! keep their seats meanwhile, so that the backlog moves into the fair queues.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use tokio::sync::Mutex;
+use tokio::task::{JoinHandle, yield_now};
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+
+use crate::attributes::hash;
+use crate::estimate::Nanos;
+use crate::seat::nanos;
+
+/// Users are hashed to this many accounts, and the cluster's own components to as many others.
+const ACCOUNTS: usize = 128;
+/// The total charge at which the task that clears the charges is started.
+const PROBE_CHARGE: Nanos = 4_000_000;
+/// The total charge at which that task is late.
+const BACKLOG_CHARGE: Nanos = 10_000_000;
+/// A user with a smaller charge never waits.
+const FREE_CHARGE: Nanos = 1_000_000;
+/// Charged for each turn, since the step that it allows runs, and is measured, only later.
+const TURN_CHARGE: Nanos = 500_000;
+/// The approximate cost of encrypting and sending a byte, which the connection's task pays.
+const BYTE_CHARGE: Nanos = 1;
+
+/// The CPU time that each user has had since the run queue was last passed.
+#[derive(Debug)]
+pub struct Pacer {
+    total: AtomicU64,
+    charges: [AtomicU64; 2 * ACCOUNTS],
+    /// Held for one pass through the run queue. Only tasks of the pacer take one, so a stalled client cannot keep it.
+    turns: Vec<Mutex<()>>,
+    tasks: TaskTracker,
+}
+
+impl Pacer {
+    /// A pacer that runs its short tasks on `tasks`.
+    pub fn new(tasks: TaskTracker) -> Pacer {
+        let turns = (0..2 * ACCOUNTS).map(|_| Mutex::new(())).collect();
+        Pacer { total: AtomicU64::new(0), charges: [const { AtomicU64::new(0) }; 2 * ACCOUNTS], turns, tasks }
+    }
+
+    /// The pace of one request.
+    pub fn pace(user: &str, is_system: bool) -> Paced {
+        Paced { account: hash(0, user) as usize % ACCOUNTS + usize::from(is_system) * ACCOUNTS, turn: None }
+    }
+
+    fn is_over_budget(&self, account: usize) -> bool {
+        self.total.load(Ordering::Relaxed) >= BACKLOG_CHARGE
+            && self.charges[account].load(Ordering::Relaxed) >= FREE_CHARGE
+    }
+
+    fn charge(self: &Arc<Self>, account: usize, time: Nanos) {
+        self.charges[account].fetch_add(time, Ordering::Relaxed);
+        let before = self.total.fetch_add(time, Ordering::Relaxed);
+        if before < PROBE_CHARGE && before + time >= PROBE_CHARGE {
+            let pacer = self.clone();
+            self.tasks.spawn(async move {
+                // Unlike a wake-up, this also lets the runtime poll for I/O.
+                yield_now().await;
+                pacer.charges.iter().for_each(|charge| charge.store(0, Ordering::Relaxed));
+                pacer.total.store(0, Ordering::Relaxed);
+            });
+        }
+    }
+
+    fn take_turn(self: &Arc<Self>, account: usize) -> JoinHandle<()> {
+        let pacer = self.clone();
+        self.tasks.spawn(async move {
+            let _turn = pacer.turns[account].lock().await;
+            if pacer.is_over_budget(account) {
+                yield_now().await;
+            }
+            pacer.charge(account, TURN_CHARGE);
+        })
+    }
+}
+
+/// Paces the work of one request.
+#[derive(Debug)]
+pub struct Paced {
+    account: usize,
+    turn: Option<JoinHandle<()>>,
+}
+
+impl Clone for Paced {
+    fn clone(&self) -> Paced {
+        Paced { account: self.account, turn: None }
+    }
+}
+
+impl Paced {
+    /// Ready when the request may do its next step.
+    pub fn poll_turn(&mut self, pacer: &Arc<Pacer>, context: &mut Context<'_>) -> Poll<()> {
+        if self.turn.is_none() && pacer.is_over_budget(self.account) {
+            self.turn = Some(pacer.take_turn(self.account));
+        }
+        // The task fails only when the runtime shuts down.
+        if self.turn.as_mut().is_some_and(|turn| Pin::new(turn).poll(context).is_pending()) {
+            return Poll::Pending;
+        }
+        self.turn = None;
+        Poll::Ready(())
+    }
+
+    /// Runs one step and charges its time.
+    pub fn measure<T>(&self, pacer: &Arc<Pacer>, step: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = step();
+        pacer.charge(self.account, nanos(began.elapsed()));
+        result
+    }
+
+    /// Charges the sending of response bytes.
+    pub fn charge_bytes(&self, pacer: &Arc<Pacer>, bytes: u64) {
+        pacer.charge(self.account, bytes * BYTE_CHARGE);
+    }
+}
+
+impl Drop for Paced {
+    fn drop(&mut self) {
+        self.turn.iter().for_each(JoinHandle::abort);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    /// Each step stands for a millisecond of CPU time.
+    async fn work(pacer: Arc<Pacer>, user: &str, steps: u32, clock: Arc<AtomicU64>) {
+        let mut paced = Pacer::pace(user, user == "node");
+        for _ in 0..steps {
+            poll_fn(|context| paced.poll_turn(&pacer, context)).await;
+            paced.charge_bytes(&pacer, 1_000_000);
+            clock.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_flood_delays_each_wake_up_of_another_user_only_briefly() {
+        let (tasks, clock) = (TaskTracker::new(), Arc::new(AtomicU64::new(0)));
+        let pacer = Arc::new(Pacer::new(tasks.clone()));
+        for _ in 0..200 {
+            tasks.spawn(work(pacer.clone(), "noisy", 20, clock.clone()));
+        }
+        for _ in 0..20 {
+            let before = clock.load(Ordering::Relaxed);
+            tasks.spawn(work(pacer.clone(), "node", 1, clock.clone())).await.expect("no panic");
+            let waited = clock.load(Ordering::Relaxed) - before;
+            assert!(waited < 200, "{waited} steps ran first");
+        }
+        assert!(clock.load(Ordering::Relaxed) < 4020, "the flood is still going on");
+        tasks.close();
+        tasks.wait().await;
+        assert_eq!(clock.load(Ordering::Relaxed), 4020);
+    }
+}

@@ -1,0 +1,311 @@
+//! Shuffle sharding and fair queuing for one priority level.
+//!
+//! A flow is dealt a hand of queues, and a request joins the one with the least waiting work. Virtual time advances by the
+//! service that each active queue would get under ideal sharing. A queue is charged for the work that it dispatches, and
+//! the queue whose next request would finish first in virtual time goes next. Only active queues are stored.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::estimate::{Nanos, Work, seconds};
+use crate::spec::{LimitResponse, Queuing};
+
+/// The duration that is charged at dispatch, until the real one is known.
+const ESTIMATED_DURATION: Nanos = 3_000_000;
+
+/// Why a request was not dispatched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    ConcurrencyLimit,
+    QueueFull,
+    TimeOut,
+    Cancelled,
+}
+
+/// What happened to a new request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arrival {
+    /// It executes, and is charged to this queue if the level has queues.
+    Dispatched(Option<u32>),
+    Queued(u32),
+    Rejected(Reason),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Waiting {
+    pub id: usize,
+    pub work: Work,
+    /// The virtual time of its arrival.
+    arrived: f64,
+}
+
+#[derive(Debug, Default)]
+pub struct Queue {
+    pub waiting: VecDeque<Waiting>,
+    /// The estimated seat-seconds of `waiting`.
+    pub waiting_work: f64,
+    pub executing: u32,
+    pub seats_in_use: u32,
+    /// The virtual time at which its next request starts.
+    pub next_dispatch: f64,
+}
+
+impl Queue {
+    /// A queue cannot save up service from before its first waiting request arrived.
+    fn virtual_start(&self) -> Option<(f64, Work)> {
+        self.waiting.front().map(|first| (self.next_dispatch.max(first.arrived), first.work))
+    }
+
+    fn start(&mut self, work: Work) {
+        self.next_dispatch += work.total(ESTIMATED_DURATION);
+        self.executing += 1;
+        self.seats_in_use += work.seats();
+    }
+
+    fn take(&mut self, position: usize) -> Option<Waiting> {
+        let request = self.waiting.remove(position)?;
+        let remaining = self.waiting_work - request.work.total(ESTIMATED_DURATION);
+        self.waiting_work = if self.waiting.is_empty() { 0.0 } else { remaining };
+        Some(request)
+    }
+}
+
+/// The distinct queues of a flow.
+fn hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
+    let mut sorted: Vec<u32> = Vec::with_capacity(queuing.hand_size as usize);
+    let deal = |dealt: u32| {
+        let remaining = u64::from(queuing.queues - dealt);
+        let (mut card, mut position) = ((flow % remaining) as u32, 0);
+        flow /= remaining;
+        while sorted.get(position).is_some_and(|taken| *taken <= card) {
+            (card, position) = (card + 1, position + 1);
+        }
+        sorted.insert(position, card);
+        card
+    };
+    (0..queuing.hand_size).map(deal).collect()
+}
+
+/// The seats and the queues of a priority level.
+#[derive(Debug)]
+pub struct QueueSet {
+    pub response: LimitResponse,
+    /// The current concurrency limit, in seats.
+    pub limit: u32,
+    pub queues: BTreeMap<u32, Queue>,
+    pub seats_in_use: u32,
+    pub seats_waiting: u32,
+    /// In seat-seconds since the level was last idle.
+    pub virtual_time: f64,
+    /// The queue that dispatched last. Ties go to the next one.
+    last: u32,
+}
+
+impl QueueSet {
+    pub fn new(response: LimitResponse, limit: u32) -> QueueSet {
+        let queues = BTreeMap::new();
+        QueueSet { response, limit, queues, seats_in_use: 0, seats_waiting: 0, virtual_time: 0.0, last: 0 }
+    }
+
+    /// The seats that are in use or waited for.
+    pub fn demand(&self) -> u32 {
+        self.seats_in_use + self.seats_waiting
+    }
+
+    pub fn advance(&mut self, elapsed: Nanos) {
+        self.virtual_time = match self.queues.len() {
+            0 => 0.0,
+            active => {
+                self.virtual_time
+                    + seconds(elapsed) * f64::from(self.demand().min(self.limit)) / active as f64
+            }
+        };
+    }
+
+    /// A request that is wider than the limit executes alone, as upstream.
+    fn fits(&self, work: Work) -> bool {
+        self.seats_in_use == 0
+            || self.seats_in_use + work.seats() <= self.limit
+            || self.response == LimitResponse::Exempt
+    }
+
+    fn queue(&mut self, index: u32) -> &mut Queue {
+        let next_dispatch = self.virtual_time;
+        self.queues.entry(index).or_insert_with(|| Queue { next_dispatch, ..Queue::default() })
+    }
+
+    /// Dispatches, queues or rejects a request. `flow` is called only if the level has queues. After `Queued`, the caller
+    /// calls [`QueueSet::dispatch`].
+    pub fn arrive(&mut self, id: usize, flow: impl FnOnce() -> u64, work: Work, unbounded: bool) -> Arrival {
+        let LimitResponse::Queue(queuing) = self.response else {
+            if !self.fits(work) {
+                return Arrival::Rejected(Reason::ConcurrencyLimit);
+            }
+            self.seats_in_use += work.seats();
+            return Arrival::Dispatched(None);
+        };
+        if self.seats_waiting == 0 && self.fits(work) {
+            let first_card = (flow() % u64::from(queuing.queues)) as u32;
+            let now = self.virtual_time;
+            let queue = self.queue(first_card);
+            // Service that was had without contention is no debt, and service that was not used is no credit.
+            queue.next_dispatch = now;
+            queue.start(work);
+            self.seats_in_use += work.seats();
+            return Arrival::Dispatched(Some(first_card));
+        }
+        let load = |index: &u32| {
+            self.queues.get(index).map_or((0, 0), |queue| (queue.waiting_work.to_bits(), queue.seats_in_use))
+        };
+        let index = hand(flow(), queuing).into_iter().min_by_key(load).unwrap_or_default();
+        let length = self.queues.get(&index).map_or(0, |queue| queue.waiting.len());
+        if length >= queuing.length_limit as usize && !unbounded {
+            return Arrival::Rejected(Reason::QueueFull);
+        }
+        let arrived = self.virtual_time;
+        let queue = self.queue(index);
+        queue.waiting.push_back(Waiting { id, work, arrived });
+        queue.waiting_work += work.total(ESTIMATED_DURATION);
+        self.seats_waiting += work.seats();
+        Arrival::Queued(index)
+    }
+
+    /// Dispatches the request whose turn it is. `Err` names one that must wait for more seats; no other overtakes it.
+    pub fn dispatch(&mut self) -> Option<Result<usize, usize>> {
+        if self.seats_waiting == 0 {
+            return None;
+        }
+        let round = self.queues.range(self.last + 1..).chain(self.queues.range(..=self.last));
+        let finishes = round.filter_map(|(index, queue)| {
+            let (start, work) = queue.virtual_start()?;
+            Some((start + work.total(ESTIMATED_DURATION), start, *index, *queue.waiting.front()?))
+        });
+        let (_, start, index, first) = finishes.min_by(|a, b| a.0.total_cmp(&b.0))?;
+        if !self.fits(first.work) {
+            return Some(Err(first.id));
+        }
+        let queue = self.queue(index);
+        queue.take(0);
+        queue.next_dispatch = start;
+        queue.start(first.work);
+        self.seats_waiting -= first.work.seats();
+        self.seats_in_use += first.work.seats();
+        self.last = index;
+        Some(Ok(first.id))
+    }
+
+    /// Removes a waiting request.
+    pub fn cancel(&mut self, index: u32, id: usize) {
+        let queue = self.queue(index);
+        let position = queue.waiting.iter().position(|request| request.id == id);
+        let request = position.and_then(|position| queue.take(position));
+        self.seats_waiting -= request.map_or(0, |request| request.work.seats());
+        self.remove_if_idle(index);
+    }
+
+    /// Releases the seats of a request that executed for `duration`, and corrects its queue's charge.
+    pub fn release(&mut self, index: Option<u32>, work: Work, duration: Nanos) {
+        self.seats_in_use -= work.seats();
+        let Some(index) = index else { return };
+        let queue = self.queue(index);
+        queue.executing -= 1;
+        queue.seats_in_use -= work.seats();
+        queue.next_dispatch += work.total(duration) - work.total(ESTIMATED_DURATION);
+        self.remove_if_idle(index);
+    }
+
+    fn remove_if_idle(&mut self, index: u32) {
+        if self.queues.get(&index).is_some_and(|queue| queue.executing == 0 && queue.waiting.is_empty()) {
+            self.queues.remove(&index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::attributes::hash;
+
+    const MILLISECOND: Nanos = 1_000_000;
+
+    fn queued(queues: u32, hand_size: u32, length_limit: u32, seats: u32) -> QueueSet {
+        QueueSet::new(LimitResponse::Queue(Queuing { queues, hand_size, length_limit }), seats)
+    }
+
+    #[test]
+    fn every_hand_of_distinct_queues_is_dealt_equally_often() {
+        let queuing = Queuing { queues: 5, hand_size: 3, length_limit: 1 };
+        let hands: BTreeSet<_> = (0..60).map(|flow| hand(flow, queuing)).collect();
+        assert_eq!(hands.len(), 5 * 4 * 3);
+        for hand in hands {
+            assert_eq!(hand.iter().filter(|card| **card < 5).collect::<BTreeSet<_>>().len(), 3, "{hand:?}");
+        }
+    }
+
+    #[test]
+    fn a_flow_fills_only_its_own_hand_and_another_waits_less_than_one_round() {
+        let mut set = queued(64, 4, 10, 1);
+        let noisy = |set: &mut QueueSet, id| set.arrive(id, || hash(0, "noisy"), Work::MINIMAL, false);
+        let mut queue_of = BTreeMap::new();
+        for id in 0..41 {
+            match noisy(&mut set, id) {
+                Arrival::Dispatched(Some(queue)) | Arrival::Queued(queue) => queue_of.insert(id, queue),
+                other => panic!("request {id}: {other:?}"),
+            };
+        }
+        assert_eq!(noisy(&mut set, 41), Arrival::Rejected(Reason::QueueFull));
+        assert!(matches!(set.arrive(42, || hash(0, "quiet"), Work::MINIMAL, false), Arrival::Queued(_)));
+        let (mut running, mut ahead) = (0, 0);
+        while running != 42 {
+            set.advance(MILLISECOND);
+            set.release(Some(queue_of[&running]), Work::MINIMAL, MILLISECOND);
+            running = set.dispatch().expect("a waiting request").expect("a free seat");
+            ahead += 1;
+        }
+        assert!(ahead <= 5, "{ahead} dispatches");
+    }
+
+    #[test]
+    fn backlogged_flows_get_equal_time_whatever_their_requests_cost() {
+        let (mut set, durations) = (queued(2, 1, 1000, 1), [MILLISECOND, 20 * MILLISECOND]);
+        for id in 0..2000 {
+            set.arrive(id, || id as u64 % 2, Work::MINIMAL, false);
+        }
+        let (mut running, mut served) = (0, [0, 0]);
+        for _ in 0..800 {
+            let flow = running % 2;
+            set.advance(durations[flow]);
+            set.release(Some(flow as u32), Work::MINIMAL, durations[flow]);
+            served[flow] += durations[flow];
+            running = set.dispatch().expect("a waiting request").expect("a free seat");
+        }
+        assert!(served[0].abs_diff(served[1]) <= 25 * MILLISECOND, "{served:?}");
+    }
+
+    #[test]
+    fn a_wide_request_is_not_overtaken_and_may_exceed_the_limit_alone() {
+        let (mut set, wide) = (queued(1, 1, 10, 2), Work::list(1_000_000, 5));
+        assert_eq!(set.arrive(0, || 0, Work::MINIMAL, false), Arrival::Dispatched(Some(0)));
+        assert_eq!(set.arrive(1, || 0, wide, false), Arrival::Queued(0));
+        assert_eq!(set.arrive(2, || 0, Work::MINIMAL, false), Arrival::Queued(0));
+        assert_eq!(set.dispatch(), Some(Err(1)));
+        set.release(Some(0), Work::MINIMAL, 1);
+        assert_eq!([set.dispatch(), set.dispatch()], [Some(Ok(1)), Some(Err(2))]);
+        set.cancel(0, 2);
+        set.release(Some(0), wide, 1);
+        assert_eq!((set.demand(), set.queues.len(), set.dispatch()), (0, 0, None));
+    }
+
+    #[test]
+    fn levels_without_queues_reject_or_are_exempt() {
+        for (response, second) in [
+            (LimitResponse::Reject, Arrival::Rejected(Reason::ConcurrencyLimit)),
+            (LimitResponse::Exempt, Arrival::Dispatched(None)),
+        ] {
+            let mut set = QueueSet::new(response, 1);
+            assert_eq!(set.arrive(0, || 0, Work::MINIMAL, false), Arrival::Dispatched(None));
+            assert_eq!(set.arrive(1, || 0, Work::MINIMAL, false), second);
+        }
+    }
+}

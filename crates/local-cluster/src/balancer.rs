@@ -1,5 +1,5 @@
 //! A round-robin TCP load balancer for the API servers. It polls `/readyz`, prefers ready servers, and closes
-//! connections to a server that stops responding, so that clients reconnect elsewhere.
+//! connections to a server that misses two checks in a row, so that clients reconnect elsewhere.
 //!
 //! It does not terminate TLS: clients verify the server themselves.
 
@@ -132,6 +132,7 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
     let url = format!("https://{}", server.address);
     // Nothing secret is sent, and clients verify the server that they are routed to.
     let client = component::connect::unverified(&url).context("cannot create the health check client")?;
+    let mut missed = false;
     loop {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;
         let state = match tokio::time::timeout(HEALTH_CHECK_TIMEOUT, client.send(request)).await {
@@ -139,7 +140,9 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
             Ok(Ok(_)) => Health::Unready,
             Ok(Err(_)) | Err(_) => Health::Unreachable,
         };
-        server.set_health(state);
+        // One late response of a busy server does not cost its clients their requests.
+        let is_first_miss = !std::mem::replace(&mut missed, state == Health::Unreachable) && missed;
+        server.set_health(if is_first_miss { Health::Unready } else { state });
         tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps a server's etcd member running with valid certificates, and removes learners whose join was abandoned.
+//! Keeps a server's etcd member running with valid certificates and free space, and removes learners whose join was abandoned.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,6 +30,8 @@ const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// So does one that its server has not promoted in time.
 const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from_mins(1));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A NOSPACE alarm is disarmed once the data is below this: 80 % of etcd's default quota.
+const RECLAIM_BELOW_BYTES: u64 = (2 << 30) / 5 * 4;
 
 /// A server's member.
 pub struct Supervisor {
@@ -113,6 +115,11 @@ impl Supervisor {
                 if let Err(error) = self.files.issue_certificates(self.record.address, false, base) {
                     tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
                 }
+            }
+            match self.membership.admin.reclaim_space(RECLAIM_BELOW_BYTES).await {
+                Ok(false) => {}
+                Ok(true) => tracing::info!("etcd has space again; disarmed its NOSPACE alarm"),
+                Err(error) => tracing::warn!(%error, "failed to check or reclaim etcd's space"),
             }
             if let Err(error) = self.remove_abandoned_learners(&mut learners).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to check etcd's members");

@@ -29,7 +29,7 @@ use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 
 pub use self::answer::{Answer, Content, Page};
-pub use self::context::{Registry, current};
+pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;
 use crate::call::{Lens, ResourceCall, query};

@@ -363,3 +363,35 @@ async fn what_a_restart_finds() {
         "prefers"
     );
 }
+
+/// A stock server's bitmap of node ports. The end-to-end tests run a real one.
+#[tokio::test(start_paused = true)]
+async fn a_stock_servers_allocations_are_respected_until_they_have_leaked() {
+    let fixture = small().await;
+    // It is about to store a Service with the port 30001 and the address 10.43.0.9.
+    let (key, bitmap) =
+        ("/registry/ranges/servicenodeports", json!({"range": "30000-30019", "data": "Ag=="}));
+    fixture.store.commit(Txn::new().put(key, bitmap.to_string())).await.expect("committed");
+    let parent = json!({"resource": "services", "namespace": "default", "name": "coming"});
+    let labels = json!({"ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"});
+    let address = json!({"metadata": {"name": "10.43.0.9", "labels": labels}, "spec": {"parentRef": parent}});
+    fixture.must("POST", ADDRESSES, Some(&address)).await;
+    let create = async |name: &str, port: u16| {
+        let mut wanted = service(name);
+        wanted["spec"]["ports"][0]["nodePort"] = port.into();
+        fixture.send("POST", SERVICES, Some(&wanted)).await.0
+    };
+    let data = async || {
+        let stored = fixture.store.get(key).await.expect("read").expect("stored");
+        serde_json::from_slice::<Value>(&stored.value).expect("JSON")["data"].clone()
+    };
+    assert_eq!((create("a", 30001).await, create("a", 30008).await), (422, 201));
+    assert_eq!(data().await, "AQI=");
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    assert_eq!(create("b", 30001).await, 422, "one comparison does not show a leak");
+    fixture.must("GET", &format!("{ADDRESSES}/10.43.0.9"), None).await;
+    tokio::time::sleep(Duration::from_secs(400)).await;
+    assert_eq!(data().await, "AQA=");
+    fixture.must("DELETE", &format!("{SERVICES}/a"), None).await;
+    assert_eq!(data().await, "");
+}

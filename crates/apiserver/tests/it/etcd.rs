@@ -11,7 +11,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
 use apiserver::proxy::NoKubelets;
-use apiserver::types::{Body, Gate, Lookup};
+use apiserver::types::{Body, Gate, Lookup, UserInfo};
 use apiserver::{ApiServer, Config, Dependencies};
 use http::Response;
 use serde_json::{Value, json};
@@ -131,6 +131,57 @@ async fn addresses_and_ports_are_given_once_by_all_servers_together() {
     assert!(bad.iter().all(|(code, status)| *code == 500 && status["message"] == full), "{bad:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() {
+    let etcd = Etcd::start(1).await;
+    let config = Config { node_ports: 30000..=30599, ..Config::default() };
+    let (a, b) = (Face::new(&etcd, 1, config.clone()).await, Face::new(&etcd, 2, config).await);
+    let service = |name: &str, ports: std::ops::Range<u16>| {
+        let ports: Vec<Value> = ports.map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+        json!({"metadata": {"name": name}, "spec": {"type": "NodePort", "ports": ports}})
+    };
+    let node_ports = |service: Value| -> Vec<u64> {
+        let ports = service["spec"]["ports"].as_array().expect("ports");
+        ports.iter().filter_map(|port| port["nodePort"].as_u64()).collect()
+    };
+    let (one, two, path) = (service("one", 1..126), service("two", 1..176), format!("{SERVICES}/one"));
+    let (one, two) = tokio::join!(a.must("POST", SERVICES, Some(&one)), b.must("POST", SERVICES, Some(&two)));
+    let (one, two) = (node_ports(one), node_ports(two));
+    assert_eq!(one.iter().chain(&two).collect::<BTreeSet<_>>().len(), 300);
+    // One update releases 125 ports and allocates 300.
+    let changed = node_ports(b.must("PUT", &path, Some(&service("one", 1001..1301))).await);
+    assert_eq!(changed.iter().chain(&two).collect::<BTreeSet<_>>().len(), 475);
+    assert_eq!(a.send("POST", SERVICES, Some(&service("full", 1..127))).await.0, 500);
+    for name in ["one", "two"] {
+        a.must("DELETE", &format!("{SERVICES}/{name}"), None).await;
+    }
+    let all = node_ports(b.must("POST", SERVICES, Some(&service("all", 1..601))).await);
+    assert_eq!(all.into_iter().collect::<BTreeSet<_>>(), (30000..30600).collect(), "none has leaked");
+}
+
+/// Only people get the last known state, and they get all of it: further pages would need the store.
+async fn machines_get_errors(stale: &Face) {
+    let namespaces = stale.must("GET", "/api/v1/namespaces?limit=1", None).await;
+    assert!(
+        namespaces["items"][1].is_object() && namespaces["metadata"]["continue"].is_null(),
+        "{namespaces}"
+    );
+    let machines = [
+        UserInfo::new("system:node:a", &["system:nodes"]),
+        UserInfo::new("system:kube-scheduler", &[]),
+        UserInfo::new("system:serviceaccount:default:operator", &["system:serviceaccounts"]),
+        apiserver::gate::service_lb(),
+    ];
+    let paths = [format!("{MAPS}/m"), MAPS.to_owned(), format!("{MAPS}?watch=true")];
+    let requests = machines.iter().flat_map(|user| paths.iter().map(move |path| (user, path)));
+    let checks = requests.map(|(user, path)| async move {
+        let (parts, body) = request("GET", path, None).into_parts();
+        let response = stale.0.call(user.clone(), http::Request::from_parts(parts, body.into())).await;
+        assert_eq!(response.status(), 500, "{} {path}", user.name);
+    });
+    futures::future::join_all(checks).await;
+}
+
 /// What works without a quorum, and what reports an error.
 async fn without_quorum(strict: &Face, stale: &Face) {
     let (code, status) = strict.send("POST", MAPS, Some(&map("late"))).await;
@@ -177,6 +228,7 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     etcd.kill(0);
     etcd.kill(1);
     without_quorum(&strict, &stale).await;
+    machines_get_errors(&stale).await;
     etcd.run(0);
     etcd.run(1);
     let begin = Instant::now();

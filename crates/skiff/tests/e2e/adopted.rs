@@ -64,6 +64,7 @@ fn a_stock_api_servers_etcd_is_adopted() {
     }
     assert!(seen > 100, "{seen}");
     both_go_on(&cluster, &stock, &ours);
+    nothing_is_allocated_twice(&cluster, &stock, &ours);
 }
 
 /// Each server reads what the other writes, in any encoding.
@@ -78,4 +79,23 @@ fn both_go_on(cluster: &Cluster, stock: &Path, ours: &Path) {
     until(60, "it is gone for both", || {
         cluster.try_kubectl(&format!("--kubeconfig {} get pod one", stock.display())).is_err()
     });
+}
+
+/// Each server refuses the other's node ports and cluster IPs, and can use them once either has released them.
+fn nothing_is_allocated_twice(cluster: &Cluster, stock: &Path, ours: &Path) {
+    let create = |server: &Path, name: &str, port: u16, address: u8| {
+        let service = serde_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {
+            "type": "NodePort", "clusterIP": format!("10.43.0.{address}"), "ports": [{"port": 80, "nodePort": port}]}});
+        let line = format!("create --raw /api/v1/namespaces/default/services -f - <<'END'\n{service}\nEND");
+        cluster.try_kubectl(&format!("--kubeconfig {} {line}", server.display()))
+    };
+    for (first, second) in [(stock, ours), (ours, stock)] {
+        create(first, "first", 30_021, 21).expect("created");
+        for (port, address) in [(30_021, 22), (30_022, 21)] {
+            let error = create(second, "second", port, address).expect_err("it is taken");
+            assert!(error.contains("is already allocated"), "{error}");
+        }
+        ask(cluster, second, "delete service first");
+    }
+    create(ours, "last", 30_021, 21).expect("released by the stock server");
 }

@@ -1,5 +1,6 @@
 //! The etcd of three servers: the loss of one member, two members and the leader, a corrupted member, and a server of
-//! another cluster. `crates/store` tests the same without servers.
+//! another cluster. The history of clients of all servers must be linearizable throughout. Also an external etcd with a
+//! password. `crates/store` tests the same without servers.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test lives in real time")]
 
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, text};
-use crate::machine::until;
+use crate::linearizability::{CLIENTS, Recorder};
+use crate::machine::{self, Form, until};
 use crate::servers::{Api, MAPS, NODES, SERVER, map, place};
 
 /// A write that is not acknowledged by then never will be.
@@ -74,8 +76,8 @@ impl Writer {
     }
 }
 
-/// The server that serves stale reads without quorum.
-const STALE: &str = "node-2";
+/// The server that serves no stale reads without quorum.
+const STRICT: &str = "node-2";
 
 #[test]
 fn members_of_the_etcd_die_and_come_back() {
@@ -83,7 +85,10 @@ fn members_of_the_etcd_die_and_come_back() {
     let api = Api { cluster: &cluster, node: None };
     let mut writer = Writer::default();
     strangers_are_refused(&cluster);
-    restart_with(&cluster, STALE, "--stale-reads-without-quorum");
+    let admin = "/var/lib/skiff/server/tls/admin.pem";
+    let clients = |node| cluster.command(&["exec", node, "--", "python3", "-c", CLIENTS, admin, "2", "10"]);
+    let recorder = Recorder::start(NODES.map(clients));
+    restart_with(&cluster, STRICT, "--stale-reads-without-quorum=false");
     let soak: usize = std::env::var("SKIFF_SOAK").ok().and_then(|times| times.parse().ok()).unwrap_or(1);
     // The last cycle runs all checks.
     for cycle in 1..5 * soak.clamp(1, 10) {
@@ -106,6 +111,7 @@ fn members_of_the_etcd_die_and_come_back() {
     for node in NODES {
         writer.check(&Api { cluster: &cluster, node: Some(node) });
     }
+    recorder.check();
 }
 
 /// Starts the stopped members concurrently, since they need each other for quorum.
@@ -167,14 +173,18 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
         }
     }
     for path in [&one, MAPS] {
-        let said = answer(&api, path);
+        let said = answer(&Api { cluster, node: Some(STRICT) }, path);
         assert!(said.contains(" 500"), "who asks for the newest state hears the truth: {said}");
-        let said = answer(&Api { cluster, node: Some(STALE) }, path);
+        let said = answer(&api, path);
         let warned = said
             .to_lowercase()
             .contains("\nwarning: 299 - \"the store has no quorum: this is the last known");
         assert!(said.contains(" 200") && said.contains(&first) && warned, "{said}");
     }
+    let node = "exec curl -s --max-time 20 --cacert /var/lib/skiff/server/tls/ca.pem \
+                --cert /var/lib/skiff/server/tls/kubelet.pem https://127.0.0.1:6443/api/v1/nodes/node-1";
+    let said = cluster.on("node-1", node).expect("a response");
+    assert!(said.contains("etcdserver: request timed out"), "a node gets no stale state: {said}");
     for node in NODES {
         until(30, "it says which check failed", || is_not_ready(&Api { cluster, node: Some(node) }));
     }
@@ -234,7 +244,7 @@ fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
 
 /// A server with another cluster's CA is refused.
 fn strangers_are_refused(cluster: &Cluster) {
-    let all = "get / --prefix --keys-only --limit 100000 | grep \"^/skiff\"";
+    let all = "get / --prefix --keys-only --limit 100000 | grep \"^/skiff\" | grep -v /fence/";
     let before = cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys of our mark");
     let line = "cd /var/lib/skiff/etcd && timeout 60 /run/skiff/skiff --log-level error server --data-dir /tmp/other \
          --https-listen-port 7443 --disable-agent --node-ip 172.30.0.2 --datastore-endpoint https://127.0.0.1:2379 \
@@ -242,4 +252,42 @@ fn strangers_are_refused(cluster: &Cluster) {
     let said = cluster.on("node-1", line).expect_err("it must not start");
     assert!(said.contains("this etcd belongs to cluster") && !said.contains("status: 124"), "{said}");
     assert_eq!(cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys"), before);
+}
+
+#[test]
+fn a_server_uses_a_prefix_and_a_password_that_it_never_shows() {
+    let Some(cluster) = machine::Cluster::machine("etcd-password", Form::Server) else { return };
+    let state = cluster.state().display();
+    cluster.start_program("etcd.log", &format!("exec setsid etcd --data-dir {state}/etcd --bcrypt-cost 4"));
+    until(60, "etcd is ready", || cluster.try_inside("etcdctl endpoint health").is_ok());
+    cluster.inside(&format!(
+        "set -e; echo hunter2 >{state}/password; etcdctl user add one:hunter2; etcdctl role add one
+         etcdctl role grant-permission one --prefix readwrite /one/; etcdctl user grant-role one one
+         etcdctl user add root:root; etcdctl auth enable"
+    ));
+    let line = format!(
+        "--log-level debug {} --disable-agent --datastore-endpoint http://127.0.0.1:2379 --kube-apiserver-arg etcd-prefix=/one",
+        cluster.server_arguments()
+    );
+    let error = cluster.try_inside(&format!("timeout 60 {} {line}", machine::binary().display()));
+    assert!(error.expect_err("no password").contains("etcd requires a user name and a password"));
+    cluster.start_skiff(
+        "server.log",
+        &format!("{line} --datastore-username one --datastore-password-file {state}/password"),
+    );
+    cluster.wait_for_server();
+    cluster.kubectl("create configmap kept");
+    let keys = cluster.inside("etcdctl --user root:root get '' --prefix --keys-only | grep .");
+    assert!(
+        keys.contains("/one/configmaps/default/kept") && keys.lines().all(|key| key.starts_with("/one/")),
+        "{keys}"
+    );
+    assert_eq!(
+        cluster.kubectl("get configmaps --field-selector metadata.name=kept -o name"),
+        "configmap/kept"
+    );
+    let server = cluster.process("skiff --log-level debug server").expect("it runs");
+    let shown =
+        cluster.inside(&format!("cat {state}/server.log /proc/{server}/cmdline /proc/{server}/environ"));
+    assert!(shown.contains("opened etcd") && !shown.contains("hunter2"));
 }

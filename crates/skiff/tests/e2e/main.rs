@@ -26,6 +26,7 @@ mod kubeadm;
 mod kubectl;
 mod life;
 mod limits;
+mod linearizability;
 mod load;
 mod load_balancers;
 mod machine;

@@ -32,11 +32,19 @@ pub struct Etcd {
     members: Vec<Member>,
     ca: String,
     client: (String, String),
+    /// Further flags of the members that start from now on.
+    pub flags: Vec<String>,
 }
 
 impl Etcd {
     /// Starts so many members and waits until they have a leader.
     pub async fn start(members: usize) -> Etcd {
+        Etcd::start_with(members, &[]).await
+    }
+
+    /// Like [`Etcd::start`], with further flags.
+    pub async fn start_with(members: usize, flags: &[&str]) -> Etcd {
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
         let (ca, client) = certificates(folder.path());
         let ports = free_ports(members * 3);
@@ -46,7 +54,7 @@ impl Etcd {
             metrics: ports[2],
             process: None,
         });
-        let mut etcd = Etcd { members: members.collect(), folder, ca, client };
+        let mut etcd = Etcd { members: members.collect(), folder, ca, client, flags };
         (0..etcd.members.len()).for_each(|number| etcd.run(number));
         etcd.leader().await;
         etcd
@@ -59,6 +67,19 @@ impl Etcd {
         let own = Some((certificate.as_bytes(), key.as_bytes()));
         let tls = EtcdTls::from_pem(self.ca.as_bytes(), own).expect("certificates");
         EtcdOptions { tls: Some(tls), ..EtcdOptions::new(endpoints.collect(), identity) }
+    }
+
+    /// Runs etcdctl against the first member, and returns its output.
+    #[allow(dead_code, reason = "not all who include this file run it")]
+    pub fn etcdctl(&self, line: &str) -> String {
+        let mut command = Command::new("etcdctl");
+        command
+            .current_dir(self.folder.path())
+            .arg(format!("--endpoints=https://127.0.0.1:{}", self.members[0].client));
+        command.args(["--cacert=ca.crt", "--cert=server.crt", "--key=server.key", "--dial-timeout=30s"]);
+        let output = command.args(line.split(' ')).output().expect("etcdctl (Debian's etcd-client)");
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// A member's data directory.
@@ -101,7 +122,7 @@ impl Etcd {
             command.arg(format!("--{prefix}key-file")).arg(at("server.key"));
             command.arg(format!("--{prefix}trusted-ca-file")).arg(at("ca.crt"));
         }
-        command.stdout(Stdio::null()).stderr(log.expect("a log"));
+        command.args(&self.flags).stdout(Stdio::null()).stderr(log.expect("a log"));
         let process = command.spawn().expect("etcd (Debian's etcd-server, see scripts/setup) and setpriv");
         self.members[number].process = Some(process);
     }

@@ -1,0 +1,111 @@
+//! An etcd whose responses are late or lost: calls succeed, and a write takes effect once.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use store::{Compare, EtcdStore, Outcome, Store, Txn};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::harness::Etcd;
+
+/// Forwards connections to a member, and delays its responses.
+struct Relay {
+    endpoint: String,
+    delay_millis: Arc<AtomicU64>,
+    _accepting: JoinSet<()>,
+}
+
+impl Relay {
+    async fn to(endpoint: &str) -> Relay {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let own = format!("https://{}", listener.local_addr().expect("an address"));
+        let (member, delay) = (endpoint.replace("https://", ""), Arc::new(AtomicU64::new(0)));
+        let (delay_millis, mut accepting) = (delay.clone(), JoinSet::new());
+        accepting.spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((client, _)) = listener.accept().await {
+                let server = TcpStream::connect(&member).await.expect("etcd listens");
+                connections.spawn(forward(client, server, delay.clone()));
+            }
+        });
+        Relay { endpoint: own, delay_millis, _accepting: accepting }
+    }
+
+    fn delay(&self, millis: u64) {
+        self.delay_millis.store(millis, Ordering::Relaxed);
+    }
+}
+
+async fn forward(mut client: TcpStream, mut server: TcpStream, delay: Arc<AtomicU64>) {
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+        (client.split(), server.split());
+    let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
+    let receiving = async {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
+            let due = Instant::now() + Duration::from_millis(delay.load(Ordering::Relaxed));
+            queue.send((due, buffer[..length].to_vec())).expect("the receiver lives");
+        }
+    };
+    let sending = async {
+        while let Some((due, bytes)) = queued.recv().await {
+            tokio::time::sleep_until(due).await;
+            if to_client.write_all(&bytes).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
+        () = receiving => {}
+        () = sending => {}
+    }
+}
+
+fn creation(key: &str) -> Txn {
+    Txn::new().when(key, Compare::Absent).put(key, "x")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_responses_fail_no_call() {
+    let etcd = Etcd::start(1).await;
+    let mut options = etcd.options("ours");
+    let relay = Relay::to(&options.endpoints[0]).await;
+    options.endpoints = vec![relay.endpoint.clone()];
+    let store = EtcdStore::open(options).await.expect("opened");
+    for (millis, key) in [(700, "/registry/a"), (2300, "/registry/b")] {
+        relay.delay(millis);
+        let (created, newest, health) =
+            tokio::join!(store.commit(creation(key)), store.newest_revision(), store.check());
+        let Ok(Outcome::Committed { revision }) = created else { panic!("{millis}: {created:?}") };
+        newest.expect("a failing health check is not shared with reads");
+        // As upstream, a health check waits for two seconds. Its failure does not shorten the timeout of reads.
+        assert!(millis < 2000 || health.is_err());
+        assert_eq!(store.get(key).await.expect("read").expect("created").mod_revision, revision);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_create_whose_response_is_lost_does_not_undo_a_delete() {
+    let etcd = Etcd::start(1).await;
+    let mut options = etcd.options("ours");
+    let other = EtcdStore::open(options.clone()).await.expect("opened");
+    let relay = Relay::to(&options.endpoints[0]).await;
+    options.endpoints.insert(0, relay.endpoint.clone());
+    let store = EtcdStore::open(options).await.expect("opened");
+    let mut watch = other.watch("/registry/", other.current_revision()).await.expect("watched");
+    relay.delay(3_600_000);
+    let deleting = async {
+        let created = watch.next().await.expect("open").expect("not compacted").revision;
+        other.commit(Txn::new().delete("/registry/a")).await.expect("deleted");
+        created
+    };
+    let (outcome, revision) = tokio::join!(store.commit(creation("/registry/a")), deleting);
+    assert_eq!(outcome, Ok(Outcome::Committed { revision }));
+    assert_eq!(other.get("/registry/a").await, Ok(None));
+}

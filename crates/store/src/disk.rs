@@ -9,6 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::error::StoreError;
+
 /// One directory of files.
 pub trait Disk: Send + Sync {
     /// The path of a file, for messages.
@@ -78,6 +80,14 @@ pub enum LockError {
     Held(String),
     /// An I/O error.
     Io(io::Error),
+}
+
+/// Locks a store's directory.
+pub(crate) fn lock(disk: &dyn Disk) -> Result<Box<dyn DiskLock>, StoreError> {
+    disk.lock().map_err(|error| match error {
+        LockError::Held(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
+        LockError::Io(error) => StoreError::io(format!("locking {}", disk.describe("")), error),
+    })
 }
 
 const LOCK: &str = "LOCK";

@@ -2,24 +2,30 @@
 //!
 //! Reads are served from memory, which holds exactly the durable state.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::api::{Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
+use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::{Cipher, EncryptionKey};
 use crate::cursor::{self, Shared};
-use crate::disk::{Disk, LockError};
+use crate::disk::{self, Disk};
 use crate::error::StoreError;
 use crate::group;
+use crate::limits::Limits;
 use crate::options::{self, Options};
 use crate::recovery::{self, Recovered, Recovery};
 use crate::revision::Revision;
-use crate::writer::Writer;
+use crate::space::SpaceReport;
+use crate::writer::{Task, Writer};
 use crate::writer_thread::WriterThread;
 
 /// The most keys scanned while the lock is held once.
 const MAX_SCAN_KEYS: usize = 4096;
+/// How long a health check waits for the writer to measure the free disk space.
+const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A store with exclusive use of a disk. [`close`](EmbeddedStore::close) releases the disk; dropping does the same but
 /// blocks.
@@ -28,6 +34,7 @@ pub struct EmbeddedStore {
     cipher: Arc<Cipher>,
     recovery: Recovery,
     changes: Changes,
+    space: Arc<SpaceReport>,
 }
 
 enum Changes {
@@ -39,10 +46,7 @@ impl EmbeddedStore {
     /// Locks the disk and recovers the store from it. Blocks the thread.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<EmbeddedStore, StoreError> {
         let cipher = Arc::new(Cipher::new(&options.encryption, options.random.clone())?);
-        let mut lock = disk.lock().map_err(|error| match error {
-            LockError::Held(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
-            LockError::Io(error) => StoreError::io(format!("locking {}", disk.describe("")), error),
-        })?;
+        let mut lock = disk::lock(&*disk)?;
         let Recovered { index, wal, report, snapshot_bytes } =
             recovery::recover(&disk, &cipher, &options, lock.was_used())?;
         lock.mark_used();
@@ -60,12 +64,36 @@ impl EmbeddedStore {
             options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
             options::Writer::Inline => Changes::Inline(Box::new(Mutex::new(Some(writer)))),
         };
-        Ok(EmbeddedStore { shared, cipher, recovery: report, changes })
+        Ok(EmbeddedStore { shared, cipher, recovery: report, changes, space: Arc::default() })
     }
 
     /// Replaces the encryption keys. They must include every key that the files still need.
     pub fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
         self.cipher.set_keys(keys)
+    }
+
+    /// Enforces a quota from now on, and keeps the store able to delete and compact when the disk fills up. The data may
+    /// already exceed the quota.
+    pub async fn set_limits(&self, limits: Limits) -> Result<(), StoreError> {
+        let report = self.space.clone();
+        self.run(Box::new(move |writer| {
+            writer.set_limits(limits, report);
+            Ok(())
+        }))
+        .await
+    }
+
+    /// Rewrites all files with the current values and the first encryption key, while writes wait. On success no file
+    /// holds an older value.
+    pub async fn checkpoint(&self) -> Result<(), StoreError> {
+        self.run(Box::new(Writer::checkpoint)).await
+    }
+
+    async fn run(&self, task: Task) -> Result<(), StoreError> {
+        match &self.changes {
+            Changes::Thread(thread) => thread.run(task).await,
+            Changes::Inline(writer) => Self::inline(writer, task),
+        }
     }
 
     /// What was found when the store was opened.
@@ -181,14 +209,25 @@ impl Store for EmbeddedStore {
     }
 
     async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
-        match &self.changes {
-            Changes::Thread(thread) => thread.compact(revision).await,
-            Changes::Inline(writer) => Self::inline(writer, |writer| writer.compact(revision)),
-        }
+        self.run(Box::new(move |writer| writer.compact(revision))).await
     }
 
     fn current_revision(&self) -> Revision {
         self.shared.read().revision()
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        if self.space.has_limits.load(Ordering::Relaxed) {
+            // An empty transaction makes the writer measure. If it is busy, its last report is recent.
+            if let Ok(measured) = tokio::time::timeout(MEASURE_TIMEOUT, self.commit(Txn::new())).await {
+                measured?;
+            }
+        }
+        self.space.check()
+    }
+
+    fn space(&self) -> Space {
+        self.space.space()
     }
 }
 

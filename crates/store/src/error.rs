@@ -2,6 +2,10 @@
 
 use crate::revision::Revision;
 
+/// How to recover from a damaged store.
+const WAY_BACK: &str = "`skiff store repair` keeps all intact objects and lists what is lost (--dry-run only lists it); or restore \
+                        from a backup with `skiff snapshot list` and `skiff snapshot restore`";
+
 /// A failed store operation. A failed comparison is not an error but an [`Outcome`](crate::Outcome).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
@@ -21,10 +25,13 @@ pub enum StoreError {
         /// The current revision.
         current: Revision,
     },
-    /// The disk is full or a quota is reached, and nothing was written. Reads and deletes continue, and other writes
-    /// resume once there is space.
-    #[error("no space left in the store: {0}")]
+    /// The disk or etcd is full, and nothing was written. Reads and deletes continue, and other writes resume once there
+    /// is space.
+    #[error("no space left on device: {0}")]
     DiskFull(String),
+    /// The write would exceed the store's quota, and nothing was written.
+    #[error("store quota exceeded: {0}")]
+    QuotaExceeded(String),
     /// The disk failed in another way; nothing was written.
     #[error("disk: {0}")]
     Disk(String),
@@ -32,9 +39,7 @@ pub enum StoreError {
     #[error("the store has stopped: {0}")]
     Stopped(String),
     /// A file is corrupt.
-    #[error(
-        "{file} is corrupt at byte {offset}: {what}. Nothing was changed; restore the store's directory from a backup"
-    )]
+    #[error("{file} is corrupt at byte {offset}: {what}. Nothing was changed. {WAY_BACK}")]
     Corrupt {
         /// Name of the file.
         file: String,
@@ -46,9 +51,7 @@ pub enum StoreError {
     /// The WAL ends before a revision that was acknowledged.
     #[error(
         "the store in {directory} has lost acknowledged writes: its WAL ends at revision {found} but had reached \
-         {expected}, so the last WAL segment is truncated, damaged or missing. Nothing was changed; restore the \
-         directory from a backup. To accept the loss instead, delete the file WATERMARK in it, start the server, and \
-         restart all agents and controllers"
+         {expected}, so the last WAL segment is truncated, damaged or missing. Nothing was changed. {WAY_BACK}"
     )]
     Shortened {
         /// The store's directory.
@@ -61,7 +64,7 @@ pub enum StoreError {
     /// The directory has held a store, but has neither WAL nor snapshot.
     #[error(
         "the store in {0} was used before, but its WAL and snapshot files are missing. Nothing was changed; restore \
-         the directory from a backup, or use an empty data directory to create a new cluster"
+         the directory from a backup (`skiff snapshot restore`), or use an empty data directory to create a new cluster"
     )]
     Emptied(String),
     /// Another process has the store open.

@@ -114,6 +114,18 @@ pub(crate) fn find(bytes: &[u8], from: usize, salt: u32) -> Option<usize> {
     (from..bytes.len()).step_by(SECTOR).find(|offset| parse(bytes, *offset, salt).is_ok())
 }
 
+/// The salt of a file whose header is damaged, computed from its first intact frame by running the checksum backwards.
+pub(crate) fn recover_salt(bytes: &[u8]) -> Option<u32> {
+    const POLYNOMIAL: u32 = 0xedb8_8320;
+    let undo_bit = |state: u32, _| if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
+    let undo_byte = |state: u32, byte: &u8| (0..8).fold(state, undo_bit) ^ u32::from(*byte);
+    (SECTOR..bytes.len()).step_by(SECTOR).find_map(|offset| {
+        let header = bytes.get(offset..offset + HEADER)?;
+        let salt = !header[..28].iter().rev().fold(!word(header, 28), undo_byte);
+        parse(bytes, offset, salt).is_ok().then_some(salt)
+    })
+}
+
 fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static str> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let length = header(rest, salt)?;

@@ -9,6 +9,7 @@ use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::Cipher;
 use crate::error::StoreError;
 use crate::index::Index;
+use crate::limits::Admission;
 use crate::record;
 use crate::revision::Revision;
 
@@ -46,11 +47,20 @@ pub(crate) struct Group<'a> {
     after: BTreeMap<Arc<str>, Option<Item>>,
     revision: Revision,
     effects: Vec<Vec<Op>>,
+    /// Set when the store is near a limit.
+    pub(crate) admission: Option<Admission>,
 }
 
 impl<'a> Group<'a> {
     pub(crate) fn new(index: &'a Index, cipher: &'a Cipher) -> Group<'a> {
-        Group { index, cipher, after: BTreeMap::new(), revision: index.revision(), effects: Vec::new() }
+        Group {
+            index,
+            cipher,
+            after: BTreeMap::new(),
+            revision: index.revision(),
+            effects: Vec::new(),
+            admission: None,
+        }
     }
 
     /// Evaluates a transaction. If it changes anything, its record is appended to `records`.
@@ -71,6 +81,11 @@ impl<'a> Group<'a> {
         ops.retain(|op| matches!(op, Op::Put(..)) || self.get(op.key()).is_some());
         if ops.is_empty() {
             return Ok(Outcome::Committed { revision: self.revision });
+        }
+        if let Some(mut admission) = self.admission.take() {
+            let admitted = admission.admit(&ops, &|key| self.get(key));
+            self.admission = Some(admission);
+            admitted?;
         }
         record::encode_txn(&ops, self.cipher, records)
             .map_err(|error| StoreError::io("encrypting a value", error))?;

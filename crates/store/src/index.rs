@@ -25,6 +25,14 @@ struct Change {
     weight: u64,
 }
 
+/// The size of the current state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    pub(crate) keys: u64,
+    /// The bytes of the keys and their values.
+    pub(crate) bytes: u64,
+}
+
 /// The multi-version state.
 #[derive(Debug)]
 pub(crate) struct Index {
@@ -32,6 +40,7 @@ pub(crate) struct Index {
     /// In revision order. Reaches back to `compacted`, or further while garbage collection is deferred.
     history: VecDeque<Change>,
     history_bytes: u64,
+    usage: Usage,
     revision: Revision,
     compacted: Revision,
 }
@@ -52,6 +61,7 @@ impl Index {
             keys: BTreeMap::new(),
             history: VecDeque::new(),
             history_bytes: 0,
+            usage: Usage::default(),
             revision,
             compacted: revision,
         }
@@ -59,16 +69,22 @@ impl Index {
 
     /// The state of a snapshot. Keys in order make a densely packed tree.
     pub(crate) fn restore(revision: Revision, items: Vec<Item>) -> Index {
+        let bytes = items.iter().map(|item| (item.key.len() + item.value.len()) as u64).sum();
+        let usage = Usage { keys: items.len() as u64, bytes };
         let keys = items.into_iter().map(|item| {
             let mut versions = Versions::default();
             versions.push(item.mod_revision, Some(item.value));
             (item.key, versions)
         });
-        Index { keys: keys.collect(), ..Index::new(revision) }
+        Index { keys: keys.collect(), usage, ..Index::new(revision) }
     }
 
     pub(crate) fn revision(&self) -> Revision {
         self.revision
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        self.usage
     }
 
     pub(crate) fn compacted(&self) -> Revision {
@@ -98,7 +114,16 @@ impl Index {
         // One allocation of a key serves the index and all events.
         self.history.push_back(Change { revision: self.revision, key: Arc::clone(entry.key()), weight });
         self.history_bytes += weight;
-        entry.or_default().push(self.revision, value);
+        let key_bytes = entry.key().len();
+        let versions = entry.or_default();
+        let Usage { keys, bytes } = &mut self.usage;
+        if let Some(new) = &value {
+            (*keys, *bytes) = (*keys + 1, *bytes + (key_bytes + new.len()) as u64);
+        }
+        if let Some(old) = versions.current_len() {
+            (*keys, *bytes) = (*keys - 1, *bytes - (key_bytes + old) as u64);
+        }
+        versions.push(self.revision, value);
     }
 
     /// Whether the state at this revision can be read, and everything after it be watched.

@@ -30,7 +30,12 @@ pub(crate) struct Listing {
     pub(crate) temporary: Vec<String>,
 }
 
-pub(crate) fn sort(names: Vec<String>) -> Listing {
+/// Lists and classifies the store's files.
+pub(crate) fn list(disk: &dyn Disk) -> Result<Listing, StoreError> {
+    disk.list().map(sort).map_err(|error| StoreError::io(format!("listing {}", disk.describe("")), error))
+}
+
+fn sort(names: Vec<String>) -> Listing {
     let mut listing = Listing::default();
     for name in names {
         if let Some(first) = name.strip_suffix(".log").and_then(number) {

@@ -6,7 +6,8 @@
 //! In the embedded store, `embedded` serves reads. The single `writer` (on its `writer_thread`) evaluates a `group` of
 //! transactions, appends it to the write-ahead log (`wal`) as one `frame` of `record`s, and applies it to the `index`.
 //! `retention` decides on compaction, and a `snapshot` lets old WAL segments be deleted. `recovery` reads everything
-//! back and checks it against the `watermark`.
+//! back and checks it against the `watermark`. `space` applies the `limits` and keeps a `reserve` for a full disk. `files`
+//! and `repair` work on the files without opening the store.
 
 mod api;
 mod cipher;
@@ -16,19 +17,26 @@ mod disk;
 mod embedded;
 mod error;
 mod etcd;
+pub mod files;
 mod frame;
 mod group;
 mod index;
 mod keys;
 mod layout;
+mod limits;
 pub mod offset;
 mod options;
+pub mod quota;
 mod record;
 mod recovery;
+pub mod repair;
+mod reserve;
 mod retention;
 mod revision;
+pub mod scan;
 pub mod simdisk;
 mod snapshot;
+mod space;
 pub mod unreadable;
 mod versions;
 mod wal;
@@ -45,6 +53,7 @@ pub use error::StoreError;
 pub use etcd::{
     EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, EtcdUser, MemberStatus, Translate, etcd_key,
 };
+pub use limits::Limits;
 pub use options::{Monotonic, Options, Writer};
 pub use recovery::{Recovery, TornTail};
 pub use retention::Retention;

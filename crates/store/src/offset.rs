@@ -6,14 +6,18 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::stream;
 
 use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::error::StoreError;
 use crate::revision::Revision;
+use crate::scan::Scan;
 
 /// Holds the offset, in decimal.
 const OFFSET_KEY: &str = "/skiff/revision-offset";
+/// Its value while a restore is incomplete. Every version refuses to use such a store.
+const RESTORING: &str = "restoring";
 /// The most keys of one transaction; etcd allows 128 operations.
 const BATCH_KEYS: usize = 100;
 /// A transaction takes no further key beyond this size.
@@ -46,6 +50,55 @@ pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError>
     Ok(copied)
 }
 
+/// Marks a store as being restored, and removes what an interrupted restore left. Refuses a store that holds any other
+/// data of a cluster.
+pub async fn begin_restore(store: &dyn Store) -> Result<(), StoreError> {
+    let is_interrupted = store.get(OFFSET_KEY).await?.is_some_and(|found| found.value == RESTORING);
+    let mut scan = Scan::new(store, store.newest_revision().await?, BATCH_KEYS);
+    while let Some(items) = scan.next_page().await? {
+        let Some(first) = items.first() else { continue };
+        if !is_interrupted {
+            return Err(StoreError::Unsuitable(format!("it is not empty: it has {:?}", first.key)));
+        }
+        store.commit(items.iter().fold(Txn::new(), |txn, item| txn.delete(item.key.clone()))).await?;
+    }
+    if is_interrupted {
+        Ok(())
+    } else {
+        create(store, OFFSET_KEY, Txn::new().put(OFFSET_KEY, RESTORING)).await
+    }
+}
+
+/// Writes the entries after [`begin_restore`], and then makes the store usable with revisions above `offset`.
+pub async fn finish_restore(
+    store: &dyn Store,
+    entries: &mut dyn Iterator<Item = Result<(Arc<str>, Bytes), StoreError>>,
+    offset: Revision,
+) -> Result<(), StoreError> {
+    let (mut txn, mut bytes) = (Txn::new(), 0);
+    loop {
+        let entry = entries.next().transpose()?;
+        let fits = entry.as_ref().is_some_and(|(_, value)| bytes + value.len() <= BATCH_BYTES);
+        if let Some(key) = txn.ops.last().map(|op| op.key().clone())
+            && (!fits || txn.ops.len() == BATCH_KEYS)
+        {
+            create(store, &key, std::mem::take(&mut txn)).await?;
+            bytes = 0;
+        }
+        let Some((key, value)) = entry else { break };
+        bytes += value.len();
+        txn = txn.put(key, value);
+    }
+    let marker = store.get(OFFSET_KEY).await?.filter(|found| found.value == RESTORING);
+    let unchanged = Compare::ModRevision(marker.map_or(1, |marker| marker.mod_revision));
+    match store.commit(Txn::new().when(OFFSET_KEY, unchanged).put(OFFSET_KEY, offset.to_string())).await? {
+        Outcome::Committed { .. } => Ok(()),
+        Outcome::Conflict { .. } => {
+            Err(StoreError::Unsuitable("another restore has changed the store".to_owned()))
+        }
+    }
+}
+
 /// Commits a transaction that creates `key`. The condition makes it safe to retry.
 async fn create(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError> {
     match store.commit(txn.when(key, Compare::Absent)).await? {
@@ -57,6 +110,11 @@ async fn create(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError
 /// Applies the offset that [`copy`] recorded in this store, if there is one.
 pub async fn apply(store: Arc<dyn Store>) -> Result<Arc<dyn Store>, StoreError> {
     let Some(recorded) = store.get(OFFSET_KEY).await? else { return Ok(store) };
+    if recorded.value == RESTORING {
+        let why =
+            "a restore into this etcd is running or was interrupted; run `skiff snapshot restore` again";
+        return Err(StoreError::Unsuitable(why.to_owned()));
+    }
     let offset = std::str::from_utf8(&recorded.value).ok().and_then(|text| text.parse::<i64>().ok());
     let offset = offset.and_then(|offset| Revision::try_from(offset).ok());
     let offset = offset.ok_or_else(|| StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision")))?;

@@ -76,6 +76,19 @@ fn length(value: usize) -> u32 {
     u32::try_from(value).expect("keys, values and transactions are bounded far below 4 GiB")
 }
 
+/// The keys in damaged bytes: every operation tag that is followed by a length and a printable path of that length.
+pub(crate) fn find_keys(bytes: &[u8]) -> Vec<String> {
+    const MAX_KEY_BYTES: usize = 2048;
+    let key_at = |at: usize| {
+        let (length, rest) = bytes[at + 1..].split_first_chunk::<4>().filter(|_| bytes[at] <= SEALED)?;
+        let key =
+            rest.get(..u32::from_le_bytes(*length) as usize).filter(|key| key.len() <= MAX_KEY_BYTES)?;
+        let key = std::str::from_utf8(key).ok()?;
+        (key.starts_with('/') && !key.contains(char::is_control)).then(|| key.to_owned())
+    };
+    (0..bytes.len()).filter_map(key_at).collect()
+}
+
 /// Decodes the entries of a payload in order.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],

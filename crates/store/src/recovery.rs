@@ -50,31 +50,38 @@ pub(crate) struct Recovered {
     pub(crate) snapshot_bytes: u64,
 }
 
-/// Reads the store, makes it durable, and prepares the WAL for the next revision. Writes nothing until all checks have
-/// passed. `used_before` says that the directory is known to have held a store.
-pub(crate) fn recover(
-    disk: &Arc<dyn Disk>,
-    cipher: &Cipher,
-    options: &Options,
-    used_before: bool,
-) -> Result<Recovered, StoreError> {
-    let names =
-        disk.list().map_err(|error| StoreError::io(format!("listing {}", disk.describe("")), error))?;
-    let mut listing = layout::sort(names);
+/// A store that was read and has passed all checks.
+struct Checked {
+    index: Index,
+    report: Recovery,
+    snapshot_bytes: u64,
+    closed: VecDeque<ClosedSegment>,
+    last: Option<(Revision, Segment)>,
+    /// Files that a crash left behind.
+    leftovers: Vec<String>,
+}
+
+/// Whether the store would open. Writes nothing.
+pub(crate) fn check(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<(), StoreError> {
+    read(disk, cipher, used_before).map(drop)
+}
+
+fn read(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<Checked, StoreError> {
+    let mut listing = layout::list(disk)?;
     let snapshot = listing.snapshots.pop();
     let (mut index, snapshot_bytes) = match snapshot {
-        Some(revision) => snapshot::load(&**disk, cipher, revision)?,
+        Some(revision) => snapshot::load(disk, cipher, revision)?,
         None => (Index::new(FIRST_REVISION), 0),
     };
     let obsolete = split_obsolete(&mut listing.segments, index.revision());
     let segments = listing.segments;
-    check_beginning(&**disk, &segments, snapshot, index.revision())?;
-    let watermark = watermark::read(&**disk)?;
+    check_beginning(disk, &segments, snapshot, index.revision())?;
+    let watermark = watermark::read(disk)?;
     if segments.is_empty() && (used_before || watermark.is_some()) {
         return Err(StoreError::Emptied(disk.describe("")));
     }
 
-    let mut replay = Replay { disk: &**disk, cipher, index: &mut index, next: 0, replayed: 0, torn: None };
+    let mut replay = Replay { disk, cipher, index: &mut index, next: 0, replayed: 0, torn: None };
     let mut closed = VecDeque::new();
     let mut last = None;
     for (position, first) in segments.iter().enumerate() {
@@ -89,17 +96,30 @@ pub(crate) fn recover(
         replay.check_end(*first, segment, watermark)?;
     }
     let Replay { replayed, torn, .. } = replay;
-    if let Some(TornTail { file, offset, what }) = &torn {
+    let mut leftovers = listing.temporary;
+    leftovers.extend(obsolete.into_iter().map(layout::segment));
+    leftovers.extend(listing.snapshots.into_iter().map(layout::snapshot));
+    let report = Recovery { revision: index.revision(), snapshot, replayed, torn };
+    Ok(Checked { index, report, snapshot_bytes, closed, last, leftovers })
+}
+
+/// Reads the store, makes it durable, and prepares the WAL for the next revision. Writes nothing until all checks have
+/// passed. `used_before` says that the directory is known to have held a store.
+pub(crate) fn recover(
+    disk: &Arc<dyn Disk>,
+    cipher: &Cipher,
+    options: &Options,
+    used_before: bool,
+) -> Result<Recovered, StoreError> {
+    let Checked { index, report, snapshot_bytes, closed, last, leftovers } =
+        read(&**disk, cipher, used_before)?;
+    if let Some(TornTail { file, offset, what }) = &report.torn {
         tracing::warn!(file, offset, what, "truncating an incomplete write at the end of the WAL");
     }
-
     let active = match last {
         Some((first, segment)) => settle(&**disk, layout::segment(first), first, segment)?,
         None => ActiveSegment::create(&**disk, cipher.random(), FIRST_REVISION + 1)?,
     };
-    let mut leftovers = listing.temporary;
-    leftovers.extend(obsolete.into_iter().map(layout::segment));
-    leftovers.extend(listing.snapshots.into_iter().map(layout::snapshot));
     layout::remove(&**disk, &leftovers)?;
     layout::sync_directory(&**disk)?;
 
@@ -107,7 +127,6 @@ pub(crate) fn recover(
     let mut wal =
         Wal::new(Arc::clone(disk), random, closed, active, options.segment_bytes, options.preallocate_bytes);
     mark(&mut wal, index.revision())?;
-    let report = Recovery { revision: index.revision(), snapshot, replayed, torn };
     Ok(Recovered { index, wal, report, snapshot_bytes })
 }
 
@@ -125,13 +144,13 @@ pub(crate) fn mark(wal: &mut Wal, revision: Revision) -> Result<(), StoreError> 
 }
 
 /// Separates the segments that the snapshot covers, which a crash left behind.
-fn split_obsolete(segments: &mut Vec<Revision>, snapshot: Revision) -> Vec<Revision> {
+pub(crate) fn split_obsolete(segments: &mut Vec<Revision>, snapshot: Revision) -> Vec<Revision> {
     let needed = segments.iter().rposition(|first| *first <= snapshot + 1).unwrap_or(0);
     segments.drain(..needed).collect()
 }
 
 /// The WAL must continue the snapshot without a gap.
-fn check_beginning(
+pub(crate) fn check_beginning(
     disk: &dyn Disk,
     segments: &[Revision],
     snapshot: Option<Revision>,
@@ -277,8 +296,7 @@ impl Replay<'_> {
             return Err(match &self.torn {
                 Some(TornTail { offset, what, .. }) => {
                     let what = format!(
-                        "{what}, so acknowledged writes after revision {found} up to {expected} are lost (to accept \
-                         that, delete the file WATERMARK)"
+                        "{what}, so acknowledged writes after revision {found} up to {expected} are lost"
                     );
                     StoreError::corrupt(file, *offset, what)
                 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::api::Item;
 use crate::cipher::Cipher;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
@@ -39,7 +40,7 @@ pub(crate) fn write(
     cipher: &Cipher,
     revision: Revision,
     cancelled: &AtomicBool,
-    next_page: impl Fn(Option<&str>) -> Result<Page, StoreError>,
+    next_page: &mut dyn FnMut(Option<&str>) -> Result<Page, StoreError>,
 ) -> Result<u64, SnapshotFailure> {
     let name = layout::snapshot(revision);
     let temporary = layout::temporary(&name);
@@ -93,7 +94,7 @@ impl<'a> Writer<'a> {
     fn write(
         mut self,
         cancelled: &AtomicBool,
-        next_page: impl Fn(Option<&str>) -> Result<Page, StoreError>,
+        next_page: &mut dyn FnMut(Option<&str>) -> Result<Page, StoreError>,
     ) -> Result<Self, SnapshotFailure> {
         let mut after: Option<Arc<str>> = None;
         loop {
@@ -142,41 +143,57 @@ impl<'a> Writer<'a> {
 pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Result<(Index, u64), StoreError> {
     let name = layout::snapshot(revision);
     let path = disk.describe(&name);
-    let unreadable = |error| StoreError::io(format!("reading snapshot {path}"), error);
-    let file = disk.open(&name).map_err(unreadable)?;
-    let length = file.len().map_err(unreadable)?;
-    let mut reader = Blocks { file, path: &path, length, at: 0 };
+    let file = disk.open(&name).map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
+    let mut items = Vec::new();
+    let length = scan(file, &path, cipher, revision, &mut |item| {
+        items.push(item);
+        Ok(())
+    })?;
+    Ok((Index::restore(revision, items), length))
+}
+
+/// Passes each item of a snapshot to `visit`. Returns the size of the file.
+pub(crate) fn scan(
+    file: Box<dyn DiskFile>,
+    path: &str,
+    cipher: &Cipher,
+    revision: Revision,
+    visit: &mut dyn FnMut(Item) -> Result<(), StoreError>,
+) -> Result<u64, StoreError> {
+    let length = file.len().map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
+    let mut reader = Blocks { file, path, length, at: 0 };
     let sector = reader.sector()?;
     let header = FileHeader::decode(&sector, FileKind::Snapshot, revision)
-        .map_err(|what| StoreError::corrupt(&path, 0, what))?;
+        .map_err(|what| StoreError::corrupt(path, 0, what))?;
     reader.at = SECTOR as u64;
-    let mut items = Vec::new();
+    let mut items = 0_u64;
     for number in 0.. {
         let at = reader.at;
         let block = reader.block(header.salt)?;
         let frame = match frame::read(&block, 0, header.salt) {
             Read::Frame(frame) if frame.first == number => frame,
             Read::Frame(_) => {
-                return Err(StoreError::corrupt(&path, at, "a block is missing before this one"));
+                return Err(StoreError::corrupt(path, at, "a block is missing before this one"));
             }
-            Read::End => return Err(StoreError::corrupt(&path, at, "a block is missing")),
-            Read::Bad(what) => return Err(StoreError::corrupt(&path, at, what)),
+            Read::End => return Err(StoreError::corrupt(path, at, "a block is missing")),
+            Read::Bad(what) => return Err(StoreError::corrupt(path, at, what)),
         };
         if frame.count == 0 {
-            if frame.payload != (items.len() as u64).to_le_bytes() {
+            if frame.payload != items.to_le_bytes() {
                 return Err(StoreError::corrupt(
-                    &path,
+                    path,
                     at,
                     "the snapshot's key count does not match its contents",
                 ));
             }
-            return Ok((Index::restore(revision, items), length));
+            return Ok(length);
         }
         let mut entries = Reader::new(frame.payload, cipher);
         for _ in 0..frame.count {
-            items.push(entries.item().map_err(|error| decode_failed(error, &path, at))?);
+            visit(entries.item().map_err(|error| decode_failed(error, path, at))?)?;
+            items += 1;
         }
-        entries.finish().map_err(|error| decode_failed(error, &path, at))?;
+        entries.finish().map_err(|error| decode_failed(error, path, at))?;
     }
     unreachable!("the loop only ends by returning")
 }

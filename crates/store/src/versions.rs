@@ -45,6 +45,14 @@ impl Versions {
         self.0.push_back((revision, value.map_or(StoredValue::Nothing, StoredValue::Whole)));
     }
 
+    /// The length of the newest value, unless the key is deleted.
+    pub(crate) fn current_len(&self) -> Option<usize> {
+        match self.0.back() {
+            Some((_, StoredValue::Whole(value))) => Some(value.len()),
+            _ => None,
+        }
+    }
+
     fn position(&self, at: Revision) -> Option<usize> {
         self.0.partition_point(|(revision, _)| *revision <= at).checked_sub(1)
     }

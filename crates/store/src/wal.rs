@@ -189,6 +189,11 @@ impl Wal {
                 return Ok(());
             }
         };
+        self.switch_to(active);
+        Ok(())
+    }
+
+    fn switch_to(&mut self, active: ActiveSegment) {
         let mut old = std::mem::replace(&mut self.active, active);
         self.rotate_at = self.segment_bytes;
         // Not synced: whether the zeros at the end are there or not after a crash makes no difference.
@@ -196,7 +201,20 @@ impl Wal {
             tracing::debug!(%error, segment = old.name, "failed to release preallocated WAL space");
         }
         self.closed.push_back(ClosedSegment { first: old.first, bytes: old.end });
+    }
+
+    /// Closes the active segment, so that a snapshot of the revision before `next` makes the whole WAL obsolete.
+    pub(crate) fn close_segment(&mut self, next: Revision) -> Result<(), StoreError> {
+        if self.active.first < next {
+            let active = ActiveSegment::create(&*self.disk, &self.random, next)?;
+            self.switch_to(active);
+        }
         Ok(())
+    }
+
+    /// The bytes of all segments.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.closed.iter().map(|segment| segment.bytes).sum::<u64>() + self.active.end
     }
 
     /// The WAL bytes that a snapshot at this revision would make obsolete.

@@ -8,27 +8,33 @@ use std::thread::JoinHandle;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::{Op, Outcome, Txn};
+use crate::api::{Outcome, Txn};
 use crate::cipher::Cipher;
 use crate::cursor::Shared;
 use crate::disk::{Disk, DiskLock};
 use crate::error::StoreError;
 use crate::frame::FrameBuffer;
-use crate::group::Group;
+use crate::group::{self, Group};
+use crate::index::Usage;
+use crate::limits::{Admission, Limits};
 use crate::options::Options;
 use crate::recovery;
 use crate::retention::RevisionSamples;
 use crate::revision::Revision;
 use crate::snapshot::{self, SnapshotFailure};
+use crate::space::{Size, SpaceReport, SpaceTracker};
 use crate::wal::Wal;
 
 /// The most keys that a snapshot scans while the lock is held once.
 const SNAPSHOT_SCAN_KEYS: usize = 1024;
 
+/// Rare work for the writer, between two groups.
+pub(crate) type Task = Box<dyn FnOnce(&mut Writer) -> Result<(), StoreError> + Send>;
+
 /// A request to the writer's thread.
 pub(crate) enum WriterRequest {
     Commit(Txn, oneshot::Sender<Result<Outcome, StoreError>>),
-    Compact(Revision, oneshot::Sender<Result<(), StoreError>>),
+    Run(Task, oneshot::Sender<Result<(), StoreError>>),
     SnapshotEnded,
 }
 
@@ -49,6 +55,7 @@ pub(crate) struct Writer {
     running: Option<RunningSnapshot>,
     /// Where a snapshot's thread reports completion. Without it, snapshots are written inline.
     reports: Option<mpsc::WeakSender<WriterRequest>>,
+    space: Option<SpaceTracker>,
     /// Dropped last, when all files are closed.
     _lock: Box<dyn DiskLock>,
 }
@@ -85,6 +92,7 @@ impl Writer {
             next_try: 0,
             running: None,
             reports: None,
+            space: None,
             _lock: lock,
         }
     }
@@ -101,21 +109,106 @@ impl Writer {
         self.reports = Some(reports);
     }
 
+    /// Applies the limits from now on.
+    pub(crate) fn set_limits(&mut self, limits: Limits, report: Arc<SpaceReport>) {
+        let retention = &mut self.options.retention;
+        retention.max_bytes = retention.max_bytes.min(limits.history_bytes);
+        let (disk, random) = (self.disk.clone(), self.options.random.clone());
+        self.space = Some(SpaceTracker::new(limits, disk, random, report));
+        self.commit(Vec::new());
+    }
+
+    fn size(&self) -> Size {
+        Size { usage: self.shared.read().usage(), files: self.wal.bytes() + self.last_snapshot_bytes }
+    }
+
     /// Commits a group of transactions, with one result each. Every success is durable.
     pub(crate) fn commit(&mut self, group: Vec<Txn>) -> Vec<Result<Outcome, StoreError>> {
+        let Some(mut space) = self.space.take() else { return self.commit_within(group, None, None) };
+        let admission = self.make_space(&mut space, &group);
+        let results = self.commit_within(group, admission, Some(&mut space));
+        space.publish(self.size());
+        self.space = Some(space);
+        results
+    }
+
+    /// Compacts if the disk is filling up, and returns the admission for a group.
+    fn make_space(&mut self, space: &mut SpaceTracker, group: &[Txn]) -> Option<Admission> {
+        if self.stopped.is_some() {
+            return None;
+        }
+        let incoming = Usage {
+            keys: group.iter().map(|txn| txn.ops.len() as u64).sum(),
+            bytes: group.iter().map(|txn| group::size(txn) as u64).sum(),
+        };
+        let (now, mut size) = ((self.options.clock)(), self.size());
+        let mut is_due = space.begin_compaction(size, incoming.bytes, now);
+        // A partial snapshot may be what fills the disk.
+        if space.is_short(size, incoming.bytes) && self.cancel_snapshot() {
+            size = self.size();
+            is_due = space.begin_compaction(size, incoming.bytes, now);
+        }
+        if is_due {
+            let compacted =
+                self.checkpoint().inspect_err(|error| tracing::warn!(%error, "failed to compact the WAL"));
+            space.end_compaction(compacted.is_ok(), now);
+            size = self.size();
+        }
+        space.refill(now);
+        space.admission(size, incoming)
+    }
+
+    /// Replaces the whole WAL by a snapshot of the current revision, while writes wait. The history in memory stays.
+    pub(crate) fn checkpoint(&mut self) -> Result<(), StoreError> {
+        self.cancel_snapshot();
+        if let Some(stopped) = &self.stopped {
+            return Err(stopped.clone());
+        }
+        let revision = self.shared.read().revision();
+        let done = self.wal.close_segment(revision + 1).and_then(|()| {
+            let written =
+                write_snapshot(&*self.disk, &self.cipher, &self.shared, revision, &AtomicBool::new(false));
+            self.reclaim(revision, written)
+        });
+        done.map_err(|error| if matches!(error, StoreError::Stopped(_)) { self.failed(error) } else { error })
+    }
+
+    fn commit_within(
+        &mut self,
+        group: Vec<Txn>,
+        admission: Option<Admission>,
+        mut space: Option<&mut SpaceTracker>,
+    ) -> Vec<Result<Outcome, StoreError>> {
         let number = group.len();
         if let Some(stopped) = &self.stopped {
             return vec![Err(stopped.clone()); number];
         }
-        let (first, effects, answers) = self.decide(group);
+        self.frame.clear();
+        let index = self.shared.read();
+        let (first, mut decided) = (index.revision() + 1, Group::new(&index, &self.cipher));
+        decided.admission = admission;
+        let answers = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
+        if let Some((space, admission)) = space.as_mut().zip(decided.admission.as_ref()) {
+            space.admitted(admission);
+        }
+        let effects = decided.into_effects();
+        drop(index);
         if effects.is_empty() {
             return answers;
         }
         let count = u32::try_from(effects.len()).expect("groups are small");
+        let is_full = |appended: &Result<(), StoreError>| matches!(appended, Err(StoreError::DiskFull(_)));
         let mut appended = self.wal.append(&mut self.frame, first, count);
         // Writes take priority over a snapshot for disk space.
-        if matches!(appended, Err(StoreError::DiskFull(_))) && self.cancel_snapshot() {
+        if is_full(&appended) && self.cancel_snapshot() {
             appended = self.wal.append(&mut self.frame, first, count);
+        }
+        if let Some(space) = space {
+            let bytes = self.frame.payload_len() as u64;
+            if is_full(&appended) && space.release_for(&effects, bytes) {
+                appended = self.wal.append(&mut self.frame, first, count);
+            }
+            space.written(bytes, !is_full(&appended));
         }
         match appended {
             Ok(()) => {
@@ -130,14 +223,6 @@ impl Writer {
                 vec![Err(error); number]
             }
         }
-    }
-
-    fn decide(&mut self, group: Vec<Txn>) -> (Revision, Vec<Vec<Op>>, Vec<Result<Outcome, StoreError>>) {
-        self.frame.clear();
-        let index = self.shared.read();
-        let mut decided = Group::new(&index, &self.cipher);
-        let answers = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
-        (index.revision() + 1, decided.into_effects(), answers)
     }
 
     /// Records an error. Any but a full disk stops all writes.
@@ -197,11 +282,7 @@ impl Writer {
         let work = {
             let (disk, cipher, shared) = (self.disk.clone(), self.cipher.clone(), self.shared.clone());
             let cancelled = cancelled.clone();
-            move || {
-                snapshot::write(&*disk, &cipher, revision, &cancelled, |after| {
-                    Ok(shared.read().page("", after, revision, usize::MAX, SNAPSHOT_SCAN_KEYS))
-                })
-            }
+            move || write_snapshot(&*disk, &cipher, &shared, revision, &cancelled)
         };
         let Some(reports) = self.reports.clone() else {
             let result = work();
@@ -257,8 +338,13 @@ impl Writer {
         true
     }
 
-    fn end_snapshot(&mut self, revision: Revision, result: Result<u64, SnapshotFailure>) {
-        let reclaimed = match result {
+    /// Removes the files that a snapshot replaces, if it was written.
+    fn reclaim(
+        &mut self,
+        revision: Revision,
+        result: Result<u64, SnapshotFailure>,
+    ) -> Result<(), StoreError> {
+        match result {
             Ok(bytes) => {
                 tracing::debug!(revision, bytes, "wrote a snapshot");
                 let old = self.last_snapshot.replace(revision);
@@ -272,8 +358,11 @@ impl Writer {
                     self.wal.reclaimable(revision) + (self.options.snapshot_after_bytes / 4).max(1);
                 Err(error)
             }
-        };
-        match reclaimed {
+        }
+    }
+
+    fn end_snapshot(&mut self, revision: Revision, result: Result<u64, SnapshotFailure>) {
+        match self.reclaim(revision, result) {
             Ok(()) => {}
             Err(error @ StoreError::Stopped(_)) => {
                 self.failed(error);
@@ -299,6 +388,18 @@ impl Writer {
         }
         self.shared.close();
     }
+}
+
+fn write_snapshot(
+    disk: &dyn Disk,
+    cipher: &Cipher,
+    shared: &Shared,
+    revision: Revision,
+    cancelled: &AtomicBool,
+) -> Result<u64, SnapshotFailure> {
+    snapshot::write(disk, cipher, revision, cancelled, &mut |after| {
+        Ok(shared.read().page("", after, revision, usize::MAX, SNAPSHOT_SCAN_KEYS))
+    })
 }
 
 fn joined(thread: JoinHandle<Result<u64, SnapshotFailure>>) -> Result<u64, SnapshotFailure> {

@@ -11,8 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::api::{Outcome, Txn};
 use crate::error::StoreError;
 use crate::group;
-use crate::revision::Revision;
-use crate::writer::{Writer, WriterRequest};
+use crate::writer::{Task, Writer, WriterRequest};
 
 /// The queue's capacity. Further callers wait.
 const QUEUE_CAPACITY: usize = 1024;
@@ -42,8 +41,8 @@ impl WriterThread {
         self.request(|reply| WriterRequest::Commit(txn, reply)).await
     }
 
-    pub(crate) async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
-        self.request(|reply| WriterRequest::Compact(revision, reply)).await
+    pub(crate) async fn run(&self, task: Task) -> Result<(), StoreError> {
+        self.request(|reply| WriterRequest::Run(task, reply)).await
     }
 
     async fn request<T>(
@@ -72,9 +71,9 @@ fn run(mut writer: Writer, mut queue: mpsc::Receiver<WriterRequest>) {
         while let Some(message) = next {
             match message {
                 WriterRequest::Commit(txn, reply) => group.add(txn, reply),
-                WriterRequest::Compact(revision, reply) => {
+                WriterRequest::Run(task, reply) => {
                     group.commit(&mut writer);
-                    replied(reply.send(writer.compact(revision)));
+                    replied(reply.send(task(&mut writer)));
                 }
                 WriterRequest::SnapshotEnded => {
                     group.commit(&mut writer);

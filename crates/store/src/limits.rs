@@ -1,0 +1,181 @@
+//! The quota and the disk budget of a store, and which transactions they refuse.
+//!
+//! A store that is at a limit must be able to shrink, so deletions and updates that add nothing always pass the quota.
+
+use std::sync::Arc;
+
+use instrumentation::{API_SERVER, Gauge};
+
+use crate::api::{Item, Op, Space};
+use crate::error::StoreError;
+use crate::index::Usage;
+
+/// What a key costs in memory besides its name and value, in the store and in its readers' caches.
+const KEY_OVERHEAD: u64 = 1024;
+/// The most that an update may add and still count as small, such as a status or a deletion timestamp.
+const SMALL_GROWTH: u64 = 4096;
+
+static USED_BYTES: Gauge<0> = Gauge::new(
+    &API_SERVER,
+    "skiff_store_used_bytes",
+    "[ALPHA] Bytes that count against the store's quota.",
+    &[],
+);
+static QUOTA_BYTES: Gauge<0> =
+    Gauge::new(&API_SERVER, "skiff_store_quota_bytes", "[ALPHA] The store's quota in bytes.", &[]);
+
+/// Limits on the size of the embedded store. See [`EmbeddedStore::set_limits`](crate::EmbeddedStore::set_limits).
+#[derive(Clone)]
+pub struct Limits {
+    /// The most bytes of keys and current values, counting 1 KiB extra per key.
+    pub quota_bytes: u64,
+    /// The most bytes of history, if that is less than [`Retention`](crate::Retention) allows.
+    pub history_bytes: u64,
+    /// The disk space that is set aside for deletions and compaction.
+    pub reserve_bytes: u64,
+    /// The free bytes of the disk, if they are known.
+    pub available: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+    /// Whether a value is marked for deletion. Writing it is part of deleting its key. Only called near a limit.
+    pub is_terminating: fn(&[u8]) -> bool,
+}
+
+/// The bytes that count against the quota.
+pub(crate) fn charge(usage: Usage) -> u64 {
+    usage.bytes + usage.keys * KEY_OVERHEAD
+}
+
+fn charge_of(key: &str, value: &[u8]) -> u64 {
+    charge(Usage { keys: 1, bytes: (key.len() + value.len()) as u64 })
+}
+
+/// Whether a transaction deletes a key or only writes values that are marked for deletion.
+pub(crate) fn is_deletion(ops: &[Op], is_terminating: fn(&[u8]) -> bool) -> bool {
+    ops.iter().any(|op| matches!(op, Op::Delete(_)))
+        || ops.iter().all(|op| matches!(op, Op::Put(_, value) if is_terminating(value)))
+}
+
+/// Bytes in MiB, for messages.
+pub(crate) fn mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+/// The reason of a refusal at the quota.
+fn quota_message(used: u64, quota: u64) -> String {
+    format!(
+        "objects use {} of the store's quota of {}; delete some, or raise --store-quota",
+        mib(used),
+        mib(quota)
+    )
+}
+
+/// A quota and its state.
+#[derive(Debug)]
+pub(crate) struct Quota {
+    bytes: u64,
+    /// Set from the size when the quota first matters, which may exceed the quota.
+    ceiling: Option<u64>,
+    /// The store counts as full until this much fits again.
+    refused: u64,
+    is_near: bool,
+}
+
+impl Quota {
+    pub(crate) fn new(bytes: u64) -> Quota {
+        QUOTA_BYTES.with([]).set(bytes as f64);
+        Quota { bytes, ceiling: None, refused: 0, is_near: false }
+    }
+
+    pub(crate) fn fits(&self, used: u64) -> bool {
+        used <= self.bytes
+    }
+
+    /// An admission without limits on the disk.
+    pub(crate) fn admission(&mut self, used: u64, is_terminating: fn(&[u8]) -> bool) -> Admission {
+        Admission {
+            used,
+            quota: self.bytes,
+            ceiling: *self.ceiling.get_or_insert(self.bytes.max(used).saturating_add(self.bytes / 16)),
+            disk_budget: u64::MAX,
+            deletions_only: false,
+            disk_message: String::new(),
+            is_terminating,
+            refused_by_quota: None,
+            refused_by_disk: None,
+        }
+    }
+
+    /// Records what an admission refused.
+    pub(crate) fn admitted(&mut self, admission: &Admission) {
+        self.refused = admission.refused_by_quota.unwrap_or(self.refused);
+    }
+
+    /// The space at this size. The warning starts at 80 % and ends at 75 %, so that it does not flap.
+    pub(crate) fn assess(&mut self, used: u64) -> Space {
+        USED_BYTES.with([]).set(used as f64);
+        self.is_near = used >= self.bytes / 100 * if self.is_near { 75 } else { 80 };
+        if self.is_near && !self.fits(used + self.refused) {
+            return Space::Exhausted(quota_message(used, self.bytes));
+        }
+        self.refused = 0;
+        if self.is_near { Space::Low(quota_message(used, self.bytes)) } else { Space::Ample }
+    }
+}
+
+/// Admits the transactions of one group.
+#[derive(Clone, Debug)]
+pub(crate) struct Admission {
+    pub(crate) used: u64,
+    pub(crate) quota: u64,
+    /// Small updates may exceed the quota up to here, so that the cluster keeps running.
+    pub(crate) ceiling: u64,
+    /// How much the data may grow and still leave the disk space to compact it.
+    pub(crate) disk_budget: u64,
+    /// The disk has no space except the reserve.
+    pub(crate) deletions_only: bool,
+    /// The reason of a refusal for disk space.
+    pub(crate) disk_message: String,
+    pub(crate) is_terminating: fn(&[u8]) -> bool,
+    /// The growth that the quota last refused.
+    pub(crate) refused_by_quota: Option<u64>,
+    /// The growth that the disk last refused.
+    pub(crate) refused_by_disk: Option<u64>,
+}
+
+impl Admission {
+    /// Admits a transaction and charges it. `current` returns a key's value before it.
+    pub(crate) fn admit(
+        &mut self,
+        ops: &[Op],
+        current: &dyn Fn(&str) -> Option<Item>,
+    ) -> Result<(), StoreError> {
+        let (mut added, mut removed, mut creates, mut marks) = (0, 0, false, false);
+        for op in ops {
+            let old = current(op.key());
+            removed += old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
+            if let Op::Put(key, value) = op {
+                added += charge_of(key, value);
+                creates |= old.is_none();
+                marks |=
+                    old.is_some_and(|old| (self.is_terminating)(value) && !(self.is_terminating)(&old.value));
+            }
+        }
+        let growth = added.saturating_sub(removed);
+        let is_small = growth == 0 || (!creates && growth <= SMALL_GROWTH);
+        let fits_disk = match self.deletions_only {
+            true => is_small && is_deletion(ops, self.is_terminating),
+            false => is_small || growth <= self.disk_budget,
+        };
+        if !fits_disk {
+            self.refused_by_disk = Some(growth);
+            return Err(StoreError::DiskFull(self.disk_message.clone()));
+        }
+        let limit = if is_small { self.ceiling } else { self.quota };
+        if growth > 0 && self.used + growth > limit && !(is_small && marks) {
+            self.refused_by_quota = Some(growth);
+            return Err(StoreError::QuotaExceeded(quota_message(self.used, self.quota)));
+        }
+        self.used = (self.used + added).saturating_sub(removed);
+        self.disk_budget = self.disk_budget.saturating_sub(growth);
+        Ok(())
+    }
+}

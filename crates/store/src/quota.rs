@@ -1,0 +1,201 @@
+//! A quota for a store that several servers share. etcd's own quota protects its disk, but not the memory of a server
+//! that caches every object.
+//!
+//! The size is learned from the watch of all keys that the server has anyway, so it lags by the writes in flight.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use futures::stream;
+
+use crate::api::{Batch, Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
+use crate::error::StoreError;
+use crate::group;
+use crate::index::Usage;
+use crate::limits::{self, Admission, Quota};
+use crate::revision::Revision;
+use crate::scan::{Scan, is_cluster_key};
+use crate::space::SpaceReport;
+
+const PAGE_KEYS: usize = 200;
+
+/// Wraps a store and refuses writes beyond a quota.
+pub struct QuotaStore {
+    store: Arc<dyn Store>,
+    is_terminating: fn(&[u8]) -> bool,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The bytes of each key and its value.
+    sizes: BTreeMap<Arc<str>, u64>,
+    bytes: u64,
+    /// The revision that `sizes` describes.
+    revision: Revision,
+    quota: Option<Quota>,
+    report: SpaceReport,
+}
+
+impl State {
+    fn used(&self) -> u64 {
+        limits::charge(Usage { keys: self.sizes.len() as u64, bytes: self.bytes })
+    }
+
+    fn set(&mut self, key: &Arc<str>, value: Option<&[u8]>) {
+        let size = value.map(|value| (key.len() + value.len()) as u64);
+        let old = match size {
+            Some(size) => self.sizes.insert(key.clone(), size),
+            None => self.sizes.remove(key),
+        };
+        self.bytes = self.bytes + size.unwrap_or(0) - old.unwrap_or(0);
+    }
+
+    fn apply(&mut self, batch: &Batch) {
+        let known = self.revision;
+        for event in batch.events.iter().filter(|event| event.revision > known && is_cluster_key(&event.key))
+        {
+            self.set(&event.key, event.value.as_deref());
+        }
+        self.revision = known.max(batch.revision);
+        self.publish();
+    }
+
+    fn publish(&mut self) {
+        let used = self.used();
+        if let Some(quota) = &mut self.quota {
+            self.report.set(quota.assess(used), false);
+        }
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl QuotaStore {
+    /// Wraps a store. See [`Limits`](crate::Limits) for `is_terminating`.
+    pub fn new(store: Arc<dyn Store>, is_terminating: fn(&[u8]) -> bool) -> QuotaStore {
+        QuotaStore { store, is_terminating, state: Arc::default() }
+    }
+
+    /// Enforces a quota from now on. The data may already exceed it.
+    pub fn enforce(&self, quota_bytes: u64) {
+        let mut state = lock(&self.state);
+        state.quota = Some(Quota::new(quota_bytes));
+        state.publish();
+    }
+
+    /// The admission for a transaction, or `None` if it certainly fits.
+    fn admission(&self, txn: &Txn) -> Option<Admission> {
+        let most = limits::charge(Usage { keys: txn.ops.len() as u64, bytes: group::size(txn) as u64 });
+        let mut state = lock(&self.state);
+        let used = Some(state.used()).filter(|_| state.revision > 0)?;
+        state
+            .quota
+            .as_mut()
+            .filter(|quota| !quota.fits(used + most))?
+            .admission(used, self.is_terminating)
+            .into()
+    }
+
+    async fn admit(&self, txn: &Txn, mut admission: Admission) -> Result<(), StoreError> {
+        let mut current: Vec<Item> = Vec::new();
+        for op in &txn.ops {
+            current.extend(self.store.get(op.key()).await?);
+        }
+        let current = |key: &str| current.iter().find(|item| &*item.key == key).cloned();
+        // The store reports a conflict, which the caller handles better than a refusal.
+        let conflicts =
+            txn.compares.iter().any(|(key, compare)| *compare == Compare::Absent && current(key).is_some());
+        if conflicts || txn.ops.iter().all(|op| !is_cluster_key(op.key())) {
+            return Ok(());
+        }
+        let admitted = admission.admit(&txn.ops, &current);
+        let mut state = lock(&self.state);
+        state.quota.iter_mut().for_each(|quota| quota.admitted(&admission));
+        state.publish();
+        admitted
+    }
+
+    async fn measure(&self, revision: Revision) -> Result<(), StoreError> {
+        let (mut scan, mut measured) = (Scan::new(&*self.store, revision, PAGE_KEYS), State::default());
+        while let Some(items) = scan.next_page().await? {
+            items.iter().for_each(|item| measured.set(&item.key, Some(&item.value)));
+        }
+        let mut state = lock(&self.state);
+        if revision > state.revision {
+            (state.sizes, state.bytes, state.revision) = (measured.sizes, measured.bytes, revision);
+            state.publish();
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Store for QuotaStore {
+    async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
+        self.store.get(key).await
+    }
+
+    async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
+        self.store.list(prefix, options).await
+    }
+
+    async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
+        if let Some(admission) = self.admission(&txn) {
+            self.admit(&txn, admission).await?;
+        }
+        self.store.commit(txn).await
+    }
+
+    async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+        if prefix != "/" {
+            return self.store.watch(prefix, after).await;
+        }
+        let known = lock(&self.state).revision;
+        if after > known {
+            self.measure(after).await?;
+        }
+        let following = (self.store.watch(prefix, after).await?, self.state.clone());
+        Ok(Watch::new(stream::unfold(following, |(mut watch, state)| async move {
+            let next = watch.next_batch().await?;
+            if let Ok(batch) = &next {
+                lock(&state).apply(batch);
+            }
+            Some((next, (watch, state)))
+        })))
+    }
+
+    async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
+        self.store.compact(revision).await
+    }
+
+    fn current_revision(&self) -> Revision {
+        self.store.current_revision()
+    }
+
+    async fn newest_revision(&self) -> Result<Revision, StoreError> {
+        self.store.newest_revision().await
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        self.store.check().await
+    }
+
+    async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
+        self.store.is_stale(key).await
+    }
+
+    fn encryption_health(&self) -> Option<Result<(), String>> {
+        self.store.encryption_health()
+    }
+
+    fn space(&self) -> Space {
+        match self.store.space() {
+            Space::Ample => lock(&self.state).report.space(),
+            other => other,
+        }
+    }
+}

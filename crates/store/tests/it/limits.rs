@@ -1,0 +1,177 @@
+//! The quota and a disk that fills up: what is refused, that deletes and compaction still work, and what is reported.
+
+use std::sync::Arc;
+
+use store::quota::QuotaStore;
+use store::simdisk::SimDisk;
+use store::{Compare, EmbeddedStore, Limits, Options, Outcome, Space, Store, StoreError, Txn};
+
+use crate::support::{all, open, put, run};
+
+const MIB: u64 = 1 << 20;
+
+fn is_terminating(value: &[u8]) -> bool {
+    value.ends_with(b"!")
+}
+
+/// A store on a disk of this capacity.
+async fn limited(disk: &SimDisk, capacity: u64, quota_bytes: u64) -> EmbeddedStore {
+    disk.set_capacity(Some(capacity));
+    let store = open(disk, Options::simulated(1)).expect("opened");
+    let disk = disk.clone();
+    let available = Arc::new(move || Some(capacity.saturating_sub(disk.used())));
+    let limits = Limits { quota_bytes, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
+    store.set_limits(limits).await.expect("limited");
+    store
+}
+
+fn key(number: u64) -> String {
+    format!("/registry/{number}")
+}
+
+async fn delete(store: &dyn Store, number: u64) {
+    store.commit(Txn::new().delete(key(number))).await.expect("deletes always work");
+}
+
+/// Fills a store that has a quota of 1 MiB. `settle` waits until the store knows its size.
+async fn assert_quota(store: &dyn Store, mut settle: impl AsyncFnMut()) {
+    for number in 0..10 {
+        assert_eq!(matches!(store.space(), Space::Low(_)), number >= 9, "before {number}");
+        put(store, &key(number), vec![0; 100_000]).await.expect("below the quota");
+        settle().await;
+    }
+    let refused = put(store, &key(10), vec![0; 100_000]).await.expect_err("at the quota");
+    assert!(matches!(&refused, StoreError::QuotaExceeded(why) if why.contains("--store-quota")), "{refused}");
+    assert!(put(store, &key(0), vec![0; 200_000]).await.is_err(), "growing counts too");
+    assert!(matches!(store.space(), Space::Exhausted(_)));
+    assert_eq!(store.check().await, Ok(()), "the server stays in service");
+    let again = Txn::new().when(key(0), Compare::Absent).put(key(0), vec![0; 900_000]);
+    assert!(matches!(store.commit(again).await, Ok(Outcome::Conflict { .. })));
+
+    let mut size = 100_000;
+    while put(store, &key(1), vec![0; size + 4000]).await.is_ok() {
+        settle().await;
+        size += 4000;
+        assert!(size < 220_000, "small updates are bounded");
+    }
+    assert!(size > 160_000, "small updates may exceed the quota: {size}");
+    put(store, &key(1), vec![b'!'; size + 4000]).await.expect("a deletion can always begin");
+    settle().await;
+    for number in 0..4 {
+        delete(store, number).await;
+        settle().await;
+    }
+    assert_eq!(store.space(), Space::Ample);
+    put(store, &key(10), vec![0; 100_000]).await.expect("space again");
+}
+
+#[test]
+fn the_quota_warns_then_refuses_and_lets_deletes_through() {
+    run(async {
+        assert_quota(&limited(&SimDisk::new(1), 64 * MIB, MIB).await, async || ()).await;
+
+        let shared = Arc::new(open(&SimDisk::new(1), Options::simulated(1)).expect("opened"));
+        let store = QuotaStore::new(shared, is_terminating);
+        let mut watch = store.watch("/", 1).await.expect("watched");
+        store.enforce(MIB);
+        assert_quota(&store, async || drop(watch.next_batch().await)).await;
+    });
+}
+
+#[test]
+fn a_store_above_its_quota_opens_and_shrinks() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = limited(&disk, 64 * MIB, 8 * MIB).await;
+        for number in 0..4 {
+            put(&store, &key(number), vec![0; 900_000]).await.expect("put");
+        }
+        store.checkpoint().await.expect("rewritten");
+        let store = limited(&disk.kill(), 64 * MIB, MIB).await;
+        assert!(matches!(store.space(), Space::Exhausted(_)));
+        assert!(put(&store, "/new", "x").await.is_err());
+        put(&store, &key(0), vec![1; 900_100]).await.expect("a small update");
+        for number in 1..4 {
+            delete(&store, number).await;
+        }
+        put(&store, "/new", "x").await.expect("below the quota");
+    });
+}
+
+#[test]
+fn updates_of_one_object_never_fill_the_disk() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = limited(&disk, 8 * MIB, 64 * MIB).await;
+        for number in 0..100 {
+            put(&store, "/a", vec![number; 500_000]).await.expect("the WAL is compacted");
+        }
+        let store = open(&disk.lose_power(), Options::simulated(2)).expect("opened");
+        assert_eq!((all(&store).await[0].value[0], store.current_revision()), (99, 101));
+    });
+}
+
+#[test]
+fn a_disk_that_objects_have_filled_can_be_emptied() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = limited(&disk, 16 * MIB, 64 * MIB).await;
+        for _ in 0..3 {
+            let mut count = 0;
+            while put(&store, &key(count), vec![0; 200_000]).await.is_ok() {
+                count += 1;
+            }
+            assert!(count > 20, "only {count} objects fit");
+            assert!(matches!(store.check().await, Err(StoreError::DiskFull(_))));
+            for round in 0..40 {
+                put(&store, &key(0), vec![round; 200_000]).await.expect("updates go on");
+            }
+            for number in 0..count {
+                delete(&store, number).await;
+            }
+            assert_eq!((store.check().await, store.space()), (Ok(()), Space::Ample));
+        }
+    });
+}
+
+#[test]
+fn deletes_work_on_a_disk_that_other_files_have_filled() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = limited(&disk, 64 * MIB, 64 * MIB).await;
+        for number in 0..300 {
+            put(&store, &key(number), vec![0; 10_000]).await.expect("put");
+        }
+        store.checkpoint().await.expect("nothing is preallocated");
+        let (full, disk) = (disk.used(), disk.kill());
+        let store = limited(&disk, full, 64 * MIB).await;
+        assert!(matches!(store.check().await, Err(StoreError::DiskFull(_))));
+        assert!(matches!(put(&store, "/new", "x").await, Err(StoreError::DiskFull(_))));
+        put(&store, &key(0), vec![b'!'; 10_050]).await.expect("a deletion begins");
+        for number in 0..299 {
+            delete(&store, number).await;
+        }
+        assert!(disk.used() < full - MIB, "the deleted data has left the disk");
+        let store = open(&disk.lose_power(), Options::simulated(2)).expect("opened");
+        assert_eq!(all(&store).await.len(), 1);
+    });
+}
+
+#[test]
+fn a_power_loss_during_a_checkpoint_loses_nothing() {
+    for operations in 0..25 {
+        run(async {
+            let disk = SimDisk::new(operations);
+            let store = open(&disk, Options::simulated(1)).expect("opened");
+            put(&store, "/a", "old value").await.expect("put");
+            put(&store, "/a", "new value").await.expect("put");
+            disk.cut_power_after(operations);
+            let done = store.checkpoint().await;
+            let disk = disk.lose_power();
+            let has_old = |bytes: &Vec<u8>| bytes.windows(9).any(|window| window == b"old value");
+            assert!(done.is_err() || !disk.files().values().any(has_old), "after {operations}");
+            let store = open(&disk, Options::simulated(2)).expect("opened");
+            assert_eq!(all(&store).await[0].value, "new value");
+        });
+    }
+}

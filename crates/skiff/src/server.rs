@@ -112,7 +112,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
 
 /// Starts only the API server on its store: no listener, controllers or agent.
 pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
-    let plan = ServerConfig::of(flags)?;
+    let (plan, flags) = (ServerConfig::of(flags)?, &mut flags.clone());
+    flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.directory, "server")?).await?;
     Ok((server, datastore))
 }
@@ -120,7 +121,8 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
 /// Validates the flags as a start does.
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     flags.ha.check()?;
-    ServerConfig::of(flags).and_then(|_| addons_config(flags)).map(drop)
+    flags.datastore.clone().set_prefix(ServerConfig::of(flags)?.config.etcd_prefix.as_deref())?;
+    addons_config(flags).map(drop)
 }
 
 fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {

@@ -50,6 +50,7 @@ mod servers;
 mod services;
 mod settings;
 mod shared_network;
+mod sign_in;
 mod stock_flags;
 mod storage;
 mod streams;

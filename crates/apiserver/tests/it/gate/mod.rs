@@ -2,6 +2,7 @@
 
 mod aggregation;
 mod fairness;
+mod chains;
 mod grants;
 mod identities;
 mod join;

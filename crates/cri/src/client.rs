@@ -47,6 +47,18 @@ impl Client {
         }
     }
 
+    /// A unary call, recorded in the metrics.
+    async fn call<Q, A>(&self, path: &'static str, request: Q, timeout: Duration) -> Result<A, Error>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let started = tokio::time::Instant::now();
+        let result = self.connection.unary(path, request, timeout).await;
+        crate::metrics::record(path, started, result.is_err());
+        result
+    }
+
     /// The socket that this client talks to.
     #[must_use]
     pub fn socket(&self) -> &Path {
@@ -59,13 +71,8 @@ impl Client {
         request: StopContainerRequest,
     ) -> Result<StopContainerResponse, Error> {
         let grace = Duration::from_secs(u64::try_from(request.timeout).unwrap_or(0));
-        self.connection
-            .unary(
-                "/runtime.v1.RuntimeService/StopContainer",
-                request,
-                self.timeout(LIFECYCLE_TIMEOUT) + grace,
-            )
-            .await
+        let timeout = self.timeout(LIFECYCLE_TIMEOUT) + grace;
+        self.call("/runtime.v1.RuntimeService/StopContainer", request, timeout).await
     }
 
     /// containerd only: waits for a container's process to exit. The call's deadline is well after `grace`.
@@ -86,7 +93,7 @@ impl Client {
             // The runtime kills the command at its own deadline; this one is a fallback.
             Ok(seconds) => Duration::from_secs(seconds) + Duration::from_secs(10),
         };
-        self.connection.unary("/runtime.v1.RuntimeService/ExecSync", request, limit).await
+        self.call("/runtime.v1.RuntimeService/ExecSync", request, limit).await
     }
 
     /// Streams CRI container events. Before containerd 1.7 it is [`Error::Unimplemented`].
@@ -130,7 +137,7 @@ macro_rules! calls {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $question) -> Result<$answer, Error> {
-                    self.connection.unary($path, request, self.timeout($deadline)).await
+                    self.call($path, request, self.timeout($deadline)).await
                 }
             )*
         }
@@ -215,6 +222,8 @@ mod tests {
         let client = Client::new(Path::new("/nonexistent/skiff-test.sock"));
         let error = client.version(VersionRequest::default()).await.expect_err("nobody listens there");
         assert!(error.is_unavailable(), "{error:?}");
+        let metrics = instrumentation::KUBELET.page().text();
+        assert!(metrics.contains("kubelet_runtime_operations_errors_total{operation_type=\"version\"} 1\n"));
     }
 
     #[test]

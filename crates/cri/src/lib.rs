@@ -5,6 +5,7 @@
 
 mod client;
 pub mod messages;
+mod metrics;
 
 pub use client::{Client, IMAGE_PULL_LIMIT};
 pub use grpc::{Error, Streaming};

@@ -10,6 +10,7 @@ use retry::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use crate::metrics::{PLEG_LAST_SEEN, PLEG_RELIST_DURATION, PLEG_RELIST_INTERVAL};
 use crate::runtime::{Changed, POD_UID, Runtime};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
@@ -72,7 +73,7 @@ async fn connected(
     let _ends_with_us = stop.clone().drop_guard();
     let (mut events, mut ending) = (None, PendingExits::default());
     let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE_BACKOFF, Instant::now());
-    let mut settled = Instant::now();
+    let (mut settled, mut last_relist) = (Instant::now(), None);
     loop {
         if events.is_none() && Instant::now() >= subscribe_at {
             match runtime.changes(&context.tasks, stop.clone()).await {
@@ -85,9 +86,16 @@ async fn connected(
             // A container that exited just before the subscription has no event, and the lists may not show it yet.
             settled = Instant::now() + EXIT_TIMEOUT;
         }
-        if let Err(error) = relist(runtime, output, known).await {
+        let started = Instant::now();
+        if let Some(last) = last_relist.replace(started) {
+            PLEG_RELIST_INTERVAL.with([]).observe_duration(started - last);
+        }
+        let relisted = relist(runtime, output, known).await;
+        PLEG_RELIST_DURATION.with([]).observe_duration(started.elapsed());
+        if let Err(error) = relisted {
             return error;
         }
+        PLEG_LAST_SEEN.with([]).set(context.clock.now().as_second() as f64);
         if *output.health.borrow() != RuntimeHealth::Up {
             output.health.send_replace(RuntimeHealth::Up);
             output.workers.raise_all(Signal::RuntimeRecovered);

@@ -10,6 +10,8 @@ type Map = BTreeMap<String, String>;
 pub const CSI_PLUGIN: &str = "CSIPlugin";
 /// Capability: volumes are staged once per node, then published to each pod.
 pub const STAGE_UNSTAGE_VOLUME: i32 = 1;
+/// Capability: the driver reports the usage of volumes.
+pub const GET_VOLUME_STATS: i32 = 2;
 /// Capability: the driver distinguishes one writer on a node from several.
 pub const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 /// Capability: the driver applies `fsGroup` itself.
@@ -130,6 +132,37 @@ pub struct NodePublishVolumeRequest {
     pub secrets: Map,
     #[prost(btree_map = "string, string", tag = "8")]
     pub volume_context: Map,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NodeGetVolumeStatsRequest {
+    #[prost(string, tag = "1")]
+    pub volume_id: String,
+    #[prost(string, tag = "2")]
+    pub volume_path: String,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NodeGetVolumeStatsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub usage: Vec<VolumeUsage>,
+}
+
+/// The unit of a [`VolumeUsage`] in bytes.
+pub const UNIT_BYTES: i32 = 1;
+/// The unit of a [`VolumeUsage`] in inodes.
+pub const UNIT_INODES: i32 = 2;
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct VolumeUsage {
+    #[prost(int64, tag = "1")]
+    pub available: i64,
+    #[prost(int64, tag = "2")]
+    pub total: i64,
+    #[prost(int64, tag = "3")]
+    pub used: i64,
+    #[prost(int32, tag = "4")]
+    pub unit: i32,
 }
 
 /// The request of both `NodeUnpublishVolume` and `NodeUnstageVolume`.

@@ -5,6 +5,7 @@
 
 pub mod messages;
 pub(crate) mod registration;
+mod usage;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::events::EventRecorder;
 use crate::keyed_lock::KeyedLock;
+use crate::metrics::CSI_DURATION;
 use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
@@ -29,8 +31,14 @@ pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of volume operations, which may have to format a device.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The `volume_plugin` of a driver's volumes in metrics.
+pub(crate) fn plugin_name(driver: &str) -> String {
+    format!("kubernetes.io/csi:{driver}")
+}
+
 #[derive(Clone, Debug)]
 struct Driver {
+    name: String,
     connection: Connection,
     capabilities: BTreeSet<i32>,
     /// The driver sees the kubelet's files below upstream's root directory.
@@ -45,7 +53,22 @@ impl Driver {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        self.connection.unary(path, question, limit).await.map_err(|error: Error| error.to_string())
+        let started = tokio::time::Instant::now();
+        let result = self.connection.unary(path, question, limit).await;
+        self.record(path, result.as_ref().err(), started.elapsed());
+        result.map_err(|error| error.to_string())
+    }
+
+    fn record(&self, method: &str, error: Option<&Error>, elapsed: Duration) {
+        let code = match error {
+            None => "OK",
+            Some(Error::Unavailable(_)) => "Unavailable",
+            Some(Error::NotFound(_)) => "NotFound",
+            Some(Error::Unimplemented(_)) => "Unimplemented",
+            Some(Error::Deadline(_)) => "DeadlineExceeded",
+            Some(Error::Failed { code, .. }) => code,
+        };
+        CSI_DURATION.with([&self.name, code, method, "false"]).observe_duration(elapsed);
     }
 }
 

@@ -52,8 +52,13 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64,
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
     let socket = resolve_plugin_path(&csi.paths.data_dir, endpoint);
     let connection = Connection::new(socket.as_deref().unwrap_or(endpoint));
-    let mut driver =
-        Driver { connection, capabilities: BTreeSet::new(), sees_upstream: socket.is_some(), number: 0 };
+    let mut driver = Driver {
+        name: name.clone(),
+        connection,
+        capabilities: BTreeSet::new(),
+        sees_upstream: socket.is_some(),
+        number: 0,
+    };
     let capabilities: NodeGetCapabilitiesResponse =
         driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, INFO_TIMEOUT).await?;
     driver.capabilities = capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect();

@@ -48,9 +48,9 @@ pub(crate) struct CsiVolume {
 /// The on-disk record from which a volume can be unpublished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct VolumeRecord {
-    driver_name: String,
-    volume_handle: String,
+pub(super) struct VolumeRecord {
+    pub driver_name: String,
+    pub volume_handle: String,
     /// An inline volume, which lives as long as its pod.
     ephemeral: bool,
 }
@@ -299,6 +299,19 @@ impl CsiManager {
         Ok(Some(self.mounts.under(path)?.iter().any(|at| at == path)))
     }
 
+    /// The record of the CSI volume whose mount point is `path`.
+    pub(super) fn record_at(&self, path: &Path) -> Option<VolumeRecord> {
+        if !path.starts_with(self.paths.pods_dir()) || !path.ends_with(MOUNT_DIR) {
+            return None;
+        }
+        serde_json::from_slice(&std::fs::read(path.with_file_name(RECORD_FILE)).ok()?).ok()
+    }
+
+    /// The driver of the CSI volume whose mount point is `path`.
+    pub fn driver_at(&self, path: &Path) -> Option<String> {
+        self.record_at(path).map(|record| record.driver_name)
+    }
+
     /// Unpublishes the pod's volumes, and unstages those that no other pod uses. Its containers must have stopped.
     pub async fn unpublish_all(&self, uid: &str) -> Result<(), String> {
         let text = |error: io::Error| error.to_string();
@@ -431,6 +444,7 @@ mod tests {
     #[tokio::test]
     async fn access_modes_and_fs_group_follow_driver_capabilities() {
         let driver = |capabilities: &[i32]| Driver {
+            name: String::new(),
             connection: grpc::Connection::new(Path::new("/nobody")),
             capabilities: capabilities.iter().copied().collect(),
             sees_upstream: false,

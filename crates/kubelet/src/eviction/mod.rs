@@ -53,7 +53,12 @@ impl EvictionCounts {
     pub fn write(&self, page: &mut Page) {
         let help = "[ALPHA] Cumulative number of pod evictions by eviction signal";
         let family = page.family("kubelet_evictions", Kind::Counter, help);
-        for (signal, count) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Without an earlier zero, `rate` would miss the first eviction.
+        for signal in Signal::ALL {
+            counts.entry(signal.name()).or_default();
+        }
+        for (signal, count) in &*counts {
             family.add(&[("eviction_signal", signal)], *count as f64, None);
         }
     }

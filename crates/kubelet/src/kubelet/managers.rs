@@ -113,10 +113,12 @@ impl Kubelet {
             image_mounts: KeyedLock::default(),
             csi: self.csi.clone(),
             projector: projector.clone(),
+            states: Default::default(),
         });
         let names = node.cluster.groups.clone();
         let cgroups = Arc::new(CgroupManager {
             cgroups,
+            known: Default::default(),
             names,
             cpu_cfs_quota: config.cpu_cfs_quota,
             pids: config.pod_pids_limit,

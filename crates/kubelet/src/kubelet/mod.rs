@@ -111,6 +111,7 @@ type Bound =
 impl Kubelet {
     async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {
         let Self { context, config, runtime, workers, .. } = &self;
+        crate::metrics::create_series();
         let addresses = match config.node_ips.as_slice() {
             [] => vec![host::system::primary_address()],
             given => given.to_vec(),
@@ -129,9 +130,9 @@ impl Kubelet {
         let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
         let machine = host::system::machine().map_err(Error::file("/proc"))?;
         let cgroups = (hierarchy.clone(), self.groups.clone());
+        let sources = (runtime.clone(), self.csi.clone());
         let stats =
-            Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), runtime.clone());
-        let stats = Arc::new(stats);
+            Arc::new(Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), sources));
         let pressure = self.start_eviction(&stats, &pods, &machine);
         let ending = self.start_shutdown_manager();
         self.start_plugins();

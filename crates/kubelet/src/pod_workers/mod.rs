@@ -7,6 +7,7 @@ mod resize;
 mod sync_loop;
 #[cfg(test)]
 mod tests;
+mod timings;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use self::operations::Operations;
+use self::timings::PodTimings;
 use crate::allocation::AllocationManager;
 use crate::devices::{self, DeviceManager};
 use crate::dra::DraManager;
@@ -83,6 +85,7 @@ struct PodWorker {
     signals: Arc<Signals>,
     observed: watch::Sender<Arc<RuntimePod>>,
     ops: Operations,
+    timings: PodTimings,
     probing: PodProbers,
     report: PodStatusWriter,
     /// Containers whose BackOff event was recorded.
@@ -124,6 +127,7 @@ impl PodWorker {
             signals: signals.clone(),
             observed,
             ops: Operations::default(),
+            timings: PodTimings::new(),
             probing,
             report: PodStatusWriter::default(),
             announced: BTreeSet::new(),
@@ -208,15 +212,18 @@ impl PodWorker {
         }
         deps.dra.delay_terminal_phase(&self.pod, &mut status);
         self.report_crash_loops(&status);
+        self.timings.phase(&self.pod, status.phase.as_deref(), now);
         if !self.gone && !self.memory.deleted {
             self.report.want(&deps.status, &self.pod, status, now);
         }
         for action in decision.actions {
             if !self.begin(action, &runtime, now) {
+                self.timings.operations(false, ending);
                 return Step::Finished;
             }
         }
         let refresh = if ending { None } else { self.refresh(&runtime, now) };
+        self.timings.operations(!self.memory.in_flight.is_empty(), ending);
         Step::Wait(decision.wake.into_iter().chain(refresh).min())
     }
 

@@ -1,12 +1,28 @@
-//! Counters of started pods that have their own user namespace.
+//! Counters of started containers, and of started pods that have their own user namespace.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::metrics::{Kind, Page};
-use crate::pod::spec;
+use crate::lifecycle::Waiting;
+use crate::metrics::{Kind, Page, STARTED_CONTAINERS, STARTED_CONTAINERS_ERRORS};
+use crate::pod::{init_containers, spec};
+
+/// Counts an attempt to start a container, and its failure.
+pub(super) fn count_container_start(pod: &Pod, name: &str, result: &Result<(), Waiting>) {
+    let kind = if spec(pod).containers.iter().any(|container| container.name == name) {
+        "container"
+    } else if init_containers(pod).iter().any(|container| container.name == name) {
+        "init_container"
+    } else {
+        "ephemeral_container"
+    };
+    STARTED_CONTAINERS.with([kind]).inc();
+    if let Err(waiting) = result {
+        STARTED_CONTAINERS_ERRORS.with([waiting.reason.as_str(), kind]).inc();
+    }
+}
 
 /// Ignores pods without `hostUsers: false`. Clones share their counts.
 #[derive(Debug, Clone, Default)]

@@ -26,6 +26,7 @@ use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::lifecycle::Container as Found;
+use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
 use crate::paths::Paths;
@@ -73,10 +74,12 @@ impl RuntimeManager {
     /// Checks that the node can isolate the pod as its spec requires, and creates a sandbox.
     pub async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), IsolationError> {
         self.user_namespaced.count_start(pod);
+        STARTED_PODS.with([]).inc();
         let result = match self.isolation.resolve(pod, None).await {
             Ok(isolation) => self.run_sandbox(pod, attempt, &isolation).await.map_err(IsolationError::Failed),
             Err(error) => Err(error),
         };
+        STARTED_PODS_ERRORS.with([]).add(result.is_err().into());
         result.inspect_err(|_| self.user_namespaced.count_error(pod))
     }
 

@@ -31,6 +31,7 @@ impl RuntimeManager {
     pub async fn start(&self, pod: &Pod, start: &Start) -> Result<(), Waiting> {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
+        super::metrics::count_container_start(pod, &start.name, &result);
         if let Err(waiting) = &result
             && !matches!(
                 waiting.reason.as_str(),

@@ -1,31 +1,24 @@
 //! `/metrics`: the kubelet's own metrics.
 
+use host::disk_usage::DiskUsage;
 use host::system::Disk;
+use instrumentation::Component;
 
 use super::ServerState;
 use crate::lifecycle::State;
-use crate::metrics::{Kind, Page, seconds};
+use crate::metrics::{Kind, Page};
 use crate::pod::spec;
-use crate::stats::{Disks, StatsError, is_external};
+use crate::stats::{Disks, is_external};
 
-pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
-    let mut page = Page::default();
-    let help = "[BETA] A metric with a constant '1' value labeled by version.";
-    page.family("kubernetes_build_info", Kind::Gauge, help).add(
-        &[("git_version", &source.version)],
-        1.0,
-        None,
-    );
+pub(super) async fn page(source: &ServerState) -> String {
+    let mut page = Component::Kubelet.page(&source.version);
+    let help = "[ALPHA] Always 0 while the kubelet runs: it does not start with an invalid configuration, and reloads none.";
+    page.family("kubelet_node_config_error", Kind::Gauge, help).add(&[], 0.0, None);
     let help = "[ALPHA] The node's name. The count is always 1.";
     page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", source.stats.node())], 1.0, None);
     running(source, &mut page);
     source.evictions.write(&mut page);
     source.user_namespaced.write(&mut page);
-    let process = host::system::own_process()?;
-    let help = "Total user and system CPU time spent in seconds.";
-    page.family("process_cpu_seconds_total", Kind::Counter, help).add(&[], seconds(process.cpu), None);
-    let help = "Resident memory size in bytes.";
-    page.family("process_resident_memory_bytes", Kind::Gauge, help).add(&[], process.resident as f64, None);
     let mut pods = source.pods.list().into_iter();
     // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
@@ -34,7 +27,7 @@ pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
             Err(error) => tracing::warn!(%error, "volume metrics are omitted"),
         }
     }
-    Ok(page.text())
+    page.text()
 }
 
 fn running(source: &ServerState, page: &mut Page) {
@@ -58,9 +51,9 @@ fn running(source: &ServerState, page: &mut Page) {
     }
 }
 
-type Series = (&'static str, &'static str, fn(&Disk, u64) -> u64);
+type Series = (&'static str, &'static str, fn(&Disk, DiskUsage) -> u64);
 
-const VOLUMES: [Series; 5] = [
+const VOLUMES: [Series; 6] = [
     ("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |disk, _| {
         disk.available
     }),
@@ -69,7 +62,10 @@ const VOLUMES: [Series; 5] = [
     ("kubelet_volume_stats_inodes_free", "[ALPHA] Number of free inodes in the volume", |disk, _| {
         disk.inodes_free
     }),
-    ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used),
+    ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used.bytes),
+    ("kubelet_volume_stats_inodes_used", "[ALPHA] Number of used inodes in the volume", |_, used| {
+        used.inodes
+    }),
 ];
 
 fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
@@ -85,7 +81,7 @@ fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
                 let labels =
                     [("namespace", crate::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
                 if reported.insert(labels) {
-                    family.add(&labels, value(&volume.disk, volume.used.bytes) as f64, None);
+                    family.add(&labels, value(&volume.disk, volume.used) as f64, None);
                 }
             }
         }

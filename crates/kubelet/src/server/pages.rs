@@ -9,6 +9,7 @@ use futures::TryStreamExt;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use instrumentation::Component;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
@@ -36,6 +37,7 @@ pub(super) enum Page<'a> {
     Resource,
     Cadvisor,
     Probes,
+    Slis,
     Config,
     NodeLogs(PathBuf),
 }
@@ -59,6 +61,7 @@ impl<'a> Page<'a> {
             ["metrics", "resource"] => Page::Resource,
             ["metrics", "cadvisor"] => Page::Cadvisor,
             ["metrics", "probes"] => Page::Probes,
+            ["metrics", "slis"] => Page::Slis,
             ["configz"] => Page::Config,
             ["logs", rest @ ..] => Page::NodeLogs(rest.iter().collect()),
             _ => return None,
@@ -81,7 +84,7 @@ pub(super) async fn answer(
         Page::Pods => json(&pod_list(source.pods.list().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
         Page::Running => running(source).await,
         Page::Summary => stats(source, asks("only_cpu_and_memory=true")).await,
-        Page::Own => Ok(prometheus(kubelet_metrics::page(source).await.map_err(broken)?)),
+        Page::Own => Ok(prometheus(kubelet_metrics::page(source).await)),
         Page::Resource => {
             let samples = source.stats.samples().await.map_err(broken)?;
             Ok(prometheus(resource(&samples.now)))
@@ -89,12 +92,17 @@ pub(super) async fn answer(
         Page::Cadvisor => {
             let samples = source.stats.samples().await.map_err(broken)?;
             let cpus = host::system::machine().map_err(|error| broken(error.into()))?.cpus;
-            Ok(prometheus(cadvisor(&samples.now, cpus)))
+            let block_io = source.stats.block_io(samples.now.clone()).await.map_err(broken)?;
+            Ok(prometheus(cadvisor(&samples.now, cpus) + &block_io))
         }
         Page::Probes => {
             let mut page = Metrics::default();
             source.probed.write(&mut page);
             Ok(prometheus(page.text()))
+        }
+        Page::Slis => {
+            health(None, false, source.beats.borrow().elapsed());
+            Ok(prometheus(Component::Kubelet.slis_page().text()))
         }
         Page::Config => json(&json!({"kubeletconfig": source.config})),
         Page::NodeLogs(path) => node_log(Path::new(NODE_LOGS), path).await,
@@ -110,6 +118,7 @@ fn health(part: Option<&str>, verbose: bool, silence: Duration) -> Response<Body
     let wanted: Vec<_> =
         HEALTH_CHECKS.into_iter().filter(|name| part.is_none_or(|part| part == *name)).collect();
     let is_well = |name: &str| name != "syncloop" || silence < SYNC_LOOP_TIMEOUT;
+    wanted.iter().for_each(|name| Component::Kubelet.record_health_check("healthz", name, is_well(name)));
     let well = wanted.iter().all(|name| is_well(name));
     if well && !verbose {
         return text(StatusCode::OK, "ok");
@@ -165,7 +174,7 @@ fn json(value: &impl serde::Serialize) -> Result<Response<Body>, ErrorResponse> 
 }
 
 fn prometheus(detail: String) -> Response<Body> {
-    typed("text/plain; version=0.0.4; charset=utf-8", detail)
+    typed(instrumentation::CONTENT_TYPE, detail)
 }
 
 fn typed(kind: &'static str, detail: String) -> Response<Body> {

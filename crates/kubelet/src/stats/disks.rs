@@ -72,7 +72,7 @@ impl Stats {
         let (pods_dir, logs_dir, data_dir) =
             (self.pods_dir.clone(), self.logs_dir.clone(), self.data_dir.clone());
         let at = self.context.clock.now();
-        let mut external = self.external.measure(&pods_dir, &pods).await;
+        let mut external = self.external.measure(&self.csi, &pods_dir, &pods).await;
         let work = move || {
             let mut found = BTreeMap::new();
             for pod in pods {

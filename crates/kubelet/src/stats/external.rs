@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::disks::{VolumeUse, is_external, read_or_log};
+use crate::csi::CsiManager;
 use crate::pod::{spec, uid};
 use crate::volumes::{claim_name, volume_path};
 
@@ -35,8 +36,13 @@ struct Measurement {
 }
 
 impl ExternalVolumes {
-    /// The usage of these pods' volumes, by pod UID.
-    pub async fn measure(&self, pods_dir: &Path, pods: &[Arc<Pod>]) -> BTreeMap<String, Vec<VolumeUse>> {
+    /// The usage of these pods' volumes, by pod UID. A CSI driver that reports usage is preferred to the file system.
+    pub async fn measure(
+        &self,
+        csi: &CsiManager,
+        pods_dir: &Path,
+        pods: &[Arc<Pod>],
+    ) -> BTreeMap<String, Vec<VolumeUse>> {
         let mut volumes = Vec::new();
         for pod in pods {
             let external = spec(pod).volumes.iter().flatten().filter(|volume| is_external(volume));
@@ -47,7 +53,11 @@ impl ExternalVolumes {
         measurements.retain(|known, _| volumes.iter().any(|(_, _, path)| path == known));
         for (_, _, path) in &volumes {
             let path = path.clone();
-            measurements.entry(path.clone()).or_default().start(move || read_or_log(&path, usage));
+            let measurement = measurements.entry(path.clone()).or_default();
+            if measurement.running.is_none() {
+                measurement.running = csi.request_usage(&path);
+            }
+            measurement.start(move || read_or_log(&path, usage));
         }
         let deadline = Instant::now() + MEASURE_TIMEOUT;
         let mut by_pod: BTreeMap<String, Vec<VolumeUse>> = BTreeMap::new();

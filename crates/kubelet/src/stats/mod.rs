@@ -3,6 +3,7 @@
 //! Samples are taken only on request. A rate needs two, so the first request waits briefly for the second; frequent
 //! requests reuse the previous sample. `summary` and `prometheus` format them, and are pure.
 
+mod block_io;
 mod disks;
 mod external;
 mod sample;
@@ -25,6 +26,7 @@ use tokio::sync::Mutex;
 use self::disks::layers;
 use self::external::ExternalVolumes;
 use crate::config::Config;
+use crate::csi::CsiManager;
 use crate::pod::uid;
 use crate::podspec::PodGroups;
 use crate::runtime::Runtime;
@@ -68,6 +70,7 @@ pub(crate) struct Stats {
     pods: Informer<Pod>,
     workers: WorkerRegistry,
     runtime: Arc<dyn Runtime>,
+    csi: Arc<CsiManager>,
     external: ExternalVolumes,
     samples: Mutex<Option<SamplePair>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
@@ -81,7 +84,7 @@ impl Stats {
         (hierarchy, groups): (Hierarchy, PodGroups),
         pods: Informer<Pod>,
         workers: WorkerRegistry,
-        runtime: Arc<dyn Runtime>,
+        (runtime, csi): (Arc<dyn Runtime>, Arc<CsiManager>),
     ) -> Self {
         Self {
             context,
@@ -94,6 +97,7 @@ impl Stats {
             pods,
             workers,
             runtime,
+            csi,
             external: ExternalVolumes::default(),
             samples: Mutex::default(),
             disks: Mutex::default(),
@@ -115,6 +119,12 @@ impl Stats {
         let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
         let work = move || disks::of_pod(&pods_dir, &logs_dir, &pod, layers);
         Ok(tokio::task::spawn_blocking(work).await?)
+    }
+
+    /// The `container_fs_*` families of `/metrics/cadvisor`, for the cgroups of a sample.
+    pub async fn block_io(&self, sample: Arc<Sample>) -> Result<String, StatsError> {
+        let hierarchy = self.hierarchy.clone();
+        Ok(tokio::task::spawn_blocking(move || block_io::page(&hierarchy, &sample)).await?)
     }
 
     pub async fn samples(&self) -> Result<SamplePair, StatsError> {

@@ -86,9 +86,11 @@ pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     page.text()
 }
 
-/// The metrics of the root cgroup and of those of pods and containers, with cAdvisor's labels.
-fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
-    const LABELS: [&str; 6] = ["container", "id", "image", "name", "namespace", "pod"];
+/// cAdvisor's labels of a cgroup.
+pub(super) const LABELS: [&str; 6] = ["container", "id", "image", "name", "namespace", "pod"];
+
+/// The root cgroup and those of pods and containers: their values of [`LABELS`], and their usage.
+pub(super) fn labelled_groups<'a>(sample: &'a Sample, machine: &'a Usage) -> Vec<([&'a str; 6], &'a Usage)> {
     let mut groups = vec![(["", "/", "", "", "", ""], machine)];
     for pod in &sample.pods {
         groups.push((["", &pod.group, "", "", &pod.namespace, &pod.name], &pod.usage));
@@ -96,6 +98,11 @@ fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
             groups.push(([name, group, image, id, &pod.namespace, &pod.name].map(String::as_str), usage));
         }
     }
+    groups
+}
+
+fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
+    let groups = labelled_groups(sample, machine);
     let mut family = |name: &'static str, help: &str, value: fn(&Usage) -> f64| {
         let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
         let cpu = (name == "container_cpu_usage_seconds_total").then_some(("cpu", "total"));
@@ -113,14 +120,6 @@ fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
     family("container_cpu_cfs_throttled_periods_total", help, |usage| usage.cpu.throttled_periods as f64);
     let help = "Total time duration the container has been throttled.";
     family("container_cpu_cfs_throttled_seconds_total", help, |usage| seconds(usage.cpu.throttled));
-    let help = "Cumulative count of bytes read";
-    family("container_fs_reads_bytes_total", help, |usage| usage.io.read_bytes as f64);
-    let help = "Cumulative count of reads completed";
-    family("container_fs_reads_total", help, |usage| usage.io.reads as f64);
-    let help = "Cumulative count of bytes written";
-    family("container_fs_writes_bytes_total", help, |usage| usage.io.written_bytes as f64);
-    let help = "Cumulative count of writes completed";
-    family("container_fs_writes_total", help, |usage| usage.io.writes as f64);
     let help = "Number of bytes of page cache memory.";
     family("container_memory_cache", help, |usage| usage.memory.file as f64);
     let help = "Size of RSS in bytes.";

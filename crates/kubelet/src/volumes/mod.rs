@@ -6,6 +6,7 @@ mod env_files;
 mod images;
 mod mounts;
 mod pvc;
+mod states;
 mod trust_bundles;
 
 mod payload;
@@ -18,6 +19,7 @@ use component::Context;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use tokio::time::Instant;
 
 use self::empty_dir::Medium;
 use crate::csi::{self, CsiManager};
@@ -60,6 +62,7 @@ pub(crate) struct VolumeManager {
     pub image_mounts: KeyedLock<PathBuf>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
+    pub states: states::VolumeStates,
 }
 
 pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
@@ -74,7 +77,21 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
 }
 
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
-    let kind = if volume.config_map.is_some() {
+    pod_dir.join("volumes").join(format!("kubernetes.io~{}", kind(volume))).join(&volume.name)
+}
+
+/// The name of the volume's plugin in metrics. That of a PVC is known only once it is resolved.
+fn plugin(volume: &Volume) -> Option<String> {
+    match &volume.csi {
+        Some(source) => Some(csi::plugin_name(&source.driver)),
+        None if volume.host_path.is_some() => Some("kubernetes.io/host-path".to_owned()),
+        None if pvc::is_claimed(volume) => None,
+        None => Some(format!("kubernetes.io/{}", kind(volume))),
+    }
+}
+
+fn kind(volume: &Volume) -> &'static str {
+    if volume.config_map.is_some() {
         "configmap"
     } else if volume.secret.is_some() {
         "secret"
@@ -90,8 +107,7 @@ fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
         "claim"
     } else {
         "empty-dir"
-    };
-    pod_dir.join("volumes").join(format!("kubernetes.io~{kind}")).join(&volume.name)
+    }
 }
 
 impl VolumeManager {
@@ -100,13 +116,17 @@ impl VolumeManager {
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
         for volume in spec(pod).volumes.iter().flatten() {
+            let (started, mut plugin) = (Instant::now(), plugin(volume));
             let prepared = if pvc::is_claimed(volume) {
                 let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
-                self.prepare_claim(pod, volume, &place).await.map(|()| None)
+                self.prepare_claim(pod, volume, &place, &mut plugin).await.map(|()| None)
             } else {
                 let prepared = self.prepare_one(pod, pod_ips, volume).await;
                 prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
             };
+            if let Some(plugin) = plugin {
+                self.states.set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
+            }
             // A deleted ConfigMap must not stop the other volumes, such as the token's, from being refreshed.
             match prepared {
                 Ok(due) => refresh = refresh.into_iter().chain(due).min(),
@@ -160,6 +180,13 @@ impl VolumeManager {
 
     /// Unmounts and removes the pod's volumes. Its containers must have stopped.
     pub async fn teardown(&self, uid: &str) -> Result<(), String> {
+        let started = Instant::now();
+        let result = self.unmount_all(uid).await;
+        self.states.torn_down(uid, started, result.is_ok());
+        result
+    }
+
+    async fn unmount_all(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
         self.csi.unpublish_all(uid).await?;
         host::mount::unmount_under(self.mounts.as_ref(), &directory).map_err(|error| error.to_string())?;

@@ -17,6 +17,9 @@ use crate::csi;
 use crate::pod::{name, namespace};
 use crate::volume_ownership::apply_fs_group;
 
+/// The plugin name of hostPath and local PersistentVolumes in metrics.
+const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
+
 pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     match &volume.persistent_volume_claim {
         Some(source) => Some(source.claim_name.clone()),
@@ -34,21 +37,25 @@ pub(super) fn is_read_only(volume: &Volume) -> bool {
 }
 
 impl VolumeManager {
-    /// Links the PVC's volume to `place`. Fails until the PVC is bound.
+    /// Links the PVC's volume to `place`. Fails until the PVC is bound. Sets `plugin` once the volume's type is known.
     pub(super) async fn prepare_claim(
         &self,
         pod: &Pod,
         volume: &Volume,
         place: &Path,
+        plugin: &mut Option<String>,
     ) -> Result<(), VolumeError> {
         let Some(claim) = claim_name(pod, volume) else { return Ok(()) };
         let about = volume.name.clone();
+        let plugin_of =
+            |driver: Option<&str>| Some(driver.map_or_else(|| LOCAL_PLUGIN.to_owned(), csi::plugin_name));
         if let Ok(there) = std::fs::read_link(place) {
             let text = |error: std::io::Error| VolumeError::SetUp {
                 volume: about.clone(),
                 reason: error.to_string(),
             };
             if self.csi.is_published(&there).map_err(text)?.unwrap_or(true) {
+                *plugin = plugin_of(self.csi.driver_at(&there).as_deref());
                 return Ok(());
             }
             std::fs::remove_file(place).map_err(text)?;
@@ -60,6 +67,7 @@ impl VolumeManager {
                 return Err(VolumeError::Unprocessed { volume: about, reason });
             }
         };
+        *plugin = plugin_of(found.spec.as_ref().and_then(|spec| Some(spec.csi.as_ref()?.driver.as_str())));
         let is_block = found.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
         let there = match csi::of_volume(&found, is_read_only(volume)) {
             // A CSI driver that is asked for a file system would format the device.

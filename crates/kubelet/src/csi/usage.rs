@@ -1,0 +1,64 @@
+//! Volume usage as CSI drivers report it, with `NodeGetVolumeStats`.
+
+use std::path::Path;
+
+use host::disk_usage::DiskUsage;
+use host::system::Disk;
+use tokio::task::JoinHandle;
+
+use super::messages::{
+    GET_VOLUME_STATS, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, UNIT_BYTES, UNIT_INODES,
+    VolumeUsage,
+};
+use super::{CsiManager, VOLUME_TIMEOUT};
+
+impl CsiManager {
+    /// Starts requesting the capacity and usage of the volume that is mounted at `path`. `None` if that is not a CSI volume, or
+    /// if its driver does not report usage.
+    pub fn request_usage(&self, path: &Path) -> Option<JoinHandle<Option<(Disk, DiskUsage)>>> {
+        let record = self.record_at(path)?;
+        let driver = self.driver(&record.driver_name).ok()?;
+        if !driver.capabilities.contains(&GET_VOLUME_STATS) {
+            return None;
+        }
+        let request = NodeGetVolumeStatsRequest {
+            volume_id: record.volume_handle,
+            volume_path: self.seen_by(&driver, path),
+        };
+        let shutdown = self.context.shutdown.clone();
+        Some(self.context.tasks.spawn(async move {
+            let volume = request.volume_id.clone();
+            let call = driver.call::<_, NodeGetVolumeStatsResponse>(
+                "/csi.v1.Node/NodeGetVolumeStats",
+                request,
+                VOLUME_TIMEOUT,
+            );
+            match shutdown.run_until_cancelled(call).await? {
+                Ok(response) => usage(&response.usage),
+                Err(error) => {
+                    tracing::warn!(
+                        driver = driver.name,
+                        volume,
+                        error,
+                        "failed to get the usage of a CSI volume"
+                    );
+                    None
+                }
+            }
+        }))
+    }
+}
+
+/// `None` without a count of bytes. Inodes are optional.
+fn usage(reported: &[VolumeUsage]) -> Option<(Disk, DiskUsage)> {
+    let of = |unit| {
+        let usage = reported.iter().find(|usage| usage.unit == unit)?;
+        Some([usage.total, usage.available, usage.used].map(|number| u64::try_from(number).unwrap_or(0)))
+    };
+    let [total, available, bytes] = of(UNIT_BYTES)?;
+    let [inodes, inodes_free, inodes_used] = of(UNIT_INODES).unwrap_or_default();
+    Some((
+        Disk { total, available, reserved: 0, inodes, inodes_free },
+        DiskUsage { bytes, inodes: inodes_used },
+    ))
+}

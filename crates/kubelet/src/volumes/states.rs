@@ -1,0 +1,87 @@
+//! Which volumes pods need and which are mounted, for `volume_manager_total_volumes` and `storage_operation_*`.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use instrumentation::GaugeGuard;
+use tokio::time::Instant;
+
+use crate::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};
+
+/// The volumes of each pod, by UID and volume name.
+#[derive(Default)]
+pub(crate) struct VolumeStates(Mutex<BTreeMap<String, BTreeMap<String, VolumeState>>>);
+
+struct VolumeState {
+    plugin: String,
+    _desired: GaugeGuard,
+    mounted: Option<GaugeGuard>,
+}
+
+impl VolumeStates {
+    /// Records an attempt to set up a volume. Repeating it for a mounted volume counts only if it fails.
+    pub(super) fn set_up(&self, uid: &str, volume: &str, plugin: &str, started: Instant, succeeded: bool) {
+        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state =
+            pods.entry(uid.to_owned()).or_default().entry(volume.to_owned()).or_insert_with(|| VolumeState {
+                plugin: plugin.to_owned(),
+                _desired: VOLUMES.with([plugin, "desired_state_of_world"]).track(),
+                mounted: None,
+            });
+        let actual = VOLUMES.with([plugin, "actual_state_of_world"]);
+        if state.mounted.is_none() || !succeeded {
+            record("volume_mount", plugin, started, succeeded);
+        }
+        if succeeded {
+            state.mounted.get_or_insert_with(|| actual.track());
+        }
+    }
+
+    /// Records an attempt to unmount all volumes of a pod.
+    pub(super) fn torn_down(&self, uid: &str, started: Instant, succeeded: bool) {
+        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for state in
+            pods.get(uid).into_iter().flat_map(BTreeMap::values).filter(|state| state.mounted.is_some())
+        {
+            record("volume_unmount", &state.plugin, started, succeeded);
+        }
+        if succeeded {
+            pods.remove(uid);
+        }
+    }
+}
+
+fn record(operation: &str, plugin: &str, started: Instant, succeeded: bool) {
+    let status = if succeeded { "success" } else { "fail-unknown" };
+    STORAGE_DURATION.with(["false", operation, status, plugin]).observe_duration(started.elapsed());
+    STORAGE_ERRORS.with([operation, plugin]).add((!succeeded).into());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn volumes_count_from_their_first_attempt_until_teardown() {
+        let (states, now) = (VolumeStates::default(), Instant::now());
+        let expect = |desired: u32, actual: u32, errors: u32| {
+            let text = instrumentation::KUBELET.page().text();
+            for line in [
+                format!("{{plugin_name=\"test\",state=\"desired_state_of_world\"}} {desired}\n"),
+                format!("{{plugin_name=\"test\",state=\"actual_state_of_world\"}} {actual}\n"),
+                format!("errors_total{{operation_name=\"volume_mount\",volume_plugin=\"test\"}} {errors}\n"),
+            ] {
+                assert!(text.contains(&line), "{line}{text}");
+            }
+        };
+        states.set_up("u", "a", "test", now, false);
+        expect(1, 0, 1);
+        for volume in ["a", "a", "b"] {
+            states.set_up("u", volume, "test", now, true);
+        }
+        states.torn_down("u", now, false);
+        expect(2, 2, 1);
+        states.torn_down("u", now, true);
+        expect(0, 0, 1);
+    }
+}

@@ -4,14 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use component::informer::{Change, Informer};
+use host::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::jiff::Timestamp;
 use pod_rules::node_services::is_on_node_addresses;
 use tokio::sync::Notify;
 
+use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
 use crate::node_services::OwnAddresses;
 use crate::plan::ServiceName;
 use crate::proxier::ProxyMode;
+
+/// The most trigger times that are kept for one sync.
+pub(crate) const MAX_TRIGGERS: usize = 10_000;
 
 /// The current state of a Service whose object or EndpointSlices changed.
 pub struct Changed {
@@ -37,6 +43,7 @@ struct Known {
     services: BTreeMap<ServiceName, Arc<Service>>,
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
     changed: BTreeSet<ServiceName>,
+    triggers: Vec<(IpFamily, Timestamp)>,
 }
 
 impl ChangeTracker {
@@ -104,11 +111,17 @@ impl ChangeTracker {
         names.into_iter().map(changed).collect()
     }
 
+    /// When the changes of EndpointSlices since the last call were triggered. Read them before [`Self::take`].
+    pub(crate) fn take_triggers(&self) -> Vec<(IpFamily, Timestamp)> {
+        std::mem::take(&mut self.known().triggers)
+    }
+
     fn known(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn service(&self, change: &Change<'_, Service>) {
+        SERVICE_CHANGES.with([]).inc();
         let metadata = &change.latest().metadata;
         let (Some(namespace), Some(name)) = (&metadata.namespace, &metadata.name) else { return };
         let name = (namespace.clone(), name.clone());
@@ -122,7 +135,11 @@ impl ChangeTracker {
     }
 
     fn slice(&self, change: &Change<'_, EndpointSlice>) {
+        ENDPOINT_CHANGES.with([]).inc();
         let mut known = self.known();
+        if let Some(new) = change.new.filter(|_| known.triggers.len() < MAX_TRIGGERS) {
+            known.triggers.extend(metrics::trigger(change.old.map(|old| &**old), new));
+        }
         if let Some((service, name)) = change.old.and_then(|slice| names(slice)) {
             let empty = known.slices.get_mut(&service).is_some_and(|slices| {
                 slices.remove(&name);

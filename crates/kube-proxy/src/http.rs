@@ -1,4 +1,4 @@
-//! The plain HTTP server behind kube-proxy's health checks.
+//! The plain HTTP server behind kube-proxy's health checks and metrics.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -29,7 +29,9 @@ pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(_) if std::mem::replace(&mut logged, true) => {}
-            Err(error) => tracing::warn!(%error, %address, "failed to listen for health checks; retrying"),
+            Err(error) => {
+                tracing::warn!(%error, %address, "failed to listen for health checks or metrics; retrying")
+            }
         }
         backoff.wait().await;
     }
@@ -73,6 +75,10 @@ pub(crate) fn health_response(healthy: bool, body: &serde_json::Value) -> Respon
 
 pub(crate) fn text_response(status: StatusCode, body: &'static str) -> Response {
     response(status, "text/plain; charset=utf-8", body)
+}
+
+pub(crate) fn metrics_response(page: instrumentation::Page) -> Response {
+    response(StatusCode::OK, instrumentation::CONTENT_TYPE, page.text())
 }
 
 fn response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {

@@ -11,6 +11,7 @@ pub mod health;
 mod http;
 pub mod iptables;
 pub mod ipvs;
+mod metrics;
 pub mod nftables;
 pub mod node_services;
 pub mod options;
@@ -33,11 +34,12 @@ use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
 use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::jiff::Timestamp;
 use retry::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use change_tracker::ChangeTracker;
+use change_tracker::{ChangeTracker, MAX_TRIGGERS};
 use conntrack::StaleFlow;
 pub use egress_only::run_without_services;
 use plan::{Changes, Node, Plan, Ranges, ServicePlan};
@@ -170,6 +172,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
         health,
         status: config.health,
         clock: context.clock.clone(),
+        started: context.clock.now(),
     };
     let mut retry = proxy.reconcile(&inputs).await;
     let synced = synced(&services, &slices, &own_node);
@@ -216,17 +219,31 @@ struct Stack {
     pending: Changes,
     /// Conntrack entries to clear once the rules are applied.
     stale: BTreeSet<StaleFlow>,
+    /// When the changes that are not in the kernel yet were triggered.
+    triggers: Vec<Timestamp>,
 }
 
 impl Stack {
     fn new(family: IpFamily, mode: Box<dyn Proxier>) -> Self {
-        Self { family, mode, plan: Plan::default(), pending: Changes::new(), stale: BTreeSet::new() }
+        Self {
+            family,
+            mode,
+            plan: Plan::default(),
+            pending: Changes::new(),
+            stale: BTreeSet::new(),
+            triggers: Vec::new(),
+        }
     }
 
-    async fn sync(&mut self) -> Result<(), ApplyError> {
+    async fn sync(&mut self, clock: &api_machinery::clock::Clock) -> Result<(), ApplyError> {
         let changes = std::mem::take(&mut self.pending);
         self.stale.extend(conntrack::stale(&changes));
-        self.mode.reconcile(&self.plan, &changes).await
+        let started = Instant::now();
+        let result = self.mode.reconcile(&self.plan, &changes).await;
+        metrics::record_sync(self.family, started.elapsed());
+        result.map(|()| {
+            metrics::record_programmed(self.family, &std::mem::take(&mut self.triggers), clock.now())
+        })
     }
 
     async fn clear_conntrack(&mut self) {
@@ -252,6 +269,8 @@ struct Proxy {
     health: health::Server,
     status: status::ProxyHealth,
     clock: api_machinery::clock::Clock,
+    /// Changes from before this time say nothing about this proxy's latency.
+    started: Timestamp,
 }
 
 impl Proxy {
@@ -267,8 +286,11 @@ impl Proxy {
         // A failure in one family does not hold up the other.
         let mut outcome = Ok(());
         for stack in &mut self.stacks {
-            outcome =
-                outcome.and(if self.synced { stack.sync().await } else { stack.mode.establish().await });
+            outcome = outcome.and(if self.synced {
+                stack.sync(&self.clock).await
+            } else {
+                stack.mode.establish().await
+            });
         }
         if let Err(error) = outcome {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
@@ -295,12 +317,17 @@ impl Proxy {
     }
 
     fn take(&mut self, inputs: &ChangeTracker) {
+        let triggers = inputs.take_triggers();
         let services = inputs.take();
         self.node.zone = inputs.zone();
         let own = inputs.addresses();
         let mut checks = BTreeMap::new();
         for stack in &mut self.stacks {
             self.node.family = stack.family;
+            let recent =
+                triggers.iter().filter(|(family, time)| *family == stack.family && *time >= self.started);
+            stack.triggers.extend(recent.map(|(_, time)| *time));
+            stack.triggers.truncate(MAX_TRIGGERS);
             for changed in &services {
                 let part = match &changed.service {
                     Some(service) => node_services::plan(service, &changed.slices, &self.node, &own),

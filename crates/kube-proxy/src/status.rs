@@ -1,4 +1,4 @@
-//! kube-proxy's own health (`/healthz`, `/livez`) and `/proxyMode`. Responses match upstream's.
+//! kube-proxy's own health (`/healthz`, `/livez`), `/metrics` and `/proxyMode`. Responses match upstream's.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,13 +7,15 @@ use std::time::Duration;
 use api_machinery::clock::rfc3339_micro;
 use component::Context;
 use hyper::StatusCode;
+use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::http::{self, Response, text_response};
+use crate::http::{self, Response, metrics_response, text_response};
+use crate::metrics::{HEALTHZ, LIVEZ};
 use crate::proxier::ProxyMode;
 
 pub(crate) const HEALTHZ_PORT: u16 = 10256;
@@ -83,6 +85,8 @@ impl ProxyHealth {
             "/readyz" => return text_response(StatusCode::OK, "ok"),
             _ => return text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         };
+        let responses = if path == "/healthz" { &HEALTHZ } else { &LIVEZ };
+        responses.with([if ok { "200" } else { "503" }]).inc();
         let mut body = json!({
             "lastUpdated": rfc3339_micro(if ok { now } else { last_updated }),
             "currentTime": rfc3339_micro(now),
@@ -96,8 +100,8 @@ impl ProxyHealth {
     }
 }
 
-/// Serves `/proxyMode` in place of upstream's metrics server.
-pub(crate) fn serve_proxy_mode(
+/// Serves `/metrics` and `/proxyMode`, without authentication, as upstream does.
+pub(crate) fn serve_metrics(
     listener: impl Future<Output = TcpListener> + Send + 'static,
     mode: ProxyMode,
     context: &Context,
@@ -109,6 +113,11 @@ pub(crate) fn serve_proxy_mode(
     };
     http::serve(listener, &context.tasks, &context.shutdown, move |path| match path {
         "/proxyMode" => text_response(StatusCode::OK, name),
+        "/metrics" => metrics_response(Component::KubeProxy.page(api_machinery::VERSION)),
+        "/metrics/slis" => {
+            Component::KubeProxy.record_health_check("healthz", "ping", true);
+            metrics_response(Component::KubeProxy.slis_page())
+        }
         "/healthz" => text_response(StatusCode::OK, "ok"),
         _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
     });

@@ -8,6 +8,7 @@
 mod plan;
 #[cfg(test)]
 mod tests;
+mod trigger_time;
 
 use std::sync::Arc;
 
@@ -73,7 +74,8 @@ impl Controller {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             Some(services::zone(&node).map(str::to_owned))
         };
-        let plan = plan::plan(&service, &pods, &slices, &zone_of, self.capacity);
+        let mut plan = plan::plan(&service, &pods, &slices, &zone_of, self.capacity);
+        trigger_time::annotate(&mut plan, &service, &pods, &slices);
         match self.slices.apply(key, plan).await {
             Err(error) if api_errors::namespace_terminates(&error) => Ok(Next::Done),
             Err(error) => {

@@ -62,9 +62,9 @@ impl ProxySettings {
         match metrics {
             Some(address) if self.hard_fail => {
                 let listener = bind("--metrics-bind-address", address).await?;
-                status::serve_proxy_mode(std::future::ready(listener), self.mode, context);
+                status::serve_metrics(std::future::ready(listener), self.mode, context);
             }
-            Some(address) => status::serve_proxy_mode(crate::http::bind(address), self.mode, context),
+            Some(address) => status::serve_metrics(crate::http::bind(address), self.mode, context),
             None => {}
         }
         let mut networks = Vec::new();

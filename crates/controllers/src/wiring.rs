@@ -10,6 +10,7 @@ use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
+use instrumentation::Component;
 use pod_rules::labels::Labels;
 
 use crate::controller_ref;
@@ -43,6 +44,34 @@ macro_rules! call {
 }
 pub(crate) use call;
 
+/// Upstream's names of the workqueues that are not named after their controller here.
+const QUEUE_NAMES: [(&str, &str); 18] = [
+    ("bootstrap-signer", "bootstrap_signer_queue"),
+    ("claim-protection", "pvcprotection"),
+    ("class-protection", "vacprotection"),
+    ("clusterrole-aggregation", "ClusterRoleAggregator"),
+    ("endpoints", "endpoint"),
+    ("endpointslice", "endpoint_slice"),
+    ("endpointslice-mirroring", "endpoint_slice_mirroring"),
+    ("garbage-collector", "garbage_collector_attempt_to_delete"),
+    ("node-lifecycle", "node_lifecycle_controller"),
+    ("replicationcontroller", "replicationmanager"),
+    ("resource-quota", "resourcequota_primary"),
+    ("resourceclaim", "resource_claim"),
+    ("root-ca", "root_ca_cert_publisher"),
+    ("service-account", "serviceaccount"),
+    ("service-account-token", "serviceaccount_tokens_secret"),
+    ("taint-eviction", "noexec_taint_pod"),
+    ("ttl-after-finished", "ttl_jobs_to_delete"),
+    ("volume-protection", "pvprotection"),
+];
+
+/// The `name` of a controller's workqueue in metrics.
+fn queue_name(controller: &str) -> String {
+    let upstream = QUEUE_NAMES.iter().find(|(own, _)| *own == controller);
+    upstream.map_or_else(|| controller.replace('-', "_"), |(_, name)| (*name).to_owned())
+}
+
 /// Runs a controller's workers from when the caches have synced until shutdown.
 pub(crate) fn run<C, T, F, E>(
     context: &Context,
@@ -56,6 +85,7 @@ pub(crate) fn run<C, T, F, E>(
     F: Future<Output = Result<Next, E>> + Send + 'static,
     E: Display,
 {
+    queue.report_as(Component::ControllerManager, &queue_name(name));
     let complete = join_all(caches.iter().map(|cache| cache.complete()));
     let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
     let work: BoxFuture<'static, ()> = Box::pin(async move {

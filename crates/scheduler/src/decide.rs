@@ -30,11 +30,16 @@ pub struct FitError {
 
 /// Filters and scores nodes for a pod. Call [`SchedulerCache::learn`] first.
 pub fn decide(cache: &SchedulerCache, pending: &PendingPod) -> Decision {
-    decide_with(cache, pending, None)
+    decide_with(cache, pending, None, || {})
 }
 
-/// As [`decide`], but a feasible nominated node wins.
-pub fn decide_with(cache: &SchedulerCache, pending: &PendingPod, promised: Option<usize>) -> Decision {
+/// As [`decide`], but a feasible nominated node wins. `before_scoring` is called if nodes are scored.
+pub fn decide_with(
+    cache: &SchedulerCache,
+    pending: &PendingPod,
+    promised: Option<usize>,
+    before_scoring: impl FnOnce(),
+) -> Decision {
     let inter_pod = InterPodState::of(cache, pending);
     let feasible = feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |_, _| {});
     if feasible.is_empty() {
@@ -43,6 +48,7 @@ pub fn decide_with(cache: &SchedulerCache, pending: &PendingPod, promised: Optio
     if let Some(promised) = promised.filter(|slot| feasible.contains(slot)) {
         return Decision::Assign(vec![promised]);
     }
+    before_scoring();
     Decision::Assign(score::best(cache, pending, &inter_pod, &feasible))
 }
 

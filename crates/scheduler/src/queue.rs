@@ -13,7 +13,11 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use crate::filter::QueueingHint;
+use crate::metrics::INCOMING_PODS;
 use crate::pod_info::PendingPod;
+
+/// The `event` of a pod that is requeued after an attempt.
+const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
 
 type Rank = (Reverse<i32>, Timestamp, u64);
 
@@ -32,6 +36,7 @@ struct Entry {
     pending: Arc<PendingPod>,
     rank: Rank,
     place: SubQueue,
+    queued: Instant,
     attempts: u32,
     attempted: Option<Instant>,
     /// Whether the last attempt failed with an error rather than being unschedulable.
@@ -94,7 +99,7 @@ impl Queue {
         let same = |known: &Entry| known.pending.uid() == pending.uid();
         if !self.pods.get(&key).is_some_and(same) {
             self.remove(&key);
-            self.insert(key, pending);
+            self.insert(key, pending, now);
             return;
         }
         let Some(entry) = self.pods.get_mut(&key) else { return };
@@ -114,14 +119,22 @@ impl Queue {
         }
     }
 
-    fn insert(&mut self, key: ObjectKey, pending: Arc<PendingPod>) {
+    fn insert(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
+        INCOMING_PODS.with(["UnschedulablePodAdd", "active"]).inc();
         self.arrivals += 1;
         let created =
             pending.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         let rank = (Reverse(pending.usage.priority), created, self.arrivals);
         self.active.insert(rank, key.clone());
-        let entry =
-            Entry { pending, rank, place: SubQueue::Active, attempts: 0, attempted: None, failed: false };
+        let entry = Entry {
+            pending,
+            rank,
+            place: SubQueue::Active,
+            queued: now,
+            attempts: 0,
+            attempted: None,
+            failed: false,
+        };
         self.pods.insert(key, entry);
     }
 
@@ -157,6 +170,22 @@ impl Queue {
             SubQueue::Unschedulable(due) => drop(self.unschedulable.insert((due, key.clone()))),
             SubQueue::Taken(_) => drop(self.taken.insert(key.clone())),
         }
+    }
+
+    /// Moves a pod to a sub-queue in which it waits, and counts the `event` that caused that.
+    fn requeue(&mut self, key: &ObjectKey, place: SubQueue, event: &str) {
+        let queue = match place {
+            SubQueue::Backoff(_) => "backoff",
+            SubQueue::Unschedulable(_) => "unschedulable",
+            SubQueue::Active | SubQueue::Taken(_) => "active",
+        };
+        INCOMING_PODS.with([event, queue]).inc();
+        self.enter(key, place);
+    }
+
+    /// When a pod entered the queue, and how often it has been taken.
+    pub(crate) fn history(&self, key: &ObjectKey) -> Option<(Instant, u32)> {
+        self.pods.get(key).map(|entry| (entry.queued, entry.attempts))
     }
 
     /// Looks up a pending pod.
@@ -198,9 +227,10 @@ impl Queue {
         let Some(Entry { place: SubQueue::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
         match help {
             QueueingHint::None => {
-                self.enter(key, SubQueue::Unschedulable(attempted.unwrap_or(now) + self.times.unschedulable))
+                let due = attempted.unwrap_or(now) + self.times.unschedulable;
+                self.requeue(key, SubQueue::Unschedulable(due), ATTEMPT_FAILURE);
             }
-            help => self.back_off(key, now, *help),
+            help => self.back_off(key, now, *help, ATTEMPT_FAILURE),
         }
     }
 
@@ -209,18 +239,18 @@ impl Queue {
         let Some(entry) = self.pods.get_mut(key) else { return };
         if matches!(entry.place, SubQueue::Taken(_)) {
             entry.failed = true;
-            self.back_off(key, now, QueueingHint::None);
+            self.back_off(key, now, QueueingHint::None, ATTEMPT_FAILURE);
         }
     }
 
     /// Makes a pod active, after any remaining backoff.
-    fn back_off(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
+    fn back_off(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint, event: &str) {
         let Some(entry) = self.pods.get(key) else { return };
         let (due, rank) = (self.times.ends(entry, now), entry.rank);
         if due <= now {
-            return self.enter(key, SubQueue::Active);
+            return self.requeue(key, SubQueue::Active, event);
         }
-        self.enter(key, SubQueue::Backoff(due));
+        self.requeue(key, SubQueue::Backoff(due), event);
         if help == QueueingHint::Fits {
             self.early.insert(rank, key.clone());
         }
@@ -230,7 +260,7 @@ impl Queue {
         let Some(entry) = self.pods.get_mut(key) else { return };
         match &mut entry.place {
             SubQueue::Taken(known) => *known = help.max(*known),
-            SubQueue::Unschedulable(_) => self.back_off(key, now, help),
+            SubQueue::Unschedulable(_) => self.back_off(key, now, help, "ClusterEvent"),
             SubQueue::Backoff(_) if help == QueueingHint::Fits && !entry.failed => {
                 self.early.insert(entry.rank, key.clone());
             }
@@ -257,12 +287,12 @@ impl Queue {
         while let Some((due, key)) = self.backoff.first().cloned()
             && due <= now
         {
-            self.enter(&key, SubQueue::Active);
+            self.requeue(&key, SubQueue::Active, "BackoffComplete");
         }
         while let Some((due, key)) = self.unschedulable.first().cloned()
             && due <= now
         {
-            self.enter(&key, SubQueue::Active);
+            self.requeue(&key, SubQueue::Active, "UnschedulableTimeout");
         }
     }
 

@@ -9,6 +9,7 @@ use component::api::Object;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, Selection};
 use component::{Api, Context, ObjectKey};
+use instrumentation::{Collector, POD_RESOURCES};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -21,8 +22,10 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
+use crate::metrics::{self, ALGORITHM_DURATION, Attempt, VOLUME_DURATION};
 use crate::pod_info::PendingPod;
 use crate::preempt::{Budget, Victim};
+use crate::resource_metrics::PodResources;
 use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
 use crate::volumes::Choice;
 use crate::volumes::bind::{self as volumes, Changed, Storage};
@@ -123,8 +126,12 @@ fn mark_changed<K: Object>(
 /// at a time: the caller does the leader election.
 pub async fn run(context: Context, settings: Settings) {
     let shutdown = context.shutdown.clone();
+    settings.profiles.iter().for_each(|profile| metrics::create_series(&profile.name));
     let mut runner = Runner::start(context, settings);
+    let resources: Arc<dyn Collector> = Arc::new(PodResources(runner.pods.clone()));
+    POD_RESOURCES.add_collector(Arc::downgrade(&resources));
     shutdown.run_until_cancelled(runner.run()).await;
+    metrics::set_pending([0; 4]);
     // No binding may land after the next leader has started scheduling.
     runner.requests.join_all().await;
 }
@@ -144,6 +151,8 @@ struct Runner {
     requests: JoinSet<Outcome>,
     /// Pods that wait for volume provisioning, which may take long. At shutdown the next scheduler starts them over.
     preparing: JoinSet<Outcome>,
+    /// The attempts whose binding is in progress. The queue may forget a pod before its binding returns.
+    attempts: BTreeMap<ObjectKey, Attempt>,
     scheduler: Scheduler,
 }
 
@@ -183,6 +192,7 @@ impl Runner {
             recorders: settings.profiles.iter().map(|profile| recorder(&profile.name)).collect(),
             requests: JoinSet::new(),
             preparing: JoinSet::new(),
+            attempts: BTreeMap::new(),
             scheduler: Scheduler::new(settings),
             claim_writer: dra.writer(&context),
             dra,
@@ -210,7 +220,9 @@ impl Runner {
             }
             let now = Instant::now();
             self.scheduler.wake(now);
-            match (0..CYCLES_PER_YIELD).take_while(|_| self.decide(now)).count() {
+            let cycles = (0..CYCLES_PER_YIELD).take_while(|_| self.decide(now)).count();
+            metrics::set_pending(self.scheduler.pending_counts());
+            match cycles {
                 0 => self.wait().await,
                 _ => tokio::task::yield_now().await,
             }
@@ -221,8 +233,27 @@ impl Runner {
     fn decide(&mut self, now: Instant) -> bool {
         let entropy = &self.context.entropy;
         let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
+        let started = Instant::now();
         let action = if self.requests.len() < MAX_IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
-        action.map(|action| self.act(action)).is_some()
+        let Some(action) = action else { return false };
+        self.record_cycle(&action, started);
+        self.act(action);
+        true
+    }
+
+    fn record_cycle(&mut self, action: &Action, started: Instant) {
+        let elapsed = started.elapsed();
+        ALGORITHM_DURATION.with([]).observe_duration(elapsed);
+        match action {
+            Action::Bind { key, .. } => {
+                let (queued, number) = self.scheduler.queue().history(key).unwrap_or((started, 1));
+                self.attempts.insert(key.clone(), Attempt { started, queued, number });
+            }
+            Action::Report(report) | Action::Preempt { report, .. } => {
+                let result = if report.reason == "Unschedulable" { "unschedulable" } else { "error" };
+                metrics::record_attempt(&report.pending.profile.name, result, elapsed);
+            }
+        }
     }
 
     /// Applies the current state of the changed objects.
@@ -286,7 +317,16 @@ impl Runner {
                 let bind_timeout = pending.profile.bind_timeout;
                 let binding = self.storage.clone().bind(volumes, node.clone(), bind_timeout);
                 self.preparing.spawn(async move {
-                    match binding.await {
+                    let started = Instant::now();
+                    let result = binding.await;
+                    VOLUME_DURATION.with(["bind"]).observe_duration(started.elapsed());
+                    metrics::record_extension_point(
+                        "PreBind",
+                        &pending.profile.name,
+                        status_of(&result),
+                        started,
+                    );
+                    match result {
                         Ok(()) => Outcome::Prepared { key, pending, node },
                         Err(error) => {
                             Outcome::Bind { key, pending, node, result: Err(BindError::Volumes(error)) }
@@ -302,10 +342,12 @@ impl Runner {
     fn bind(&mut self, key: ObjectKey, pending: Arc<PendingPod>, node: String) {
         let client = self.context.client.clone();
         self.requests.spawn(async move {
+            let started = Instant::now();
             let result = match timeout(REQUEST_TIMEOUT, bind(client, &key, &pending, &node)).await {
                 Ok(result) => result.map_err(BindError::from),
                 Err(_) => Err(BindError::Timeout),
             };
+            metrics::record_extension_point("Bind", &pending.profile.name, status_of(&result), started);
             Outcome::Bind { key, pending, node, result }
         });
     }
@@ -434,6 +476,11 @@ impl Runner {
 
     fn finish(&mut self, outcome: Result<Outcome, JoinError>) {
         let now = Instant::now();
+        if let Ok(Outcome::Bind { key, pending, result, .. }) = &outcome
+            && let Some(attempt) = self.attempts.remove(key)
+        {
+            attempt.finish(&pending.profile.name, result.is_ok(), now);
+        }
         match outcome {
             Ok(Outcome::Reserved { key, pending, node, volumes, reserved }) => {
                 self.reserved(key, pending, node, volumes, reserved)
@@ -471,6 +518,11 @@ impl Runner {
             Err(error) => tracing::warn!(%error, "a scheduler request was cancelled"),
         }
     }
+}
+
+/// The `status` of an extension point in metrics.
+fn status_of<E>(result: &Result<(), E>) -> &'static str {
+    if result.is_ok() { "Success" } else { "Error" }
 }
 
 /// Nothing is reported for a pod that was deleted or bound by another scheduler: the informer will show that.

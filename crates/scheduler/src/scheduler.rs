@@ -4,7 +4,7 @@
 //! A pod is assumed on its node from the decision on, so the next cycle sees it. An update of the pod without the
 //! binding is older than our own write and is ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use component::ObjectKey;
@@ -20,6 +20,7 @@ use crate::decide::{Decision, FitError, decide_with};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
 use crate::filter::{QueueingHint, feasible_nodes, help};
 use crate::inter_pod::InterPodState;
+use crate::metrics::{PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, VOLUME_DURATION, record_extension_point};
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
@@ -129,6 +130,8 @@ pub struct Scheduler {
     /// Pods that wait for their victims to terminate, with their nominated nodes.
     nominated: BTreeMap<ObjectKey, (String, Arc<PendingPod>)>,
     budgets: Budgets,
+    /// This scheduler's pods that have scheduling gates, which keep them out of the queue.
+    gated: BTreeSet<ObjectKey>,
 }
 
 impl Scheduler {
@@ -148,6 +151,12 @@ impl Scheduler {
         &self.queue
     }
 
+    /// The numbers of active, backing-off, unschedulable and gated pods.
+    pub(crate) fn pending_counts(&self) -> [usize; 4] {
+        let [active, backoff, unschedulable, _] = self.queue.lengths();
+        [active, backoff, unschedulable, self.gated.len()]
+    }
+
     /// Adds, updates or removes a node.
     pub fn node_changed(&mut self, name: &str, node: Option<Arc<Node>>) {
         match node {
@@ -164,6 +173,7 @@ impl Scheduler {
 
     /// Adds, updates or removes a pod.
     pub fn pod_changed(&mut self, key: &ObjectKey, pod: Option<Arc<PartialPod>>, now: Instant) {
+        self.gated.remove(key);
         let Some(pod) = pod.filter(|pod| !status::is_terminal(pod)) else {
             self.leave_node(key);
             self.leave_queue(key);
@@ -192,6 +202,13 @@ impl Scheduler {
             self.queue.offer(key.clone(), pending, now);
         } else {
             self.leave_queue(key);
+            let gated =
+                pod.spec.as_ref().filter(|spec| spec.scheduling_gates.iter().flatten().next().is_some());
+            if gated
+                .is_some_and(|spec| self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).is_some())
+            {
+                self.gated.insert(key.clone());
+            }
         }
     }
 
@@ -300,12 +317,10 @@ impl Scheduler {
         let promised = self.nominated.get(&key).and_then(|(node, _)| self.cache.slot(node));
         let reserved = self.reserve(&key, &pending);
         self.cache.learn(&pending);
-        let decision = decide_with(&self.cache, &pending, promised);
-        let refused = match decision {
+        let refused = match self.filter_and_score(&pending, promised) {
             Decision::Assign(best) => Err(best),
             Decision::Refuse(refusal) => {
-                let cache = &mut self.cache;
-                let attempt = preempt::attempt(cache, &pending, &refusal.nodes, &self.budgets, promised);
+                let attempt = self.post_filter(&pending, &refusal, promised);
                 Ok((refusal, attempt))
             }
         };
@@ -316,10 +331,14 @@ impl Scheduler {
             Err(best) => {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
                 let node = self.cache.name(slot).to_owned();
+                let started = (!pending.usage.claims.is_empty()).then(Instant::now);
                 // The filter made the same choice, and nothing has changed since.
                 let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
                 let volumes = chosen.and_then(Result::ok).unwrap_or_default();
                 self.cache.volumes_mut().assume(&volumes, &node);
+                if let Some(started) = started {
+                    VOLUME_DURATION.with(["assume"]).observe_duration(started.elapsed());
+                }
                 let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
                 let claims =
                     target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
@@ -331,6 +350,41 @@ impl Scheduler {
             }
             Ok((refusal, attempt)) => Some(self.refuse(key, pending, &refusal, attempt, now)),
         }
+    }
+
+    /// Finds the best nodes, and records the durations of both extension points.
+    fn filter_and_score(&self, pending: &PendingPod, promised: Option<usize>) -> Decision {
+        let profile = &pending.profile.name;
+        let (mut point, mut started) = ("Filter", Instant::now());
+        let decision = decide_with(&self.cache, pending, promised, || {
+            started = record_extension_point(point, profile, "Success", started);
+            point = "Score";
+        });
+        // As upstream's, the status of Filter is Success even if no node is feasible.
+        record_extension_point(point, profile, "Success", started);
+        decision
+    }
+
+    /// Looks for pods to preempt.
+    fn post_filter(
+        &mut self,
+        pending: &PendingPod,
+        refusal: &FitError,
+        promised: Option<usize>,
+    ) -> Preemption {
+        let started = Instant::now();
+        let attempt = preempt::attempt(&mut self.cache, pending, &refusal.nodes, &self.budgets, promised);
+        let status = match &attempt {
+            Preemption::Off => return attempt,
+            Preemption::Victims(_, victims) => {
+                PREEMPTION_VICTIMS.with([]).observe(victims.len() as f64);
+                "Success"
+            }
+            Preemption::NotEligible(_) | Preemption::Hopeless(_) => "Unschedulable",
+        };
+        PREEMPTION_ATTEMPTS.with([]).inc();
+        record_extension_point("PostFilter", &pending.profile.name, status, started);
+        attempt
     }
 
     /// Temporarily assumes nominated pods of at least the same priority on their nodes, to reserve their capacity.

@@ -38,6 +38,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<String> = WorkQueue::new();
+    queue.report_as(instrumentation::Component::CloudControllerManager, "Nodes");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let waits = |node: &Arc<Node>| plan::is_uninitialized(node);

@@ -44,6 +44,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<String> = WorkQueue::new();
+    queue.report_as(instrumentation::Component::CloudControllerManager, "cloud_node_lifecycle");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let concerns = |node: &Arc<Node>| (plan::is_ready(node), plan::taints(node).to_vec());

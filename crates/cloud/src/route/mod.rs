@@ -40,6 +40,7 @@ struct Controller {
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     // All routes are one key: they are listed at once.
     let queue: WorkQueue<&'static str> = WorkQueue::new();
+    queue.report_as(instrumentation::Component::CloudControllerManager, "Routes");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let concerns = |node: &Arc<Node>| (plan::routes_of(node), plan::is_available(node));

@@ -46,6 +46,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
+    queue.report_as(instrumentation::Component::CloudControllerManager, "service");
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),

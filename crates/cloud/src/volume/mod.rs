@@ -94,6 +94,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         macro_rules! run {
             ($name:literal, $queue:expr, $reconcile:ident) => {
                 let it = controller.clone();
+                $queue.report_as(instrumentation::Component::CloudControllerManager, $name);
                 controller::run(&tasks, shutdown.clone(), $name, $queue, WORKERS, move |key: ObjectKey| {
                     let it = it.clone();
                     async move {

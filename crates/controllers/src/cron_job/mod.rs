@@ -18,6 +18,7 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
+use instrumentation::{CONTROLLER_MANAGER, Histogram, exponential_buckets};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};
 
@@ -28,6 +29,14 @@ use crate::{Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 2;
 const KIND: &str = "CronJob";
+
+static CREATION_SKEW: Histogram<0> = Histogram::new(
+    &CONTROLLER_MANAGER,
+    "cronjob_controller_job_creation_skew_duration_seconds",
+    "[STABLE] Time from a Job's scheduled time until its creation.",
+    &[],
+    &exponential_buckets::<10>(1.0, 2.0),
+);
 
 struct Controller {
     client: kube::Client,
@@ -42,6 +51,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
+    CREATION_SKEW.with([]);
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.cron_jobs);
     let keys = queue.clone();
@@ -118,6 +128,10 @@ impl Controller {
     ) -> kube::Result<Option<Job>> {
         match self.job_writes.create(key, api, job).await {
             Ok(created) => {
+                let scheduled = job.metadata.annotations.as_ref().and_then(|all| all.get(plan::SCHEDULED));
+                if let Some(scheduled) = scheduled.and_then(|time| time.parse().ok()) {
+                    CREATION_SKEW.with([]).observe(self.clock.now().duration_since(scheduled).as_secs_f64());
+                }
                 let name = created.metadata.name.as_deref().unwrap_or_default();
                 let note = format!("Created job {name}");
                 self.events.event(&reference(cron), EventType::Normal, "SuccessfulCreate", note);

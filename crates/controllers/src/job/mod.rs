@@ -8,6 +8,7 @@
 
 mod conditions;
 mod indexes;
+mod metrics;
 mod plan;
 mod pod;
 mod policy;
@@ -32,6 +33,7 @@ use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
@@ -64,6 +66,7 @@ fn selector(job: &Job) -> Option<&LabelSelector> {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
+    metrics::create_series();
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.jobs);
     wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job, labels| {
@@ -105,7 +108,15 @@ impl Controller {
             self.job_writes.forget(key);
             return Ok(Next::Done);
         };
-        let selector = labels::compile(selector(&job))?;
+        let (started, mut action) = (Instant::now(), metrics::TRACKING);
+        let result = self.sync(key, &job, &mut action).await;
+        metrics::record_sync(&job, action, result.is_ok(), started.elapsed());
+        result
+    }
+
+    /// Reconciles an existing Job, and sets `action` to its label in the metrics.
+    async fn sync(&self, key: &ObjectKey, job: &Job, action: &mut &'static str) -> Result<Next, Error> {
+        let selector = labels::compile(selector(job))?;
         // One that selects nothing would never find its own pods.
         if job.spec.as_ref().is_none_or(|spec| spec.selector.is_none()) {
             return Ok(Next::Done);
@@ -121,20 +132,22 @@ impl Controller {
         if !self.control.writes.met(key, seen, alive)
             || !self.job_writes.met(key, self.jobs.revision(), |_| false)
         {
+            *action = metrics::RECONCILING;
             return Ok(AWAIT_CACHE);
         }
         let claims = controller_ref::sort(&job.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
-        let owned = controller_ref::settle_with(&jobs, &*job, &api, claims, finalizer, wrote).await?;
+        let owned = controller_ref::settle_with(&jobs, job, &api, claims, finalizer, wrote).await?;
         let now = self.clock.now();
-        let plan = plan::plan(&job, &owned, now);
+        let plan = plan::plan(job, &owned, now);
         if let Some(status) = plan.status.as_ref().filter(|status| job.status.as_ref() != Some(status)) {
-            self.write_status(key, &jobs, &job, status.clone()).await?;
+            self.write_status(key, &jobs, job, status.clone()).await?;
             return Ok(Next::Done);
         }
-        self.act(key, &job, &plan).await?;
+        *action = metrics::action(&plan);
+        self.act(key, job, &plan).await?;
         let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         Ok(wait.map_or(Next::Done, Next::After))
     }
@@ -194,6 +207,7 @@ impl Controller {
     ) -> kube::Result<()> {
         let changed = Job { status: Some(status), ..job.clone() };
         if self.job_writes.write_status(key, jobs, &changed).await? {
+            metrics::record_status(job, &changed);
             self.tell(job, &changed);
         }
         Ok(())

@@ -14,6 +14,7 @@ use component::freshness::Freshness;
 use component::informer::{Index, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
+use instrumentation::{CONTROLLER_MANAGER, Counter, CounterSeries};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
@@ -30,6 +31,24 @@ use crate::informers::{Informers, NODE_LEASES};
 
 /// The retry interval while the API server is unreachable.
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+static EVICTIONS: Counter<1> = Counter::new(
+    &CONTROLLER_MANAGER,
+    "node_collector_evictions_total",
+    "[STABLE] Nodes that were tainted to evict their pods.",
+    &["zone"],
+);
+
+/// The evictions in a node's zone. Upstream separates the region and the zone with a NUL between colons.
+fn evictions(node: &Node) -> CounterSeries {
+    let label = |name: &str| {
+        node.metadata.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str)
+    };
+    match (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone")) {
+        ("", "") => EVICTIONS.with([""]),
+        (region, zone) => EVICTIONS.with([&format!("{region}:\0:{zone}")]),
+    }
+}
 
 /// The last observed heartbeat of a node.
 #[derive(Clone, Debug)]
@@ -108,6 +127,7 @@ impl Monitor {
         match node {
             None => drop(self.heard().remove(name)),
             Some(node) => {
+                evictions(node).add(0);
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
                 let mut heard = self.heard();
@@ -259,6 +279,7 @@ impl Monitor {
         });
         match api.patch(name, &PatchParams::default(), &Patch::Merge(body)).await {
             Ok(patched) => {
+                evictions(node).add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
                 self.written.note(name.to_owned(), patched.metadata.resource_version.as_deref());
                 Ok(next)
             }

@@ -23,34 +23,6 @@ pub fn answer(object: &Value) -> Result<Bytes, ApiError> {
     Ok(envelope(object, &raw.0))
 }
 
-/// A list whose items come one by one: nothing but their bytes is held.
-pub struct List {
-    head: Value,
-    raw: Writer,
-}
-
-impl List {
-    /// `list` is all of it but its items.
-    pub fn new(list: Value) -> Result<List, ApiError> {
-        let mut raw = Writer::default();
-        let metadata = list.get("metadata").unwrap_or(&Value::Null);
-        let name = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
-        raw.bytes(1, &message(view(name)?, name, metadata)?.0);
-        Ok(List { head: list, raw })
-    }
-
-    /// Adds an item.
-    pub fn push(&mut self, item: &Value) -> Result<(), ApiError> {
-        self.raw.bytes(2, &known_kind(item)?.0);
-        Ok(())
-    }
-
-    /// The whole list.
-    pub fn finish(self) -> Bytes {
-        envelope(&self.head, &self.raw.0)
-    }
-}
-
 /// Encodes watch events from JSON lines, each prefixed with its length in four bytes.
 pub fn events(lines: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(lines.len());
@@ -80,19 +52,26 @@ fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
 
 /// `runtime.Unknown` around a message, which has all of the object but its version and kind.
 fn envelope(object: &Value, raw: &[u8]) -> Bytes {
-    let (mut whole, mut kind) = (Writer(MAGIC.to_vec()), Writer::default());
-    for (number, field) in [(1, "apiVersion"), (2, "kind")] {
-        kind.bytes(number, object[field].as_str().unwrap_or_default().as_bytes());
-    }
-    whole.bytes(1, &kind.0);
+    let mut whole = envelope_start(object);
+    whole.0.reserve_exact(raw.len() + 16);
     whole.bytes(2, raw);
     whole.bytes(3, b"");
     whole.bytes(4, b"");
     whole.0.into()
 }
 
+/// An envelope up to its message.
+pub(crate) fn envelope_start(object: &Value) -> Writer {
+    let (mut start, mut kind) = (Writer(MAGIC.to_vec()), Writer::default());
+    for (number, field) in [(1, "apiVersion"), (2, "kind")] {
+        kind.bytes(number, object[field].as_str().unwrap_or_default().as_bytes());
+    }
+    start.bytes(1, &kind.0);
+    start
+}
+
 /// The message of an object, chosen by its `apiVersion` and `kind`.
-fn known_kind(object: &Value) -> Result<Writer, ApiError> {
+pub(crate) fn known_kind(object: &Value) -> Result<Writer, ApiError> {
     let text = |field: &str| object[field].as_str().unwrap_or_default();
     let name = tags::kind_definition(text("apiVersion"), text("kind"));
     message(view(&name)?, &name, object)
@@ -228,7 +207,7 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
     Ok(())
 }
 
-fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
+pub(crate) fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
     Ok(message(view(name)?, name, value)?.0)
 }
 

@@ -5,12 +5,13 @@
 
 mod decode;
 mod encode;
+pub mod list;
 mod tags;
 mod unions;
 mod wire;
 
 pub use decode::{any, api_version, object};
-pub use encode::{List, answer, events};
+pub use encode::{answer, events};
 
 #[cfg(test)]
 mod tests;

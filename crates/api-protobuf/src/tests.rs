@@ -234,10 +234,10 @@ fn lists_events_and_errors() {
     let whole = body("v1", "Namespace", &message);
     assert_eq!(answer(&object).expect("has numbers"), whole);
     let head = json!({"apiVersion": "v1", "kind": "NamespaceList", "metadata": {"resourceVersion": "7"}});
-    let mut list = List::new(head).expect("has numbers");
-    list.push(&object).expect("has numbers");
+    let item = list::item(&object).expect("has numbers");
+    let list = [&list::head(&head, item.len()).expect("has numbers")[..], &item[..], list::TAIL].concat();
     let raw = [bytes(1, bytes(2, "7")), bytes(2, &message)].concat();
-    assert_eq!(list.finish(), body("v1", "NamespaceList", &raw));
+    assert_eq!(list, body("v1", "NamespaceList", &raw));
     let event = [bytes(1, "ADDED"), bytes(2, bytes(1, &whole))].concat();
     let length = u32::try_from(event.len()).expect("short").to_be_bytes();
     let line = format!("{}\n", json!({"type": "ADDED", "object": object}));

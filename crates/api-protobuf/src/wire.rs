@@ -127,9 +127,14 @@ impl Writer {
     }
 
     pub fn bytes(&mut self, field: u32, value: &[u8]) {
-        self.key(field, 2);
-        self.varint(value.len() as u64);
+        self.length(field, value.len());
         self.0.extend_from_slice(value);
+    }
+
+    /// The start of a field whose bytes follow.
+    pub fn length(&mut self, field: u32, length: usize) {
+        self.key(field, 2);
+        self.varint(length as u64);
     }
 
     fn key(&mut self, field: u32, wire: u64) {

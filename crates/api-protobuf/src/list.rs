@@ -1,0 +1,28 @@
+//! Encodes a list in parts, so that it can be streamed: the head, each item, and the tail.
+
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use serde_json::Value;
+
+use crate::encode::{envelope_start, known_kind, named};
+use crate::wire::Writer;
+
+/// What follows the items: the envelope's empty `contentEncoding` and `contentType`.
+pub const TAIL: &[u8] = b"\x1a\x00\x22\x00";
+
+/// What precedes items that have `item_bytes` together. `list` is all of it but its items.
+pub fn head(list: &Value, item_bytes: usize) -> Result<Bytes, ApiError> {
+    let mut metadata = Writer::default();
+    metadata.bytes(1, &named("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?);
+    let mut head = envelope_start(list);
+    head.length(2, metadata.0.len() + item_bytes);
+    head.0.extend_from_slice(&metadata.0);
+    Ok(head.0.into())
+}
+
+/// One item, with its field number and length.
+pub fn item(object: &Value) -> Result<Vec<u8>, ApiError> {
+    let mut item = Writer::default();
+    item.bytes(2, &known_kind(object)?.0);
+    Ok(item.0)
+}

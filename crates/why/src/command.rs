@@ -4,13 +4,13 @@ use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use api_machinery::{names, terminal};
+use api_machinery::terminal;
 use clap::{Args, ValueEnum};
 use kube::Client;
 use serde_json::{Value, json};
 
 use crate::explanation::Explanation;
-use crate::kubeconfig::KubeconfigFlags;
+use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::query::{ObjectQuery, ask, survey};
 use crate::reader::{self, Error};
 
@@ -45,34 +45,27 @@ enum Output {
 
 /// Runs the command. `data_dir` gives the data directory of a server on this machine.
 pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
-    let local = || Ok(data_dir()?.join("server/cred/admin.kubeconfig"));
-    let (config, of_context) = flags.kubeconfig.load(|name| std::env::var_os(name), local)?;
-    let client = component::connect::from_parsed(&config)?;
-    let given = flags.namespace.filter(|namespace| !namespace.is_empty());
-    let namespace = given.or(of_context).unwrap_or_else(|| "default".to_owned());
-    if let Some(problem) = names::is_dns1123_label(&namespace).first() {
-        bail!("invalid namespace {namespace:?}: {problem}");
-    }
+    let Session { client, namespace, address } = flags.kubeconfig.connect(flags.namespace, data_dir)?;
     let output = match flags.object.as_slice() {
         [] => list(&client, (!flags.all_namespaces).then_some(namespace.as_str()), flags.output).await,
         words => one(&client, &namespace, &words.join("/"), flags.output).await,
     };
     let output = match output {
         Err(error @ Error::Api(kube::Error::Service(_))) => {
-            bail!("cannot reach {}: {error}", address(&config.endpoint.server))
+            bail!("cannot reach {address}: {error}")
         }
         output => output?,
     };
+    print(&output)
+}
+
+/// Writes to standard output, which the reader may have closed.
+pub fn print(output: &str) -> Result<()> {
     match std::io::stdout().write_all(output.as_bytes()) {
         // The reader, such as `head`, has seen enough.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         written => Ok(written?),
     }
-}
-
-/// A server's URL without any credentials.
-fn address(url: &str) -> &str {
-    url.rsplit('@').next().unwrap_or_default()
 }
 
 async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> Result<String, Error> {

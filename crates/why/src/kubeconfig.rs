@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use api_machinery::decode;
+use api_machinery::{decode, names};
 use clap::Args;
 use component::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
@@ -35,7 +35,32 @@ pub struct KubeconfigFlags {
     context: Option<String>,
 }
 
+/// A client of the selected cluster.
+pub struct Session {
+    /// Acts as the kubeconfig's user.
+    pub client: kube::Client,
+    /// The namespace of the flag or the context, or `default`.
+    pub namespace: String,
+    /// The server's URL without any credentials.
+    pub address: String,
+}
+
 impl KubeconfigFlags {
+    /// Creates a client. `namespace` is the flag's value, and `data_dir` gives the data directory of a server on this
+    /// machine.
+    pub fn connect(&self, namespace: Option<String>, data_dir: fn() -> Result<PathBuf>) -> Result<Session> {
+        let local = || Ok(data_dir()?.join("server/cred/admin.kubeconfig"));
+        let (config, of_context) = self.load(|name| std::env::var_os(name), local)?;
+        let client = component::connect::from_parsed(&config)?;
+        let given = namespace.filter(|namespace| !namespace.is_empty());
+        let namespace = given.or(of_context).unwrap_or_else(|| "default".to_owned());
+        if let Some(problem) = names::is_dns1123_label(&namespace).first() {
+            bail!("invalid namespace {namespace:?}: {problem}");
+        }
+        let address = config.endpoint.server.rsplit('@').next().unwrap_or_default().to_owned();
+        Ok(Session { client, namespace, address })
+    }
+
     /// The selected kubeconfig and the namespace of its context. `variable` reads the environment, and `local` gives the
     /// last resort.
     pub fn load(

@@ -28,7 +28,8 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
+pub use kubeconfig::{KubeconfigFlags, Session};
 pub use query::{ObjectQuery, ask, troubled};
-pub use reader::Error;
+pub use reader::{Error, ResourcePath, discover, read};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

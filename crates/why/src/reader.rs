@@ -39,7 +39,8 @@ impl From<kube::Error> for Error {
 }
 
 impl Error {
-    pub(crate) fn is_not_found(&self) -> bool {
+    /// Whether the server responded with 404.
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 404)
     }
 }
@@ -60,7 +61,9 @@ fn api_message(error: &kube::Error) -> String {
 #[derive(Clone)]
 pub struct ResourcePath {
     path: String,
+    /// The kind of its objects.
     pub kind: String,
+    /// Whether they are in namespaces.
     pub is_namespaced: bool,
 }
 
@@ -73,11 +76,13 @@ impl ResourcePath {
         }
     }
 
+    /// The path of an object.
     pub fn object(&self, namespace: &str, name: &str) -> String {
         format!("{}/{}", self.collection(namespace), utf8_percent_encode(name, NON_ALPHANUMERIC))
     }
 }
 
+/// Gets a JSON document.
 pub async fn read(client: &Client, path: &str) -> Result<Value, Error> {
     read_as(client, path, "application/json").await
 }
@@ -101,6 +106,10 @@ pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error
     let (version, kind) = (list["apiVersion"].clone(), kind.strip_suffix("List").unwrap_or(kind).to_owned());
     let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        // They are half of an object, and no rule reads them.
+        item.get_mut("metadata")
+            .and_then(Value::as_object_mut)
+            .map(|metadata| metadata.remove("managedFields"));
         item.insert("apiVersion".into(), version.clone());
         item.insert("kind".into(), kind.as_str().into());
     }

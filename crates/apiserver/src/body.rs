@@ -1,9 +1,9 @@
 //! Helpers that create and wrap HTTP bodies.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{BodyExt, Full};
 
-use crate::types::{Body, BoxError};
+use crate::types::Body;
 
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
@@ -16,11 +16,6 @@ pub fn held(body: Body, kept: impl Send + 'static) -> Body {
         frame
     };
     body.map_frame(hold).boxed_unsync()
-}
-
-pub fn streamed(pieces: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
-    let frames = pieces.map(|piece| Ok::<_, BoxError>(http_body::Frame::data(piece)));
-    StreamBody::new(futures::stream::iter(frames)).boxed_unsync()
 }
 
 #[cfg(test)]

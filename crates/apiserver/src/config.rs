@@ -12,6 +12,7 @@ use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
 use crate::computed::Explain;
 use crate::egress::Mode;
+use crate::history::History;
 use crate::join::JoinHandler;
 
 /// Settings of the API server.
@@ -37,7 +38,9 @@ pub struct Config {
     pub max_body: usize,
     /// The limit on open connections. The limits on memory and on open files may lower it.
     pub max_connections: usize,
-    /// The limit on long lists that are being sent to users.
+    /// The memory limit of the process in bytes, from which all byte budgets are derived.
+    pub memory_limit: u64,
+    /// The limit on long lists that are being sent to one user.
     pub max_long_lists: usize,
     /// Whether the kubelet of a node may be at a loopback address, as on a machine that has no other.
     pub loopback_kubelets: bool,
@@ -69,6 +72,8 @@ pub struct Config {
     pub proxy_client: Option<ProxyClient>,
     /// Serves `why.skiff.dev`, which returns 404 without it.
     pub explain: Option<Arc<dyn Explain>>,
+    /// Records changes for `skiff history`.
+    pub history: Option<Arc<dyn History>>,
     /// Lets machines join with the server token.
     pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
@@ -112,6 +117,7 @@ impl Default for Config {
             new_cluster_annotations: BTreeMap::new(),
             max_body: 3 << 20,
             max_connections: 65_536,
+            memory_limit: 16 << 30,
             max_long_lists: 400,
             loopback_kubelets: false,
             kubelet_address_types: ["InternalIP", "ExternalIP"].map(str::to_owned).into(),
@@ -128,6 +134,7 @@ impl Default for Config {
             egress: Mode::default(),
             proxy_client: None,
             explain: None,
+            history: None,
             join: None,
             authentication: Authentication::default(),
         }

@@ -3,8 +3,8 @@
 //!
 //! The modules form layers. Imports point from later layers to earlier ones, and a stage receives only the parts that it uses.
 //!
-//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, and the
-//!    crates `api-protobuf`, `streaming` and `pki`.
+//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, `history`, the
+//!    byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
 //! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
 //!    `foreign`, and `loopback`.
 //! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `reviews` and the plugins in
@@ -36,11 +36,13 @@ mod endpoint;
 mod error;
 mod foreign;
 pub mod gate;
+pub mod history;
 pub mod join;
 pub mod kubelets;
 mod lifecycle;
 pub mod limits;
 pub mod loopback;
+mod memory;
 mod metrics;
 mod non_resource;
 pub mod options;

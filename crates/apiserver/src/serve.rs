@@ -55,6 +55,8 @@ const MAX_HEADER_BYTES: u32 = 64 << 10;
 const STREAM_WINDOW: u32 = 256 << 10;
 /// The flow control window of a connection.
 const CONNECTION_WINDOW: u32 = 1 << 20;
+/// The share of the memory limit for each connection, whose buffers no budget counts.
+const CONNECTION_BYTES: u64 = 256 << 10;
 /// How long requests may continue after shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -115,7 +117,8 @@ pub async fn listen_reloading(
 
 /// Limits connections to what the process can keep open.
 fn connection_limit(config: &Config) -> FairConnectionLimit {
-    let wanted = config.max_connections;
+    let affordable = usize::try_from(config.memory_limit / CONNECTION_BYTES).unwrap_or(usize::MAX);
+    let wanted = config.max_connections.min(affordable);
     let files = raise_open_file_limit(wanted as u64 + RESERVED_FILES);
     let total = wanted.min((files - RESERVED_FILES.min(files / 4)) as usize);
     if total < wanted.min(2 * MAX_UNAUTHENTICATED) {
@@ -184,15 +187,20 @@ impl Connection {
         if let Some(Ok(user)) = certificate.map(|certificate| certificate.0.user(self.server.clock().now())) {
             self.handle.authenticate(&user.name);
         }
+        let account = self.server.connection_account();
+        peer.insert(account.clone());
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let handler = Handler { server: self.server.clone(), peer, connection: self.handle.clone() };
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
-            drive(connection, http2::Connection::graceful_shutdown, shutdown, address).await;
+            let serving = pin!(drive(connection, http2::Connection::graceful_shutdown, shutdown, address));
+            account.evicted.run_until_cancelled(serving).await;
         } else {
             let connection = http1().serve_connection(TokioIo::new(stream), handler).with_upgrades();
-            drive(connection, http1::UpgradeableConnection::graceful_shutdown, shutdown, address).await;
+            let serving =
+                pin!(drive(connection, http1::UpgradeableConnection::graceful_shutdown, shutdown, address));
+            account.evicted.run_until_cancelled(serving).await;
         }
     }
 

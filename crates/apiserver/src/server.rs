@@ -19,7 +19,7 @@ use crate::aggregation::{self, ApiServiceIndex, BackendClient};
 use crate::allocation::{self, ServiceAllocator};
 use crate::bootstrap::{self, Bootstrap};
 use crate::catalog::Catalog;
-use crate::computed::{ComponentStatuses, ComputedResources, ResourceMetrics};
+use crate::computed::{ComponentStatuses, ComputedResources, Explanations, ResourceMetrics};
 use crate::config::Config;
 use crate::controllers::endpoint_reconciler::EndpointReconciler;
 use crate::controllers::{
@@ -31,6 +31,7 @@ use crate::egress::connect::TunnelAcceptor;
 use crate::error::StartError;
 use crate::lifecycle::Lifecycle;
 use crate::loopback::{self, ControllerContext};
+use crate::memory::{ConnectionAccount, MemoryBudgets};
 use crate::metrics::Metrics;
 use crate::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
 use crate::proxy::{KubeletClient, Kubelets, Proxy};
@@ -94,6 +95,10 @@ impl ApiServer {
             (&self.config, &*self.handler);
         let Registry { backend, cache, clock, allocator, .. } = &**registry;
         lifecycle.tasks.spawn(cache.clone().follow(lifecycle.shutdown.clone()));
+        lifecycle.spawn_until_shutdown(registry.memory.outbox.clone().evict_stalled());
+        if let Some(history) = registry.history.clone() {
+            lifecycle.spawn_until_shutdown(history.run(backend.store.clone()));
+        }
         let client = self.client(loopback::identity());
         let context = ControllerContext {
             client,
@@ -163,6 +168,14 @@ impl ApiServer {
         self.end_watches();
         self.tasks().close();
         self.tasks().wait().await;
+        if let Some(history) = &self.config.history {
+            history.close().await;
+        }
+    }
+
+    /// Opens the account of a new connection's unsent responses.
+    pub(crate) fn connection_account(&self) -> Arc<ConnectionAccount> {
+        self.handler.registry.memory.outbox.connect()
     }
 
     /// Whether the server has started and is not stopping.
@@ -232,6 +245,8 @@ fn registry(
         entropy: entropy.clone(),
         reserving: Default::default(),
     });
+    let memory = Arc::new(MemoryBudgets::new(config.memory_limit));
+    cache.retention().set_limit(memory.share(8));
     Registry {
         backend,
         cache,
@@ -240,6 +255,8 @@ fn registry(
         allocator,
         gate,
         quota_locks: Default::default(),
+        memory,
+        history: config.history.clone(),
         min_watch_seconds: config.min_watch_seconds,
         clock,
         entropy,
@@ -247,7 +264,7 @@ fn registry(
 }
 
 fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient>) -> RequestHandler {
-    let Registry { backend, cache, converter, admission, gate, clock, .. } = &*registry;
+    let Registry { backend, cache, admission, gate, clock, .. } = &*registry;
     let (routes, lifecycle) = (kubelets.routes.clone(), Arc::new(Lifecycle::default()));
     let aggregation = Arc::new(ApiServiceIndex::new(cache));
     let backends = Arc::new(BackendClient {
@@ -289,13 +306,7 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
             admission: admission.clone(),
             lifecycle: lifecycle.clone(),
         },
-        responder: Responder {
-            converter: converter.clone(),
-            cache: cache.clone(),
-            long_lists: LongListLimiter::new(config.max_long_lists, lifecycle.clone()),
-            clock: clock.clone(),
-            lifecycle: lifecycle.clone(),
-        },
+        responder: responder(config, &registry, &lifecycle),
         join: config.join.clone(),
         max_body: config.max_body,
         request_timeout: config.request_timeout,
@@ -304,6 +315,18 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
         non_resource,
         registry,
         lifecycle,
+    }
+}
+
+fn responder(config: &Config, registry: &Registry, lifecycle: &Arc<Lifecycle>) -> Responder {
+    Responder {
+        converter: registry.converter.clone(),
+        cache: registry.cache.clone(),
+        long_lists: LongListLimiter::new(config.max_long_lists, lifecycle.clone()),
+        encodings: Arc::default(),
+        memory: registry.memory.clone(),
+        clock: registry.clock.clone(),
+        lifecycle: lifecycle.clone(),
     }
 }
 
@@ -321,7 +344,8 @@ fn computed_resources(
             clock: clock.clone(),
         },
         components: ComponentStatuses { backend, cache, clock, runs_components: config.runs_components },
-        explain: config.explain.clone(),
+        explain: config.explain.clone().map(|hook| Explanations::new(hook, registry.memory.share(4))),
+        memory: registry.memory.clone(),
     }
 }
 

@@ -1,11 +1,27 @@
 //! `why.skiff.dev`: the hook through which the embedding program explains objects. It reads as the requesting user, so
 //! it reveals nothing that the user may not read.
+//!
+//! An explanation decodes whole lists. So one is computed at a time, and it may read only so much.
 
 use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use api_machinery::status::ApiError;
 use futures::future::BoxFuture;
+use http_body_util::BodyExt;
 use serde_json::Value;
+use tokio::sync::{Mutex, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+use crate::limits;
+use crate::memory::estimate;
+use crate::types::{Body, BoxError};
+
+/// The most requests that are computed or waiting. Each holds a seat of flow control.
+const MAX_REQUESTS: usize = 8;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Explains objects.
 pub trait Explain: Debug + Send + Sync {
@@ -16,4 +32,63 @@ pub trait Explain: Debug + Send + Sync {
         namespace: &'a str,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Value>, ApiError>>;
+}
+
+/// The hook with its limits.
+pub(crate) struct Explanations {
+    hook: Arc<dyn Explain>,
+    /// The limit on what one explanation reads, as decoded values.
+    max_bytes: usize,
+    requests: Semaphore,
+    turn: Mutex<()>,
+}
+
+impl Explanations {
+    pub fn new(hook: Arc<dyn Explain>, max_bytes: usize) -> Explanations {
+        Explanations { hook, max_bytes, requests: Semaphore::new(MAX_REQUESTS), turn: Mutex::default() }
+    }
+
+    pub async fn explain(
+        &self,
+        client: kube::Client,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Vec<Value>, ApiError> {
+        let _queued = self.requests.try_acquire().map_err(|_| limits::too_many_requests())?;
+        let turn = tokio::time::timeout(WAIT_TIMEOUT, self.turn.lock()).await;
+        let _turn = turn.map_err(|_| limits::too_many_requests())?;
+        let exceeded = CancellationToken::new();
+        let explaining =
+            self.hook.explain(metered(client, self.max_bytes, exceeded.clone()), namespace, name);
+        let explained = exceeded.run_until_cancelled(explaining).await.filter(|_| !exceeded.is_cancelled());
+        explained.unwrap_or_else(|| {
+            Err(ApiError::too_large(format_args!(
+                "this explanation needs more than the {} MiB that the server has for one; run `skiff why`, which uses the client's memory",
+                self.max_bytes >> 20
+            )))
+        })
+    }
+}
+
+/// A client that cancels `exceeded`, and passes on nothing more, once its responses would decode to `max_bytes`.
+fn metered(client: kube::Client, max_bytes: usize, exceeded: CancellationToken) -> kube::Client {
+    let total = Arc::new(AtomicUsize::new(0));
+    let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+        let (client, total, exceeded) = (client.clone(), total.clone(), exceeded.clone());
+        let count = move |data: bytes::Bytes| {
+            let size = estimate::json_fragment(&data);
+            if total.fetch_add(size, Ordering::Relaxed) + size > max_bytes {
+                exceeded.cancel();
+                return bytes::Bytes::new();
+            }
+            data
+        };
+        async move {
+            let (parts, body) = client.send(request).await?.into_parts();
+            let body: Body =
+                body.map_frame(move |frame| frame.map_data(&count)).map_err(BoxError::from).boxed_unsync();
+            Ok::<_, kube::Error>(http::Response::from_parts(parts, body))
+        }
+    });
+    kube::Client::new(service, "default")
 }

@@ -17,9 +17,11 @@ use serde_json::Value;
 
 pub(crate) use self::components::ComponentStatuses;
 pub use self::explanations::Explain;
+pub(crate) use self::explanations::Explanations;
 pub(crate) use self::usage::ResourceMetrics;
 use crate::call::ResourceCall;
 use crate::call::query::ListOptions;
+use crate::memory::{MemoryBudgets, Tenant};
 use crate::registry::{Answer, Page};
 use crate::storage::encode;
 use crate::storage_keys;
@@ -29,7 +31,8 @@ use crate::watch::{Cached, Selection};
 pub(crate) struct ComputedResources {
     pub components: ComponentStatuses,
     pub metrics: ResourceMetrics,
-    pub explain: Option<Arc<dyn Explain>>,
+    pub memory: Arc<MemoryBudgets>,
+    pub explain: Option<Explanations>,
 }
 
 /// Computes the objects of one resource. It may omit those that are not selected.
@@ -73,7 +76,13 @@ pub(crate) async fn read(
     if lists {
         ListOptions::parse(&call.query, false)?;
     }
-    let mut objects = Vec::new();
+    let (tenant, mut objects) = (Tenant::of(&call.user), Vec::new());
+    let _memory = match group {
+        "metrics.k8s.io" => {
+            Some(sources.memory.reserve(tenant, sources.metrics.bytes_for(plural, &selection)).await?)
+        }
+        _ => None,
+    };
     for value in computation(&ComputeRequest { sources, client, call, selection: &selection }).await? {
         let key = storage_keys::key(meta::namespace(&value), meta::name(&value));
         let object = Cached::new(&key, encode(&value)?, 0);
@@ -83,7 +92,9 @@ pub(crate) async fn read(
     }
     objects.sort_by(|a, b| a.key.cmp(&b.key));
     if lists {
-        return Ok(Answer::list(Page::whole(objects, 0)));
+        let bytes = objects.iter().map(|object| object.bytes.len() + size_of::<Cached>()).sum();
+        let claim = Some(sources.memory.open_stream(tenant, bytes)?);
+        return Ok(Answer::list(Page { claim, ..Page::whole(objects, 0) }));
     }
     objects.pop().map(Answer::object).ok_or_else(|| call.not_found())
 }

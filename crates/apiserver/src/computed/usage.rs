@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::clock::{Clock, parse, rfc3339};
-use api_machinery::meta;
 use api_machinery::quantity::{Notation, Quantity};
 use api_machinery::status::ApiError;
+use api_machinery::{meta, partial};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -28,11 +28,34 @@ pub(crate) struct ResourceMetrics {
     pub clock: Clock,
 }
 
+/// All that metrics need of a pod or a node.
+const FIELDS: [&str; 6] = [
+    "/metadata/name",
+    "/metadata/namespace",
+    "/metadata/uid",
+    "/metadata/labels",
+    "/spec/nodeName",
+    "/status/phase",
+];
+/// The memory of these fields and of the metrics of one object, as values.
+const OBJECT_BYTES: usize = 8 << 10;
+
+impl ResourceMetrics {
+    /// The memory that the metrics of the selected objects of a core resource take while they are computed.
+    pub fn bytes_for(&self, plural: &str, selection: &Selection) -> usize {
+        self.cache.by_name("", plural).map_or(0, |resource| resource.list(selection).len() * OBJECT_BYTES)
+    }
+}
+
 /// The selected objects of a core resource, which these metrics are of.
 async fn selected(cache: &Cache, plural: &str, selection: &Selection) -> Result<Vec<Arc<Value>>, ApiError> {
     cache.catch_up().await?;
     let resource = cache.by_name("", plural).ok_or_else(ApiError::no_such_path)?;
-    Ok(resource.list(selection).iter().filter_map(|object| object.content()).collect())
+    Ok(resource
+        .list(selection)
+        .iter()
+        .filter_map(|object| partial::read(&object.bytes, &FIELDS).ok().map(Arc::new))
+        .collect())
 }
 
 pub(super) async fn of_nodes(

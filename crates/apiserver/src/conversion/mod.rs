@@ -23,12 +23,14 @@ use crate::call::ResourceCall;
 use crate::crd::{Conversion, Crd, Webhook};
 use crate::egress::{Routes, webhook};
 use crate::storage;
-use crate::watch::{Cached, Selection};
+use crate::watch::{Cached, Selection, batch_length};
 
 const REVIEW: &str = "ConversionReview";
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Objects that are converted at a time.
 const BATCH_SIZE: usize = 64;
+/// The stored bytes of such a batch, unless it has only one object.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// Converts custom resources between the versions of their CRD.
 pub struct Converter {
@@ -74,7 +76,11 @@ impl Converter {
         let others: Vec<usize> = (0..objects.len())
             .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &wanted))
             .collect();
-        for chunk in others.chunks(BATCH_SIZE) {
+        let mut rest = &others[..];
+        while !rest.is_empty() {
+            let sizes = rest.iter().take(BATCH_SIZE).map(|at| objects[*at].bytes.len());
+            let (chunk, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
+            rest = later;
             let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
             let remake = |stored| self.convert_stored(call, custom, stored);
             let made = match &*custom.conversion {
@@ -90,6 +96,28 @@ impl Converter {
         Ok(objects)
     }
 
+    /// Whether objects of this call may have to be sent to a webhook.
+    pub fn uses_webhook(call: &ResourceCall) -> bool {
+        call.custom.as_ref().is_some_and(|custom| matches!(*custom.conversion, Conversion::Webhook(_)))
+    }
+
+    /// Has the webhook convert the first `bytes` of objects that will be shown soon, and caches the results.
+    pub async fn prepare(
+        &self,
+        call: &ResourceCall,
+        objects: &[Arc<Cached>],
+        bytes: usize,
+    ) -> Result<(), ApiError> {
+        if !Converter::uses_webhook(call) {
+            return Ok(());
+        }
+        let mut rest = &objects[..batch_length(objects.iter().map(|object| object.bytes.len()), bytes)];
+        while let Some(batch) = next_batch(&mut rest) {
+            self.shown(call, batch.to_vec()).await?;
+        }
+        Ok(())
+    }
+
     /// Filters stored objects by the field selectors that apply to the request's version.
     pub async fn selected(
         &self,
@@ -101,7 +129,9 @@ impl Converter {
             return Ok(objects);
         }
         let mut selected = Vec::new();
-        for chunk in objects.chunks(BATCH_SIZE) {
+        let mut rest = &objects[..];
+        while let Some(chunk) = next_batch(&mut rest) {
+            tokio::task::yield_now().await;
             let pairs = chunk.iter().zip(self.shown(call, chunk.to_vec()).await?);
             let matching =
                 pairs.filter(|(_, converted)| selection.matches_converted(call.cached(), converted));
@@ -221,6 +251,14 @@ impl Converter {
             .map(|(at, (before, after))| restore_metadata(before, after, wanted).map_err(|why| why.at(at)))
             .collect()
     }
+}
+
+/// Splits off the objects that are converted at a time.
+fn next_batch<'a>(rest: &mut &'a [Arc<Cached>]) -> Option<&'a [Arc<Cached>]> {
+    let sizes = rest.iter().take(BATCH_SIZE).map(|object| object.bytes.len());
+    let (batch, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
+    *rest = later;
+    (!batch.is_empty()).then_some(batch)
 }
 
 fn decoded(object: &Cached) -> Result<Arc<Value>, ApiError> {

@@ -13,13 +13,13 @@ use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks, FieldValidation};
 use api_machinery::{meta, normalize, unmarshal};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName};
-use http_body_util::BodyExt;
 use serde_json::Value;
 
 use crate::call::ResourceCall;
+use crate::memory::{self, Claim, Reservation, Tenant, Uploads, estimate};
 use crate::types::RequestBody;
 
 /// The limit on warnings in one response.
@@ -29,31 +29,48 @@ const GO_TYPE_META: &str =
     r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
 
 /// A request body that was read completely.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Body {
     pub bytes: Bytes,
     /// The media type in lower case without parameters, or empty.
     pub media: String,
+    /// The limit on its memory as a value, if it might exceed that.
+    pub max_decoded_bytes: Option<usize>,
+    /// The memory for everything that is made of it.
+    pub reservation: Reservation,
+    _upload: Option<Claim>,
 }
 
-pub async fn read(headers: &HeaderMap, mut body: RequestBody, limit: usize) -> Result<Body, ApiError> {
+impl Body {
+    /// Refuses a decoded body before it is copied, if it takes too much memory.
+    pub fn check_size(&self, decoded: &Value) -> Result<(), ApiError> {
+        match self.max_decoded_bytes {
+            Some(limit) if estimate::value(decoded) > limit => Err(memory::too_many_values(limit)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Reads a body that is too small to need a budget.
+pub async fn read(headers: &HeaderMap, body: RequestBody, limit: usize) -> Result<Body, ApiError> {
+    read_charged((&Uploads::new(usize::MAX), Tenant::default()), headers, body, limit).await
+}
+
+/// Reads a body within the budget for uploads.
+pub async fn read_charged(
+    (uploads, tenant): (&Uploads, Tenant),
+    headers: &HeaderMap,
+    body: RequestBody,
+    limit: usize,
+) -> Result<Body, ApiError> {
     let announced = header(headers, &CONTENT_LENGTH).parse::<usize>().unwrap_or(0);
     if announced > limit {
         return Err(ApiError::body_too_large(limit));
     }
     let media = header(headers, &CONTENT_TYPE).split(';').next().unwrap_or_default();
     let media = media.trim().to_ascii_lowercase();
-    let mut bytes = BytesMut::with_capacity(announced);
-    while let Some(frame) = body.frame().await {
-        let frame = frame
-            .map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
-        if bytes.len() + data.len() > limit {
-            return Err(ApiError::body_too_large(limit));
-        }
-        bytes.extend_from_slice(&data);
-    }
-    Ok(Body { bytes: bytes.freeze(), media })
+    let (bytes, claim) = uploads.read(tenant, body, announced, limit).await?;
+    Ok(Body { bytes, media, max_decoded_bytes: None, reservation: Reservation::default(), _upload: claim })
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
@@ -83,6 +100,7 @@ pub fn object(
         _ if format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
     };
+    body.check_size(&value)?;
     if !value.is_object() {
         return Err(unrecognized(DecodeError::Malformed(unmarshal::not_an_object(&value, GO_TYPE_META))));
     }
@@ -139,10 +157,12 @@ pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError>
 /// An object of some other kind than the resource's, such as `DeleteOptions`.
 pub fn untyped(body: &Body) -> Result<Value, ApiError> {
     if body.media == PROTOBUF {
-        return api_protobuf::any(&body.bytes);
+        let value = api_protobuf::any(&body.bytes)?;
+        return body.check_size(&value).map(|()| value);
     }
     let decoded = decode::decode(format(body)?, &body.bytes, None)?;
     must_be_object(&decoded.value)?;
+    body.check_size(&decoded.value)?;
     Ok(decoded.value)
 }
 
@@ -153,6 +173,7 @@ pub fn patch_object(body: &Body) -> Result<(Value, Vec<String>), ApiError> {
         let why = unmarshal::not_an_object(&decoded.value, "map[string]interface {}");
         return Err(ApiError::bad_request(format!("error decoding patch: {why}")));
     }
+    body.check_size(&decoded.value)?;
     Ok((decoded.value, decoded.findings))
 }
 

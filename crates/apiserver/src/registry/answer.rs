@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
+use crate::memory::Claim;
 use crate::types::Body;
 use crate::watch::{Cached, WatchPlan};
 
@@ -18,6 +20,8 @@ pub struct Answer {
 pub enum Content {
     Object(Arc<Cached>),
     Value(Value),
+    /// A document that has no other encoding.
+    Json(Bytes),
     List(Page),
     Watch(Box<WatchPlan>),
     Whole(Response<Body>),
@@ -34,6 +38,10 @@ impl Answer {
 
     pub fn value(value: Value) -> Answer {
         Answer::new(Content::Value(value))
+    }
+
+    pub fn json(document: Bytes) -> Answer {
+        Answer::new(Content::Json(document))
     }
 
     /// The `Status` of a subresource that was posted successfully.
@@ -74,11 +82,13 @@ pub struct Page {
     pub continue_token: Option<String>,
     /// How many are left, when that is known.
     pub remaining: Option<u64>,
+    /// The memory of objects that are no longer stored.
+    pub claim: Option<Claim>,
 }
 
 impl Page {
     pub fn whole(objects: Vec<Arc<Cached>>, revision: u64) -> Page {
-        Page { objects, revision, continue_token: None, remaining: None }
+        Page { objects, revision, continue_token: None, remaining: None, claim: None }
     }
 
     /// `metadata` of the list. What was not stored has no revision.

@@ -130,6 +130,7 @@ fn read(
     warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
     let mut applied = decoded.value;
     decode::must_be_object(&applied)?;
+    body.check_size(&applied)?;
     check_names(call, lens, &applied)?;
     // Errors name the object and its version as the request did.
     if lens.is_whole() && (resource.view_of.is_some() || meta::name(&applied).is_empty()) {

@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::answer::Answer;
+use super::changes;
 use super::context::{MAX_ATTEMPTS, Registry, current};
 use crate::admission::topology_labels;
 use crate::call::query::WriteOptions;
@@ -81,8 +82,12 @@ async fn store(
     for _ in 0..MAX_ATTEMPTS {
         let stored = current(&registry.backend, pod).await?.ok_or_else(|| pod.not_found())?;
         let bytes = bound(&stored, binding, registry.clock.now())?;
-        let txn = storage::replacement(&pod.store_key(), stored.revision, bytes);
-        if dry_run || registry.backend.commit(txn).await? != Committed::Conflict {
+        let txn = storage::replacement(&pod.store_key(), stored.revision, bytes.clone());
+        if dry_run {
+            return Ok(());
+        }
+        if let Committed::Done(revision) = registry.backend.commit(txn).await? {
+            changes::record(registry, pod, (&pod.store_key(), revision), Some(&stored), Some(&bytes));
             return Ok(());
         }
     }

@@ -13,6 +13,8 @@ use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
+use crate::history::History;
+use crate::memory::MemoryBudgets;
 use crate::storage::{StorageBackend, store_error};
 use crate::types::Gate;
 use crate::watch::{Cache, Cached};
@@ -30,6 +32,8 @@ pub struct Registry {
     /// For reviews, tokens, and the second authorization that some writes need.
     pub gate: Arc<dyn Gate>,
     pub quota_locks: QuotaLocks,
+    pub memory: Arc<MemoryBudgets>,
+    pub history: Option<Arc<dyn History>>,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.
     pub min_watch_seconds: u64,
     pub clock: Clock,

@@ -13,7 +13,7 @@ use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
-use super::{quota, storable, validate};
+use super::{changes, quota, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -248,6 +248,7 @@ async fn create_named(
         }
         let bytes = storage::encode_with(&*registry.converter.storable(call, &attempt).await?, owners)?;
         storable::check_limits(&bytes, &[])?;
+        registry.memory.check_stored(&bytes, &[])?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop(attempt);
         if let Some(taken) = registry.backend.store.get(&store_key).await.map_err(storage::store_error)? {
@@ -261,6 +262,7 @@ async fn create_named(
         let txn = storage::creation(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
         if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
+            changes::record(registry, call, (&store_key, revision), None, Some(&bytes));
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
         // The name or an allocation was taken; the next attempt finds out which.

@@ -1,4 +1,4 @@
-//! DELETE of an object or a collection: grace periods, preconditions, finalizers and propagation.
+//! DELETE of an object: grace periods, preconditions, finalizers and propagation.
 //!
 //! The catalog entry decides whether a kind is deleted gracefully. The garbage collector deletes dependents.
 
@@ -10,16 +10,16 @@ use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::answer::{Answer, Page};
+use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, current};
 use super::delete_options::{DeleteOptions, Policy};
-use super::unreadable;
+use super::{changes, unreadable};
 use crate::allocation;
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::decode::Body;
 use crate::storage::{self, Committed};
 use crate::types::Operation;
-use crate::watch::{Cached, Found};
+use crate::watch::Cached;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -47,7 +47,7 @@ pub async fn delete(
     Ok(Answer::object(object.into()).with_code(code))
 }
 
-fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<String> {
+pub fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<String> {
     let warning = call.stored.rules.warnings.default_propagation.filter(|_| options.policy.is_none());
     warning.map(str::to_owned)
 }
@@ -94,7 +94,7 @@ pub async fn delete_object(
             Step::Mark(new) => (new, false),
             Step::Remove(last) => (last, true),
         };
-        let bytes = storage::encode(&new)?;
+        let bytes = if gone && new == *old { stored.bytes.clone() } else { storage::encode(&new)? };
         if options.dry_run {
             return Ok((gone, Cached::new(&key, bytes, stored.revision)));
         }
@@ -106,6 +106,7 @@ pub async fn delete_object(
         };
         let commit = |txn| registry.backend.commit(txn);
         if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
+            changes::record(registry, call, (&store_key, revision), Some(&stored), (!gone).then_some(&bytes));
             return Ok((gone, Cached::new(&key, bytes, revision)));
         }
     }
@@ -238,32 +239,4 @@ pub fn is_done(object: &Value) -> bool {
         && meta::deletion_grace_period_seconds(object).unwrap_or(0) == 0
         && meta::finalizers(object).is_empty()
         && !has_spec_finalizers(object)
-}
-
-/// Deletes each selected object, and returns the list of them.
-pub async fn delete_collection(
-    registry: &Registry,
-    call: &ResourceCall,
-    body: &Body,
-    warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
-    let options = DeleteOptions::parse(call, body)?;
-    let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
-    let selection = call.selection()?;
-    registry.cache.catch_up().await?;
-    let Found { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
-    warnings.extend(propagation_warning(call, &options));
-    let mut deleted = Vec::new();
-    let mut read_error = None;
-    for object in registry.converter.selected(call, &selection, objects).await? {
-        let one = call.about(object.namespace(), object.name());
-        match delete_object(registry, &one, &options, warnings).await {
-            Ok((_, object)) => deleted.push(object.into()),
-            // Already deleted.
-            Err(error) if error.code() == 404 => {}
-            Err(error) if error.reason() == Reason::StorageReadError => read_error = Some(error),
-            Err(error) => return Err(error),
-        }
-    }
-    read_error.map_or_else(|| Ok(Answer::list(Page::whole(deleted, revision))), Err)
 }

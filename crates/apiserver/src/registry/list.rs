@@ -13,13 +13,20 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::{Answer, Page};
 use super::context::Registry;
+use crate::authz::node::NODES;
 use crate::call::ResourceCall;
 use crate::call::query::{ListOptions, Match};
+use crate::limits;
+use crate::memory::Tenant;
 use crate::storage::store_error;
-use crate::watch::{Cached, Freshness, ResourceCache, Selection, Start, WatchPlan};
+use crate::watch::{Cached, Freshness, ResourceCache, Selection, Start, WatchPlan, batch_length};
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;
+/// The approximate size of so many items; there are fewer if they are large.
+const PAGE_BYTES: usize = 4 << 20;
+/// The limit on a page for components, which may run in this process and hold the whole response.
+const MAX_COMPONENT_PAGE_BYTES: usize = 8 << 20;
 const MAX_WATCH_SECONDS: u64 = 24 * 3600;
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. \
@@ -108,6 +115,9 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
             }
         }
     };
+    if options.limit.is_some() && limits::is_system(&call.user) && !call.user.in_group(NODES) {
+        page = list.shortened(page);
+    }
     page.objects = registry.converter.selected(call, &list.selection, page.objects).await?;
     if !call.accepts_placeholders() {
         page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
@@ -166,25 +176,54 @@ impl List<'_> {
             objects.last().map(|last| ContinueToken::new(&self.prefix(), revision, &last.key).encode());
         // With a selector the remainder is unknown.
         let remaining = (!self.selection.is_filtered()).then_some(remaining);
-        Page { objects, revision, continue_token: token, remaining }
+        Page { objects, revision, continue_token: token, remaining, claim: None }
+    }
+
+    /// Ends a page of large objects early.
+    fn shortened(&self, mut page: Page) -> Page {
+        let sizes = page.objects.iter().map(|object| object.bytes.len());
+        let count = batch_length(sizes, MAX_COMPONENT_PAGE_BYTES);
+        if count == page.objects.len() {
+            return page;
+        }
+        let remaining = page.remaining.unwrap_or(0) + (page.objects.len() - count) as u64;
+        page.objects.truncate(count);
+        self.page(page.objects, page.revision, remaining)
+    }
+
+    /// An item of the store: the cache's object if that is the same, or else one that counts as superseded.
+    fn shared(&self, cache: &ResourceCache, key: &str, item: &store::Item) -> Result<Arc<Cached>, ApiError> {
+        let is_same = |cached: &Arc<Cached>| cached.revision == item.mod_revision && !cached.is_unreadable();
+        if let Some(cached) = cache.get(key).filter(is_same) {
+            return Ok(cached);
+        }
+        let (all, object) = (&self.registry.cache, Cached::new(key, item.value.clone(), item.mod_revision));
+        all.retention().retire(&object);
+        all.shed();
+        if all.retention().is_overflowing() { Err(limits::too_many_requests()) } else { Ok(Arc::new(object)) }
     }
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
         self.registry.cache.reach(revision).await?;
         let (prefix, below) = (self.prefix(), self.call.prefix());
         let mut after = after.map(|key| format!("{below}{key}"));
+        let cache = cache(self.registry, self.call)?;
+        let mean_bytes = cache.mean_bytes().max(1);
+        let page_size = (PAGE_BYTES / mean_bytes).clamp(1, PAGE_SIZE);
+        let _memory =
+            self.registry.memory.reserve(Tenant::of(&self.call.user), page_size * mean_bytes).await?;
         let mut objects = Vec::new();
         loop {
             let wanted = self.limit.map_or(PAGE_SIZE, |limit| limit - objects.len());
-            let chunk = wanted.clamp(1, PAGE_SIZE);
+            let chunk = wanted.clamp(1, page_size);
             let options = store::ListOptions { at: Some(revision), limit: chunk, after: after.as_deref() };
             let listing = self.registry.backend.store.list(&prefix, options).await.map_err(store_error)?;
             after = listing.items.last().map(|item| item.key.to_string());
             for item in listing.items {
                 let key = item.key.strip_prefix(&below).unwrap_or(&item.key);
-                let object = Cached::new(key, item.value, item.mod_revision);
+                let object = self.shared(&cache, key, &item)?;
                 if self.selection.matches(self.call.cached(), &object) {
-                    objects.push(Arc::new(object));
+                    objects.push(object);
                 }
             }
             if !listing.more {

@@ -6,12 +6,15 @@
 mod answer;
 mod apply;
 mod binding;
+mod changes;
 mod context;
 mod create;
 mod delete;
+mod delete_collection;
 mod delete_options;
 mod eviction;
 mod field_manager;
+mod intake;
 mod list;
 mod owner_references;
 mod patch;
@@ -32,15 +35,20 @@ pub use self::answer::{Answer, Content, Page};
 pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;
+pub use self::intake::receive;
 use crate::call::{Lens, ResourceCall, query};
 use crate::decode::Body;
 use crate::storage::store_error;
 use crate::watch::{Cached, Freshness};
 
+/// Larger objects may have to wait until they can be sent.
+const MAX_COPIED_BYTES: usize = 64 << 10;
+
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("", "list") => list::list(registry, call).await,
         ("", "watch") => list::watch(registry, call).await,
+        ("", _) if call.query.flag("history") => Box::pin(changes::read(registry, call)).await,
         (subresource, _) => {
             let lens = Lens::of(&call.stored, subresource)?;
             get(registry, call, &lens).await
@@ -58,9 +66,15 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
             cache.get(&call.key())
         }
         (_, cache) => match (registry.backend.store.get(&call.store_key()).await, cache) {
-            (Ok(found), _) => {
-                found.map(|item| Arc::new(Cached::new(&call.key(), item.value, item.mod_revision)))
-            }
+            (Ok(found), cache) => found.map(|item| {
+                // The cache's buffer is shared, and what etcd sent is a copy.
+                let key = call.key();
+                let cached =
+                    cache.filter(|_| item.value.len() > MAX_COPIED_BYTES).and_then(|cache| cache.get(&key));
+                let cached =
+                    cached.filter(|cached| cached.revision == item.mod_revision && !cached.is_unreadable());
+                cached.unwrap_or_else(|| Arc::new(Cached::new(&key, item.value, item.mod_revision)))
+            }),
             (Err(error), Some(cache)) => {
                 freshness = registry.cache.despite(error, &call.user)?;
                 cache.get(&call.key())
@@ -95,7 +109,9 @@ pub async fn write(
         ("token", "create") => Box::pin(review::token(registry, call, body, warnings)).await,
         ("", "create") => create::create(registry, call, body, warnings).await,
         ("", "delete") => delete::delete(registry, call, body, warnings).await,
-        ("", "deletecollection") => Box::pin(delete::delete_collection(registry, call, body, warnings)).await,
+        ("", "deletecollection") => {
+            Box::pin(delete_collection::delete_collection(registry, call, body, warnings)).await
+        }
         (_, "update") => update::replace(registry, call, body, warnings).await,
         (_, "patch") => patch::patch(registry, call, body, warnings).await,
         (subresource, _) => match Lens::of(&call.stored, subresource) {

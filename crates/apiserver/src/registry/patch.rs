@@ -20,6 +20,7 @@ use super::update::{Change, answer};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body, redact};
+use crate::memory;
 
 const JSON: &str = "application/json-patch+json";
 const MERGE: &str = "application/merge-patch+json";
@@ -78,6 +79,11 @@ impl Patch {
         match body.media.as_str() {
             JSON => {
                 let read = api_machinery::patch::json::Patch::read(&body.bytes);
+                let exceeded =
+                    body.max_decoded_bytes.filter(|limit| memory::estimate::exceeds(&body.bytes, *limit));
+                if let (Ok(_), Some(limit)) = (&read, exceeded) {
+                    return Err(memory::too_many_values(limit));
+                }
                 read.map(|(patch, findings)| (Patch::Json(patch), findings))
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),

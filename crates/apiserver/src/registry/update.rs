@@ -15,7 +15,7 @@ use super::create::{self, DesiredObject};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
-use super::{storable, validate};
+use super::{changes, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -303,6 +303,7 @@ impl Change<'_> {
         let store_key = call.store_key();
         let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
         storable::check_limits(&bytes, &stored.bytes)?;
+        registry.memory.check_stored(&bytes, &stored.bytes)?;
         // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes;
         if !owners.changed && is_same(&new, old) && current {
@@ -318,18 +319,19 @@ impl Change<'_> {
         } else {
             (claims, storage::replacement(&store_key, stored.revision, bytes.clone()))
         };
+        let is_recorded =
+            changes::is_recorded(registry, call) && (done || changes::is_notable(call, &new, old));
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((before, new));
-        Ok(
-            match claims.commit(&registry.allocator, txn, |txn| charge.commit(&registry.backend, txn)).await?
-            {
-                Committed::Done(revision) if done => {
-                    Some(Changed::Removed(Cached::new(&key, bytes, revision)))
-                }
-                Committed::Done(revision) => Some(Changed::Stored(Cached::new(&key, bytes, revision))),
-                Committed::Conflict => None,
-            },
-        )
+        let commit = |txn| charge.commit(&registry.backend, txn);
+        let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
+            return Ok(None);
+        };
+        if is_recorded {
+            changes::record(registry, call, (&store_key, revision), Some(stored), (!done).then_some(&bytes));
+        }
+        let object = Cached::new(&key, bytes, revision);
+        Ok(Some(if done { Changed::Removed(object) } else { Changed::Stored(object) }))
     }
 }
 

@@ -26,6 +26,7 @@ use self::flow::{DUMP_PATH, FlowState, NestedRequest};
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
+use crate::authz;
 use crate::body::held;
 use crate::call::query::Query;
 use crate::call::{ResourceCall, negotiate};
@@ -33,6 +34,7 @@ use crate::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
 use crate::join::{self, JOIN_PATH, JoinHandler};
 use crate::lifecycle::Lifecycle;
+use crate::memory::{ConnectionAccount, Tenant};
 use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Answer, Registry};
@@ -40,7 +42,6 @@ use crate::response::{self, Responder, encode, websocket};
 use crate::types::{
     ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, UntrustedCertificate, UserInfo,
 };
-use crate::{authz, decode};
 
 /// The stages of a request.
 pub struct RequestHandler {
@@ -64,6 +65,8 @@ pub struct RequestHandler {
 struct RequestState {
     observation: Observation,
     flow: FlowState,
+    /// The user that unsent bytes are charged to.
+    tenant: Tenant,
     /// The warnings of an error response: the resource's deprecation, and those of a write before it failed.
     warnings: Vec<String>,
     /// Present if the client requests a protocol upgrade.
@@ -84,10 +87,18 @@ impl RequestHandler {
         let mut state = RequestState {
             observation: Observation::received(&parts),
             flow: FlowState::default(),
+            tenant: Tenant::default(),
             warnings: Vec::new(),
             upgrade: parts.headers.contains_key(UPGRADE).then(UpgradeSlot::default),
         };
-        let mut response = self.serve(parts, body, &mut state).await.unwrap_or_else(|error| {
+        let account = parts.extensions.get::<Arc<ConnectionAccount>>().cloned();
+        let served = self.serve(parts, body, &mut state).await.and_then(|response| match &account {
+            Some(account) if method.is_safe() => {
+                account.admit(state.tenant, response.body()).map(|()| response)
+            }
+            _ => Ok(response),
+        });
+        let mut response = served.unwrap_or_else(|error| {
             let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
             encode::warn(&mut response, &state.warnings);
             response
@@ -98,7 +109,11 @@ impl RequestHandler {
         }
         self.non_resource.metrics.count(&method, response.status());
         let response = if head { encode::without_body(response) } else { response };
-        state.observation.responded(self.flow.finish(state.flow, response), state.upgrade)
+        let mut response = self.flow.finish(state.flow, response);
+        if let Some(account) = account {
+            response = response.map(|body| account.meter(state.tenant, body));
+        }
+        state.observation.responded(response, state.upgrade)
     }
 
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
@@ -120,6 +135,7 @@ impl RequestHandler {
         state.observation.parsed(&parsed.info);
         let user = self.authenticate(&parts).await?;
         state.observation.authenticated(&user, &parsed.info);
+        state.tenant = Tenant::of(&user);
         let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
@@ -183,7 +199,7 @@ impl RequestHandler {
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
         state.warnings.extend(call.deprecation.clone());
-        let reading = decode::read(&call.headers, body, self.max_body);
+        let reading = registry::receive(&self.registry, &call, body, self.max_body);
         let body = self.flow.upload(&mut state.flow, &call, reading).await?;
         let this = self.clone();
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.

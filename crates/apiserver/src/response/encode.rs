@@ -9,8 +9,8 @@ use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, R
 use http::{Response, StatusCode};
 use serde_json::Value;
 
-use super::{warning_limits, yaml};
-use crate::body::{full, streamed};
+use super::{error_limits, warning_limits, yaml};
+use crate::body::full;
 use crate::call::negotiate::Accept;
 use crate::types::Body;
 
@@ -47,7 +47,8 @@ fn written(value: &Value, format: Media) -> Result<Bytes, ApiError> {
 /// A body in one piece, compressed when that pays.
 pub fn whole(bytes: Bytes, accept: Accept) -> Response<Body> {
     if accept.gzip && bytes.len() >= MIN_COMPRESSED_BYTES {
-        let mut response = head(accept.format, streamed(Gzip::new(std::iter::once(bytes))));
+        let mut gzip = Gzip::new();
+        let mut response = head(accept.format, full([gzip.push(&bytes), gzip.finish()].concat()));
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         return response;
     }
@@ -75,9 +76,10 @@ pub fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
 }
 
 pub fn error(error: &ApiError, format: Media) -> Response<Body> {
-    let (format, bytes) = match written(&error.to_value(), format) {
+    let status = error_limits::status(error);
+    let (format, bytes) = match written(&status, format) {
         Ok(bytes) => (format, bytes),
-        Err(_) => (Media::Json, error.to_bytes().into()),
+        Err(_) => (Media::Json, status.to_string().into()),
     };
     let mut response = head(format, full(bytes));
     *response.status_mut() = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -93,34 +95,22 @@ pub fn without_body(response: Response<Body>) -> Response<Body> {
 }
 
 /// Compresses a stream of chunks.
-pub struct Gzip<I> {
-    pieces: I,
-    encoder: Option<flate2::write::GzEncoder<Vec<u8>>>,
-}
+pub struct Gzip(flate2::write::GzEncoder<Vec<u8>>);
 
-impl<I> Gzip<I> {
-    pub fn new(pieces: I) -> Gzip<I> {
-        let encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(1));
-        Gzip { pieces, encoder: Some(encoder) }
+impl Gzip {
+    pub fn new() -> Gzip {
+        Gzip(flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(1)))
     }
-}
 
-impl<I: Iterator<Item = Bytes>> Iterator for Gzip<I> {
-    type Item = Bytes;
+    /// Adds a chunk, and returns the output that is ready, which may be none.
+    pub fn push(&mut self, chunk: &[u8]) -> Bytes {
+        self.0.write_all(chunk).expect("writing to memory cannot fail");
+        std::mem::take(self.0.get_mut()).into()
+    }
 
-    fn next(&mut self) -> Option<Bytes> {
-        loop {
-            let encoder = self.encoder.as_mut()?;
-            let Some(piece) = self.pieces.next() else {
-                let rest = self.encoder.take()?.finish().expect("writing to memory cannot fail");
-                return Some(rest.into());
-            };
-            encoder.write_all(&piece).expect("writing to memory cannot fail");
-            let out = std::mem::take(encoder.get_mut());
-            if !out.is_empty() {
-                return Some(out.into());
-            }
-        }
+    /// The remaining output.
+    pub fn finish(self) -> Bytes {
+        self.0.finish().expect("writing to memory cannot fail").into()
     }
 }
 

@@ -3,8 +3,12 @@
 //! Plain JSON is sent as stored, with the `resourceVersion` spliced in. Only other shapes and formats decode the
 //! object.
 
+mod chunks;
 pub mod encode;
+mod error_limits;
+mod events;
 mod list;
+mod shared;
 mod table;
 mod type_meta;
 mod warning_limits;
@@ -12,6 +16,7 @@ pub mod websocket;
 mod yaml;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::{Media, Transform};
@@ -19,23 +24,33 @@ use api_machinery::status::ApiError;
 use bytes::BytesMut;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
-use http_body_util::BodyExt;
 
 use self::encode::{head, value_response, warn, whole};
+use self::events::EventRenderer;
 pub use self::list::LongListLimiter;
+use self::shared::SharedEncodings;
 use crate::body::held;
 use crate::call::ResourceCall;
+use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
 use crate::lifecycle::Lifecycle;
+use crate::memory::{MemoryBudgets, Tenant};
 use crate::registry::{Answer, Content};
 use crate::types::{Body, Permit};
 use crate::watch::{Cache, Cached, WatchPlan, watch_body};
+
+/// The memory of an open watch, besides its request and its initial events.
+const WATCH_STATE_BYTES: usize = 8 << 10;
+/// A watch keeps its query, and its selectors both as text and parsed.
+const QUERY_GROWTH: usize = 32;
 
 /// Turns the results of verbs into HTTP responses.
 pub struct Responder {
     pub converter: Arc<Converter>,
     pub cache: Arc<Cache>,
     pub long_lists: LongListLimiter,
+    pub encodings: Arc<SharedEncodings>,
+    pub memory: Arc<MemoryBudgets>,
     pub clock: Clock,
     pub lifecycle: Arc<Lifecycle>,
 }
@@ -52,14 +67,16 @@ pub async fn send(
     let mut permit = Some(permit);
     let mut response = match what {
         Content::Object(object) => {
+            if object.bytes.len() > shared::MAX_COPIED_BYTES {
+                let waiting = responder.memory.outbox.wait_for_capacity(Tenant::of(&call.user));
+                Box::pin(waiting).await;
+            }
             let shown = responder.converter.shown(call, vec![object]).await?;
-            one(&responder.clock, call, &shown[0])?
+            one(responder, call, &shown[0])?
         }
         Content::Value(value) => value_response(&value, call.accept)?,
-        Content::List(mut page) => {
-            page.objects = responder.converter.shown(call, page.objects).await?;
-            list::list(&responder.long_lists, &responder.clock, call, page)?
-        }
+        Content::Json(bytes) => whole(bytes, Accept { format: Media::Json, ..call.accept }),
+        Content::List(page) => Box::pin(list::list(responder, call, page)).await?,
         Content::Watch(plan) => watch(responder, call, *plan)?,
         Content::Whole(response) => match permit.take() {
             Some(permit) => response.map(|body| held(body, permit)),
@@ -75,17 +92,18 @@ pub async fn send(
     Ok(response)
 }
 
-fn one(clock: &Clock, call: &ResourceCall, object: &Arc<Cached>) -> Result<Response<Body>, ApiError> {
+fn one(responder: &Responder, call: &ResourceCall, object: &Arc<Cached>) -> Result<Response<Body>, ApiError> {
     let plain = call.accept.transform == Transform::None && !call.is_view();
     if plain && call.accept.format == Media::Json {
         let mut out = BytesMut::with_capacity(object.bytes.len() + 64);
         object.write_json(&mut out);
         return Ok(whole(out.freeze(), call.accept));
     }
+    let _decoding = responder.memory.decoding(&object.bytes);
     let value = table::view(call, object)?;
     let value = match call.accept.transform {
         Transform::None => value,
-        Transform::Table => table::table(clock, call, std::slice::from_ref(&value), None),
+        Transform::Table => table::table(&responder.clock, call, std::slice::from_ref(&value), None),
         Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
             table::metadata_of(call, &value)
         }
@@ -98,14 +116,27 @@ fn watch(responder: &Responder, call: &ResourceCall, plan: WatchPlan) -> Result<
     if format == Media::Yaml {
         return Err(ApiError::not_acceptable(&["application/json", "application/json;stream=watch"]));
     }
-    let render = table::render(&responder.converter, &responder.clock, call);
-    let body = watch_body(plan.with(responder.cache.clone(), render, responder.lifecycle.shutdown.clone()));
+    // Headers may be large, and would keep the connection's read buffer alive.
+    let mut kept = call.clone();
+    kept.call.headers = http::HeaderMap::new();
+    kept.call.target = http::Uri::default();
+    let render = Arc::new(EventRenderer {
+        converter: responder.converter.clone(),
+        memory: responder.memory.clone(),
+        clock: responder.clock.clone(),
+        call: kept,
+        sharing: responder.encodings.for_call(call),
+        sent_columns: AtomicBool::new(false),
+    });
+    let state = WATCH_STATE_BYTES + call.target.query().map_or(0, str::len) * QUERY_GROWTH;
+    let admit = |objects: usize| {
+        responder.memory.open_stream(Tenant::of(&call.user), state + objects * size_of::<usize>())
+    };
+    let request = plan.with(responder.cache.clone(), render, responder.lifecycle.shutdown.clone());
+    let mut response = head(format, watch_body(request, admit)?);
     if format == Media::Json {
-        return Ok(head(format, body));
+        return Ok(response);
     }
-    // Events come in whole lines.
-    let body = body.map_frame(|frame| frame.map_data(|lines| api_protobuf::events(&lines)));
-    let mut response = head(format, body.boxed_unsync());
     let media = HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch");
     response.headers_mut().insert(CONTENT_TYPE, media);
     Ok(response)

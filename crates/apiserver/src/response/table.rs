@@ -1,7 +1,6 @@
 //! Renders objects as a `Table`, as `PartialObjectMetadata`, or in another version.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::Transform;
@@ -11,15 +10,13 @@ use bytes::BytesMut;
 use serde_json::{Value, json};
 
 use crate::call::ResourceCall;
-use crate::conversion::Converter;
 use crate::registry::Page;
-use crate::watch::{Cached, Converting, Render};
+use crate::watch::Cached;
 
-const INITIAL_END: &str = "k8s.io/initial-events-end";
 /// The field of a table that corresponds to a list's `items`.
 const ROWS: &str = "rows";
 
-fn include(call: &ResourceCall) -> IncludeObject {
+pub fn include(call: &ResourceCall) -> IncludeObject {
     IncludeObject::parse(call.query.get("includeObject").unwrap_or_default()).unwrap_or_default()
 }
 
@@ -63,7 +60,7 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
     json!({"kind": kind, "apiVersion": version, "metadata": page.metadata()})
 }
 
-type RenderItem = Box<dyn Fn(&Cached) -> Value + Send>;
+type RenderItem = Box<dyn Fn(&Cached) -> Value + Send + Sync>;
 
 /// Renders the items of a list.
 pub struct Items {
@@ -81,6 +78,11 @@ enum ItemForm {
 impl Items {
     pub fn stored() -> Items {
         Items { field: "items", shown: ItemForm::Stored }
+    }
+
+    /// Whether items are the stored objects as they are.
+    pub fn is_stored(&self) -> bool {
+        matches!(self.shown, ItemForm::Stored)
     }
 
     pub fn value(&self, object: &Cached) -> Value {
@@ -125,125 +127,20 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
     Items { field, shown: ItemForm::Made(Box::new(shown)) }
 }
 
-fn is_plain(call: &ResourceCall) -> bool {
+pub fn is_plain(call: &ResourceCall) -> bool {
     call.accept.transform == Transform::None && !call.is_view()
 }
 
-fn is_metadata(call: &ResourceCall) -> bool {
+pub fn is_metadata(call: &ResourceCall) -> bool {
     let partial = [Transform::PartialObjectMetadata, Transform::PartialObjectMetadataList];
     partial.contains(&call.accept.transform) && call.accept.meta_version == "v1" && !call.is_view()
 }
 
 /// Writes [`metadata_of`] a stored object without decoding the rest of it.
-fn write_metadata(object: &Cached, out: &mut BytesMut) {
+pub fn write_metadata(object: &Cached, out: &mut BytesMut) {
     out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#);
     object.write_metadata(out);
     out.extend_from_slice(b"}");
-}
-
-pub fn render(converter: &Arc<Converter>, clock: &Clock, call: &ResourceCall) -> Arc<dyn Render> {
-    // Custom resources are stored in one version and shown in several.
-    if is_plain(call) && call.custom.is_none() {
-        return Arc::new(PlainRenderer {
-            kind: call.resource.kind.to_string(),
-            api_version: call.resource.api_version(),
-        });
-    }
-    Arc::new(TransformingRenderer {
-        converter: converter.clone(),
-        clock: clock.clone(),
-        call: call.clone(),
-        sent_columns: AtomicBool::new(false),
-    })
-}
-
-/// Renders watch events with objects as stored.
-struct PlainRenderer {
-    kind: String,
-    api_version: String,
-}
-
-impl Render for PlainRenderer {
-    fn object(&self, object: &Cached, out: &mut BytesMut) {
-        object.write_json(out);
-    }
-
-    fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut) {
-        write(out, &bookmark(&self.api_version, &self.kind, revision, initial_end));
-    }
-}
-
-/// Renders watch events with converted or transformed objects.
-struct TransformingRenderer {
-    converter: Arc<Converter>,
-    clock: Clock,
-    call: ResourceCall,
-    /// Of the tables in a watch, only the first has column definitions.
-    sent_columns: AtomicBool,
-}
-
-impl Render for TransformingRenderer {
-    fn converted(&self, objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
-        self.call.custom.as_ref()?;
-        Some(Box::pin(self.converter.shown(&self.call, objects.to_vec())))
-    }
-
-    fn object(&self, object: &Cached, out: &mut BytesMut) {
-        if is_plain(&self.call) {
-            return object.write_json(out);
-        }
-        if is_metadata(&self.call) {
-            return write_metadata(object, out);
-        }
-        let value = match view(&self.call, object) {
-            Ok(value) => value,
-            Err(error) => error.to_value(),
-        };
-        let shaped = match self.call.accept.transform {
-            Transform::None => value,
-            Transform::Table => {
-                let mut table = table(&self.clock, &self.call, std::slice::from_ref(&value), None);
-                if self.sent_columns.swap(true, Ordering::Relaxed) {
-                    table["columnDefinitions"] = Value::Null;
-                }
-                table
-            }
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
-                metadata_of(&self.call, &value)
-            }
-        };
-        write(out, &shaped);
-    }
-
-    fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut) {
-        let (resource, kind) = (&self.call.resource, "PartialObjectMetadata");
-        let value = match self.call.accept.transform {
-            Transform::None => bookmark(&resource.api_version(), &resource.kind, revision, initial_end),
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => bookmark(
-                &format!("meta.k8s.io/{}", self.call.accept.meta_version),
-                kind,
-                revision,
-                initial_end,
-            ),
-            Transform::Table => {
-                let plain = bookmark(&resource.api_version(), &resource.kind, revision, initial_end);
-                let mut value = table(&self.clock, &self.call, &[], None);
-                value["metadata"] = json!({"resourceVersion": revision.to_string()});
-                // Informers look for the annotation on the row's object.
-                value["rows"] = json!([{"cells": [], "object": metadata_of(&self.call, &plain)}]);
-                value
-            }
-        };
-        write(out, &value);
-    }
-}
-
-fn bookmark(api_version: &str, kind: &str, revision: u64, initial_end: bool) -> Value {
-    let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
-    if initial_end {
-        metadata["annotations"] = json!({INITIAL_END: "true"});
-    }
-    json!({"kind": kind, "apiVersion": api_version, "metadata": metadata})
 }
 
 fn write(out: &mut BytesMut, value: &Value) {

@@ -1,5 +1,7 @@
 //! Logs and watches over WebSocket: the body of the ordinary response becomes a series of messages.
 
+use std::sync::Arc;
+
 use api_machinery::negotiate::Media;
 use api_machinery::status::ApiError;
 use base64::Engine as _;
@@ -12,10 +14,12 @@ use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use streaming::{FrameError, upgrade, websocket};
+use tokio_util::sync::CancellationToken;
 
 use crate::body::full;
 use crate::call::ResourceCall;
 use crate::lifecycle::Lifecycle;
+use crate::memory::{ConnectionAccount, Tenant};
 use crate::types::Body;
 
 const BINARY_PROTOCOL: &str = "binary.k8s.io";
@@ -38,6 +42,7 @@ pub struct Upgrade {
     accept: HeaderValue,
     protocol: Option<HeaderValue>,
     encoding: Encoding,
+    account: Option<(Arc<ConnectionAccount>, Tenant)>,
 }
 
 impl Upgrade {
@@ -72,7 +77,11 @@ impl Upgrade {
             _ => Encoding::Binary,
         };
         let protocol = protocol.map(HeaderValue::from_str).transpose().map_err(ApiError::internal)?;
-        Ok(Some(Upgrade { client, accept, protocol, encoding }))
+        let account = parts
+            .extensions
+            .remove::<Arc<ConnectionAccount>>()
+            .map(|account| (account, Tenant::of(&call.user)));
+        Ok(Some(Upgrade { client, accept, protocol, encoding, account }))
     }
 
     /// Completes the handshake. A task of the server sends the body until it ends or the client leaves.
@@ -84,8 +93,14 @@ impl Upgrade {
         parts.headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         parts.headers.insert(SEC_WEBSOCKET_ACCEPT, self.accept);
         parts.headers.extend(self.protocol.map(|protocol| (SEC_WEBSOCKET_PROTOCOL, protocol)));
-        let streaming = stream(self.client, body, self.encoding);
-        lifecycle.spawn_until_shutdown(streaming);
+        let (evicted, body) = match self.account {
+            Some((account, tenant)) => (account.evicted.clone(), account.meter(tenant, body)),
+            None => (CancellationToken::new(), body),
+        };
+        let streaming = evicted.run_until_cancelled_owned(stream(self.client, body, self.encoding));
+        lifecycle.spawn_until_shutdown(async move {
+            streaming.await;
+        });
         Response::from_parts(parts, full(Bytes::new()))
     }
 }

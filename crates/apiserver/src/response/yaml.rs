@@ -2,6 +2,9 @@
 
 use serde_json::Value;
 
+/// Deeper values are written as JSON: indentation could make the text a hundred times the size of the object.
+const MAX_INDENT: usize = 64;
+
 pub fn to_string(value: &Value) -> String {
     let mut out = String::new();
     write(&mut out, value, 0, false);
@@ -14,7 +17,7 @@ pub fn to_string(value: &Value) -> String {
 /// Writes a value; `inline` when something is already on the line and an item's first key may follow it.
 fn write(out: &mut String, value: &Value, indent: usize, inline: bool) {
     match value {
-        Value::Object(fields) if !fields.is_empty() => {
+        Value::Object(fields) if is_block(value, indent) => {
             for (index, (key, value)) in fields.iter().enumerate() {
                 if index > 0 || !inline {
                     pad(out, indent);
@@ -24,11 +27,11 @@ fn write(out: &mut String, value: &Value, indent: usize, inline: bool) {
                 nested(out, value, indent + 2);
             }
         }
-        Value::Array(items) if !items.is_empty() => {
+        Value::Array(items) if is_block(value, indent) => {
             for item in items {
                 pad(out, indent);
                 out.push_str("- ");
-                if matches!(item, Value::Array(list) if !list.is_empty()) {
+                if item.is_array() && is_block(item, indent + 2) {
                     // A list in a list starts on a line of its own.
                     out.pop();
                     out.push('\n');
@@ -45,13 +48,17 @@ fn write(out: &mut String, value: &Value, indent: usize, inline: bool) {
     }
 }
 
-fn nested(out: &mut String, value: &Value, indent: usize) {
-    let block = match value {
+fn is_block(value: &Value, indent: usize) -> bool {
+    match value {
+        _ if indent > MAX_INDENT => false,
         Value::Object(fields) => !fields.is_empty(),
         Value::Array(items) => !items.is_empty(),
         _ => false,
-    };
-    out.push(if block { '\n' } else { ' ' });
+    }
+}
+
+fn nested(out: &mut String, value: &Value, indent: usize) {
+    out.push(if is_block(value, indent) { '\n' } else { ' ' });
     write(out, value, indent, false);
 }
 
@@ -70,6 +77,7 @@ mod tests {
         for value in [
             json!({"a": {"b": [1, "x: y", null, true, {"c": [], "d": {}}, [[2], {"e": 3}]]}, "f": "no", "g": "- z\n#"}),
             json!([]),
+            (0..30).fold(json!([1, {"a": 2}]), |inner, _| json!({"k": [inner]})),
             json!({"empty": "", "n": 1.5}),
         ] {
             let text = to_string(&value);

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::crd_change::CrdChange;
 use super::object::Cached;
 use super::resource::{Found, ResourceCache};
+use super::retention::Retention;
 use super::selection::Selection;
 use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
@@ -40,6 +41,30 @@ const MAX_RECENT_OBJECTS: usize = 64;
 const MAX_RECENT_OBJECT_BYTES: usize = 16 << 10;
 /// Backoff after the store could not be listed.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
+
+/// A way to drop superseded objects.
+enum Shedding {
+    /// Shorten the history of each resource to so many bytes.
+    History(usize),
+    /// The same for the unread events of watchers.
+    Channels(usize),
+    /// Abort lists and initial events that were not read for so many seconds.
+    Backlogs(u64),
+}
+
+/// In order of the harm to clients that keep up.
+const SHEDDING: [Shedding; 10] = [
+    Shedding::History(4 << 20),
+    Shedding::Backlogs(10),
+    Shedding::History(1 << 20),
+    Shedding::Channels(16 << 20),
+    Shedding::Backlogs(1),
+    Shedding::Channels(4 << 20),
+    Shedding::History(64 << 10),
+    Shedding::Backlogs(0),
+    Shedding::Channels(512 << 10),
+    Shedding::Channels(16 << 10),
+];
 
 /// Whether a read reflects the store's latest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +99,7 @@ pub struct Cache {
     catalog: RwLock<Arc<Catalog>>,
     revision: watch::Sender<u64>,
     recent: Mutex<VecDeque<Arc<Value>>>,
+    retention: Arc<Retention>,
 }
 
 /// By the prefix of their keys.
@@ -89,17 +115,21 @@ impl Cache {
         catalog: Catalog,
         stale: bool,
     ) -> Result<Arc<Cache>, StoreError> {
+        let retention = Arc::<Retention>::default();
         let built_in = catalog
             .stored()
             .into_iter()
             .map(|(name, resource)| {
-                (prefix_of(&name.group, &name.plural), Arc::new(ResourceCache::new(resource)))
+                (
+                    prefix_of(&name.group, &name.plural),
+                    Arc::new(ResourceCache::new(resource, retention.clone())),
+                )
             })
             .collect();
         let catalog = RwLock::new(Arc::new(catalog));
         let (custom, revision) = (RwLock::default(), watch::Sender::new(0));
         let recent = Mutex::default();
-        let cache = Cache { store, stale, built_in, custom, catalog, revision, recent };
+        let cache = Cache { store, stale, built_in, custom, catalog, revision, recent, retention };
         let (mut listed, revision) = cache.list_store().await?;
         for (prefix, resource) in cache.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
@@ -107,6 +137,29 @@ impl Cache {
         }
         cache.revision.send_replace(revision);
         Ok(Arc::new(cache))
+    }
+
+    /// The account of superseded objects.
+    pub fn retention(&self) -> &Arc<Retention> {
+        &self.retention
+    }
+
+    /// Drops superseded objects if they take too much memory.
+    pub fn shed(&self) {
+        if !self.retention.is_exceeded() {
+            return;
+        }
+        let caches = self.all();
+        for step in SHEDDING {
+            match step {
+                Shedding::History(bytes) => caches.iter().for_each(|(_, cache)| cache.trim_history(bytes)),
+                Shedding::Channels(bytes) => caches.iter().for_each(|(_, cache)| cache.trim_channels(bytes)),
+                Shedding::Backlogs(seconds) => self.retention.revoke(Duration::from_secs(seconds)),
+            }
+            if self.retention.is_relieved() {
+                return;
+            }
+        }
     }
 
     /// The current catalog.
@@ -308,7 +361,7 @@ impl Cache {
             // The schema is unchanged; only something like a condition changed.
             Some(custom) if known.is_some_and(|known| Arc::ptr_eq(&known, &custom.cached)) => {}
             Some(custom) => {
-                let cache = Arc::new(ResourceCache::new(custom.cached.clone()));
+                let cache = Arc::new(ResourceCache::new(custom.cached.clone(), self.retention.clone()));
                 cache.fill(objects, revision);
                 let replaced = self.custom_mut().insert(prefix.clone(), cache);
                 replaced.into_iter().for_each(|old| old.end());
@@ -377,6 +430,7 @@ impl Cache {
                 }
             }
             self.revision.send_replace(batch.revision);
+            self.shed();
         }
     }
 

@@ -8,11 +8,14 @@ mod crd_change;
 mod field_index;
 mod object;
 mod resource;
+mod retention;
 mod selection;
 mod stream;
 
 pub use cache::{Cache, Freshness};
 pub use object::{Cached, Index};
 pub use resource::{Event, Found, Next, ResourceCache, Subscription, TooOld};
+pub use retention::{Backlog, Retention, Revoked, batch_length};
 pub use selection::Selection;
-pub use stream::{Converting, Render, Start, WatchPlan, WatchRequest, watch_body};
+pub(crate) use stream::watch_body;
+pub use stream::{Converting, Render, Start, WatchPlan, WatchRequest};

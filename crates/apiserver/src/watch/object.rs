@@ -3,6 +3,8 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::resource::Resource;
@@ -69,12 +71,54 @@ pub struct Cached {
     pub revision: u64,
     index: OnceLock<Box<Index>>,
     content: Mutex<Weak<Value>>,
+    /// Its size as an item of a protobuf list, or 0 if that is not known yet.
+    protobuf_size: AtomicU32,
+    /// Set once it is superseded.
+    pub(super) retained: OnceLock<RetainedBytes>,
+}
+
+/// Adds to a count of bytes until it is dropped.
+#[derive(Debug)]
+pub(super) struct RetainedBytes(Arc<AtomicUsize>, usize);
+
+impl RetainedBytes {
+    pub fn new(total: &Arc<AtomicUsize>, bytes: usize) -> RetainedBytes {
+        total.fetch_add(bytes, Relaxed);
+        RetainedBytes(total.clone(), bytes)
+    }
+}
+
+impl Drop for RetainedBytes {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
 }
 
 impl Cached {
     /// An object as the store holds it.
     pub fn new(key: &str, bytes: Bytes, revision: u64) -> Cached {
-        Cached { key: key.into(), bytes, revision, index: OnceLock::new(), content: Mutex::new(Weak::new()) }
+        Cached {
+            key: key.into(),
+            bytes,
+            revision,
+            index: OnceLock::new(),
+            content: Mutex::new(Weak::new()),
+            protobuf_size: AtomicU32::new(0),
+            retained: OnceLock::new(),
+        }
+    }
+
+    /// Its size as an item of a protobuf list, which `measure` finds out once.
+    pub fn protobuf_size(
+        &self,
+        measure: impl FnOnce() -> Result<usize, ApiError>,
+    ) -> Result<usize, ApiError> {
+        match self.protobuf_size.load(Relaxed) {
+            0 => {
+                measure().inspect(|size| self.protobuf_size.store(u32::try_from(*size).unwrap_or(0), Relaxed))
+            }
+            known => Ok(known as usize),
+        }
     }
 
     /// The same state at another revision, which is what a deletion or a departure from a selector shows.

@@ -4,7 +4,7 @@
 //! bounded; a watcher that falls behind must relist.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::resource::Resource;
@@ -12,10 +12,11 @@ use tokio::sync::watch;
 
 use super::field_index::FieldIndices;
 use super::object::{Cached, Entry};
+use super::retention::{Retention, batch_length};
 use super::selection::{Interest, Selection};
 
 const RING_EVENTS: usize = 2048;
-/// Events that a ring keeps however large they are.
+/// Events that a ring keeps however large they are, unless memory is short.
 const RING_EVENTS_MIN: usize = 64;
 /// Bytes of objects that the history of one resource keeps alive, beyond the smallest number of events.
 const RING_BYTES: usize = 4 << 20;
@@ -31,6 +32,13 @@ pub struct Event {
     pub previous: Option<Arc<Cached>>,
     /// Whether the object is gone.
     pub deleted: bool,
+}
+
+impl Event {
+    /// The size of its larger state.
+    fn size(&self) -> usize {
+        self.object.bytes.len().max(self.previous.as_ref().map_or(0, |previous| previous.bytes.len()))
+    }
 }
 
 /// The first objects of a list.
@@ -63,17 +71,35 @@ struct Ring {
 
 impl Ring {
     fn push(&mut self, event: Arc<Event>) -> Option<Arc<Event>> {
-        self.bytes += event.object.bytes.len();
+        self.bytes += event.size();
         self.events.push_back(event);
         let full = self.events.len() > RING_EVENTS
             || (self.bytes > RING_BYTES && self.events.len() > RING_EVENTS_MIN);
-        if !full {
-            return None;
-        }
+        if full { self.pop() } else { None }
+    }
+
+    fn pop(&mut self) -> Option<Arc<Event>> {
         let dropped = self.events.pop_front()?;
-        self.bytes -= dropped.object.bytes.len();
+        self.bytes -= dropped.size();
         self.first += 1;
         Some(dropped)
+    }
+
+    /// Drops the oldest events until at most `bytes` are left. Returns the revision of the last one dropped.
+    fn trim(&mut self, bytes: usize) -> Option<u64> {
+        let mut last = None;
+        while self.bytes > bytes {
+            last = Some(self.pop()?.revision);
+        }
+        last
+    }
+
+    /// Events from a sequence number on, within the limits of [`Subscription::take`]; `None` if it was dropped.
+    fn read(&self, from: u64, most: usize, bytes: usize) -> Option<Vec<Arc<Event>>> {
+        let start = usize::try_from(from.checked_sub(self.first)?).unwrap_or(usize::MAX);
+        let waiting = self.events.iter().skip(start).take(most);
+        let count = batch_length(waiting.clone().map(|event| event.size()), bytes);
+        Some(waiting.take(count).cloned().collect())
     }
 
     fn next(&self) -> u64 {
@@ -104,6 +130,8 @@ impl Channel {
 #[derive(Debug, Default)]
 struct Inner {
     objects: BTreeSet<Entry>,
+    /// Their stored size.
+    bytes: usize,
     /// Those of `objects` that the store could not read.
     unreadable: BTreeSet<Entry>,
     by_field: FieldIndices,
@@ -121,13 +149,14 @@ struct Inner {
 #[derive(Debug)]
 pub struct ResourceCache {
     resource: Arc<Resource>,
+    retention: Arc<Retention>,
     inner: Mutex<Inner>,
 }
 
 impl ResourceCache {
     /// An empty cache.
-    pub fn new(resource: Arc<Resource>) -> ResourceCache {
-        ResourceCache { resource, inner: Mutex::default() }
+    pub fn new(resource: Arc<Resource>, retention: Arc<Retention>) -> ResourceCache {
+        ResourceCache { resource, retention, inner: Mutex::default() }
     }
 
     /// The catalog entry that this cache is of.
@@ -161,6 +190,25 @@ impl ResourceCache {
     /// How many objects the store could not read.
     pub fn unreadable_count(&self) -> usize {
         self.lock().unreadable.len()
+    }
+
+    /// The mean stored size of an object.
+    pub fn mean_bytes(&self) -> usize {
+        let inner = self.lock();
+        inner.bytes / inner.objects.len().max(1)
+    }
+
+    /// Shortens the history to `bytes`. Watches that start before what is left must relist.
+    pub(super) fn trim_history(&self, bytes: usize) {
+        let mut inner = self.lock();
+        inner.oldest = inner.history.trim(bytes).unwrap_or(inner.oldest);
+    }
+
+    /// Drops unread events beyond `bytes` for each interest. Watchers that miss some must relist.
+    pub(super) fn trim_channels(&self, bytes: usize) {
+        for channel in self.lock().channels.values_mut() {
+            channel.ring.trim(bytes);
+        }
     }
 
     /// The revision before which nothing can be watched.
@@ -199,6 +247,7 @@ impl ResourceCache {
         inner.oldest = revision;
         inner.changed = revision;
         inner.by_field.clear();
+        inner.bytes = objects.iter().map(|object| object.bytes.len()).sum();
         inner.objects = objects.into_iter().map(|object| Entry(Arc::new(object))).collect();
         inner.unreadable = inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect();
         inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
@@ -238,6 +287,7 @@ impl ResourceCache {
         let object = Arc::new(object);
         let mut inner = self.lock();
         let previous = inner.objects.replace(Entry(object.clone())).map(|entry| entry.0);
+        previous.iter().for_each(|previous| self.retention.retire(previous));
         let event = Event { revision: object.revision, object, previous, deleted: false };
         inner.publish(&self.resource, event);
     }
@@ -246,6 +296,7 @@ impl ResourceCache {
     pub(super) fn delete(&self, key: &str, revision: u64) {
         let mut inner = self.lock();
         let Some(previous) = inner.objects.take(key).map(|entry| entry.0) else { return };
+        self.retention.retire(&previous);
         let object = Arc::new(previous.at(revision));
         inner.publish(&self.resource, Event { revision, object, previous: Some(previous), deleted: true });
     }
@@ -262,11 +313,13 @@ impl ResourceCache {
             Some(from) if from < inner.oldest => return Err(TooOld { asked: from, oldest: inner.oldest }),
             Some(from) => {
                 let start = inner.history.events.partition_point(|event| event.revision <= from);
-                inner.history.events.range(start..).cloned().collect()
+                inner.history.first + start as u64..inner.history.next()
             }
-            None => VecDeque::new(),
+            None => 0..0,
         };
-        Ok(self.cursor(&mut inner, interest, missed))
+        let mut subscription = self.cursor(&mut inner, interest, missed);
+        subscription.changed = from.unwrap_or(subscription.changed);
+        Ok(subscription)
     }
 
     /// The selected objects and a cursor that continues exactly after them.
@@ -274,17 +327,12 @@ impl ResourceCache {
         let interest = selection.interest(&self.resource);
         let mut inner = self.lock();
         let (found, _) = inner.candidates(&self.resource, selection, usize::MAX);
-        let subscription = self.cursor(&mut inner, interest, VecDeque::new());
+        let subscription = self.cursor(&mut inner, interest, 0..0);
         drop(inner);
         (self.filter(selection, found), subscription)
     }
 
-    fn cursor(
-        self: &Arc<Self>,
-        inner: &mut Inner,
-        interest: Interest,
-        missed: VecDeque<Arc<Event>>,
-    ) -> Subscription {
+    fn cursor(self: &Arc<Self>, inner: &mut Inner, interest: Interest, missed: Range<u64>) -> Subscription {
         let channel = inner.channels.entry(interest.clone()).or_insert_with(|| Channel {
             ring: Ring::default(),
             wake: watch::Sender::new(0),
@@ -331,6 +379,8 @@ impl Inner {
         let now = (!event.deleted).then_some(&event.object);
         self.by_field.change(resource, self.objects.len(), event.previous.as_ref(), now);
         self.changed = event.revision;
+        self.bytes += now.map_or(0, |object| object.bytes.len());
+        self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.bytes.len());
         let mut fields_unknown = self.unreadable.remove(&*event.object.key);
         if let Some(object) = now.filter(|object| object.is_unreadable()) {
             log_unreadable(resource, object);
@@ -412,7 +462,8 @@ pub enum Next {
 pub struct Subscription {
     cache: Arc<ResourceCache>,
     interest: Interest,
-    missed: VecDeque<Arc<Event>>,
+    /// The sequence numbers in the history of the events between the requested revision and the cursor.
+    missed: Range<u64>,
     next: u64,
     wake: watch::Receiver<u64>,
     changed: u64,
@@ -421,23 +472,24 @@ pub struct Subscription {
 impl Subscription {
     /// Up to `most` further events of at most `bytes` together, or one that is larger.
     pub fn take(&mut self, most: usize, bytes: usize) -> Next {
-        if !self.missed.is_empty() {
-            let count = fitting(self.missed.iter(), most, bytes);
-            return Next::Events(self.missed.drain(..count).collect());
-        }
         let inner = &mut *self.cache.lock();
+        if !self.missed.is_empty() {
+            let most = most.min(usize::try_from(self.missed.end - self.missed.start).unwrap_or(usize::MAX));
+            let Some(events) = inner.history.read(self.missed.start, most, bytes) else {
+                return Next::Lost(TooOld { asked: self.changed, oldest: inner.oldest });
+            };
+            self.missed.start += events.len() as u64;
+            self.changed = events.last().map_or(self.changed, |last| last.revision);
+            return Next::Events(events);
+        }
         let Some(channel) = inner.channels.get_mut(&self.interest) else { return Next::Events(Vec::new()) };
         if inner.ended && self.next >= channel.ring.next() {
             return Next::Ended;
         }
-        if self.next < channel.ring.first {
+        let Some(events) = channel.ring.read(self.next, most, bytes) else {
             let oldest = channel.ring.events.front().map_or(inner.changed, |event| event.revision);
             return Next::Lost(TooOld { asked: self.changed, oldest });
-        }
-        let start = usize::try_from(self.next - channel.ring.first).unwrap_or(usize::MAX);
-        let waiting = channel.ring.events.iter().skip(start);
-        let count = fitting(waiting.clone(), most, bytes);
-        let events: Vec<_> = waiting.take(count).cloned().collect();
+        };
         self.next += events.len() as u64;
         if let Some(last) = events.last() {
             self.changed = last.revision;
@@ -455,17 +507,6 @@ impl Subscription {
             std::future::pending::<()>().await;
         }
     }
-}
-
-/// How many events from the first on are within both limits; one at least, if there is one.
-fn fitting<'a>(events: impl Iterator<Item = &'a Arc<Event>>, most: usize, bytes: usize) -> usize {
-    let mut total = 0;
-    let sizes = events.take(most).map(|event| event.object.bytes.len());
-    let within = sizes.enumerate().take_while(|(at, size)| {
-        total += size;
-        *at == 0 || total <= bytes
-    });
-    within.count()
 }
 
 impl Drop for Subscription {
@@ -490,7 +531,7 @@ mod tests {
     #[test]
     fn a_ring_keeps_an_event_until_all_have_read_it_or_gone() {
         let pods = crate::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
-        let cache = Arc::new(ResourceCache::new(pods));
+        let cache = Arc::new(ResourceCache::new(pods, Arc::default()));
         let watcher = || cache.subscribe(&Selection::all(""), None).expect("the present");
         let put = |revision| cache.put(Cached::new("n/p", "{}".into(), revision));
         let kept = || cache.lock().channels[&Interest::All].ring.events.len();

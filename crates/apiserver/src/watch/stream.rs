@@ -2,21 +2,23 @@
 //!
 //! Nothing is encoded until the transport polls for it, so a client that does not read costs only a cursor.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full, StreamBody};
+use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::cache::Cache;
 use super::object::Cached;
 use super::resource::{Event, Next, ResourceCache, Subscription, TooOld};
+use super::retention::Backlog;
 use super::selection::Selection;
+use crate::memory::Claim;
 use crate::types::{Body, BoxError};
 
 /// Events that are processed at a time.
@@ -46,10 +48,12 @@ pub trait Render: Send + Sync {
     fn converted(&self, _objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
         None
     }
-    /// Appends an object.
-    fn object(&self, object: &Cached, out: &mut BytesMut);
-    /// Appends the object of a bookmark.
-    fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut);
+    /// Encodes events, each a type and an object. They are `live` unless they are the initial ones.
+    fn events(&self, events: &[(&'static str, Arc<Cached>)], live: bool) -> Bytes;
+    /// Encodes an event that is given as a line of JSON.
+    fn frame(&self, line: Bytes) -> Bytes;
+    /// The object of a bookmark.
+    fn bookmark(&self, revision: u64, initial_end: bool) -> Value;
 }
 
 /// The parameters of a watch.
@@ -89,13 +93,21 @@ pub struct WatchRequest {
     shutdown: CancellationToken,
 }
 
-/// Starts a watch and returns the body that carries it.
-pub fn watch_body(request: WatchRequest) -> Body {
-    let watcher = match Watcher::new(request) {
-        Ok(watcher) => watcher,
+/// Starts a watch and returns the body that carries it. `admit` gets the number of initial events.
+pub(crate) fn watch_body(
+    request: WatchRequest,
+    admit: impl FnOnce(usize) -> Result<Claim, ApiError>,
+) -> Result<Body, ApiError> {
+    let render = request.render.clone();
+    let (mut watcher, objects) = match Watcher::new(request) {
+        Ok(started) => started,
         // Once a watch is authorized and well-formed, errors are sent as events.
-        Err(lost) => return Full::new(error_frame(lost)).map_err(|never| match never {}).boxed_unsync(),
+        Err(lost) => {
+            let event = Full::new(render.frame(error_frame(lost)));
+            return Ok(event.map_err(|never| match never {}).boxed_unsync());
+        }
     };
+    watcher._claim = Some(admit(objects)?);
     let stream = futures::stream::unfold(watcher, |mut watcher| async move {
         let mut bytes = watcher.next().await?;
         while bytes.is_empty() {
@@ -105,7 +117,7 @@ pub fn watch_body(request: WatchRequest) -> Body {
         }
         Some((Ok::<_, BoxError>(http_body::Frame::data(bytes)), watcher))
     });
-    StreamBody::new(stream).boxed_unsync()
+    Ok(StreamBody::new(stream).boxed_unsync())
 }
 
 /// The ERROR event that tells a client to list again.
@@ -124,14 +136,14 @@ struct Batch {
     objects: Vec<Arc<Cached>>,
     /// The states before the MODIFIED events, in their order; only if the selection has deferred fields.
     previous: Vec<Arc<Cached>>,
-    bytes: usize,
+    /// Whether they are changes, and not the initial events.
+    live: bool,
     /// An error event that follows them and closes the watch.
     error: Option<Bytes>,
 }
 
 impl Batch {
     fn push(&mut self, kind: &'static str, object: Arc<Cached>) {
-        self.bytes += object.bytes.len();
         self.kinds.push(kind);
         self.objects.push(object);
     }
@@ -139,7 +151,9 @@ impl Batch {
 
 struct Watcher {
     request: WatchRequest,
-    initial: VecDeque<Arc<Cached>>,
+    _claim: Option<Claim>,
+    /// `None` after the initial events.
+    initial: Option<Backlog>,
     initial_end: Option<u64>,
     subscription: Subscription,
     /// Changes up to here were seen by the client before.
@@ -152,15 +166,17 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn new(request: WatchRequest) -> Result<Watcher, TooOld> {
-        let mut initial = VecDeque::new();
+    /// Also returns the number of initial events.
+    fn new(request: WatchRequest) -> Result<(Watcher, usize), TooOld> {
+        let (mut initial, mut count) = (None, 0);
         let mut skip_until = 0;
         // Read before the cursor is made: everything up to here is in what the cursor starts from.
         let reached = request.all.revision();
         let (subscription, sent) = match request.plan.start {
             Start::Initial => {
                 let (objects, subscription) = request.plan.cache.list_and_subscribe(&request.plan.selection);
-                initial = objects.into();
+                count = objects.capacity();
+                initial = Some(request.all.retention().backlog(objects));
                 (subscription, reached)
             }
             Start::Now => (request.plan.cache.subscribe(&request.plan.selection, None)?, reached),
@@ -170,7 +186,8 @@ impl Watcher {
             }
         };
         let now = Instant::now();
-        Ok(Watcher {
+        let watcher = Watcher {
+            _claim: None,
             initial,
             initial_end: request.plan.mark_initial_end.then_some(sent),
             subscription,
@@ -180,13 +197,17 @@ impl Watcher {
             bookmark_at: now + BOOKMARK_INTERVAL,
             ended: false,
             request,
-        })
+        };
+        Ok((watcher, count))
     }
 
     /// The next bytes, or `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
+        }
+        if self.initial.is_some() {
+            tokio::task::yield_now().await;
         }
         let initial = self.initial_batch();
         if let Some(bytes) = self.written(initial).await {
@@ -199,6 +220,7 @@ impl Watcher {
             return Some(self.bookmark(revision, true));
         }
         loop {
+            tokio::task::coop::consume_budget().await;
             let changes = self.changes();
             if let Some(bytes) = self.written(changes).await {
                 return Some(bytes);
@@ -223,8 +245,16 @@ impl Watcher {
 
     fn initial_batch(&mut self) -> Batch {
         let mut batch = Batch::default();
-        while batch.bytes < BATCH_BYTES {
-            let Some(object) = self.initial.pop_front() else { break };
+        let Some(backlog) = &mut self.initial else { return batch };
+        let objects = backlog.take(BATCH_BYTES).unwrap_or_else(|revoked| {
+            self.ended = true;
+            batch.error = Some(frame_of(&ApiError::expired(revoked.to_string())));
+            Vec::new()
+        });
+        if objects.is_empty() {
+            self.initial = None;
+        }
+        for object in objects {
             if object.is_unreadable() && !self.request.plan.placeholders {
                 self.fail(&mut batch, &object.read_error(self.request.plan.cache.resource()));
                 break;
@@ -240,11 +270,11 @@ impl Watcher {
         batch.error = Some(frame_of(error));
     }
 
-    /// The selected events that the subscription has.
+    /// The next selected events that the subscription has. A large one is alone, so that its encoding can be shared.
     fn changes(&mut self) -> Batch {
-        let mut batch = Batch::default();
-        while batch.bytes < BATCH_BYTES && batch.error.is_none() {
-            match self.subscription.take(BATCH, BATCH_BYTES - batch.bytes) {
+        let mut batch = Batch { live: true, ..Batch::default() };
+        while batch.objects.is_empty() && batch.error.is_none() {
+            match self.subscription.take(BATCH, BATCH_BYTES) {
                 Next::Events(events) if events.is_empty() => break,
                 Next::Events(events) => events.iter().for_each(|event| self.change(&mut batch, event)),
                 Next::Ended => {
@@ -264,11 +294,11 @@ impl Watcher {
     /// Encodes a non-empty batch; the result is empty if nothing is selected after conversion. A failed conversion
     /// closes the watch.
     async fn written(&mut self, batch: Batch) -> Option<Bytes> {
-        let Batch { kinds, mut objects, previous, bytes, error } = batch;
+        let Batch { kinds, mut objects, previous, live, error } = batch;
+        let error = error.map(|line| self.request.render.frame(line));
         if objects.is_empty() {
             return error;
         }
-        let mut out = BytesMut::with_capacity(bytes + 64 * kinds.len());
         objects.extend(previous);
         if let Some(converting) = self.request.render.converted(&objects) {
             let converted = self.request.shutdown.run_until_cancelled(converting).await;
@@ -276,7 +306,9 @@ impl Watcher {
                 Some(Ok(converted)) => objects = converted,
                 failed => {
                     self.ended = true;
-                    return failed.and_then(Result::err).map(|error| frame_of(&error));
+                    return failed
+                        .and_then(Result::err)
+                        .map(|error| self.request.render.frame(frame_of(&error)));
                 }
             }
         }
@@ -284,19 +316,23 @@ impl Watcher {
         let mut previous = previous.iter();
         let WatchPlan { selection, cache, .. } = &self.request.plan;
         let selected = |object: &Cached| selection.matches_converted(cache.resource(), object);
+        let mut events = Vec::with_capacity(kinds.len());
         for (kind, object) in kinds.into_iter().zip(objects) {
             let before = if kind == "MODIFIED" { previous.next() } else { None };
             match (before, selected(object)) {
-                (Some(before), true) if !selected(before) => self.write(&mut out, "ADDED", object),
-                (_, true) => self.write(&mut out, kind, object),
+                (Some(before), true) if !selected(before) => events.push(("ADDED", object.clone())),
+                (_, true) => events.push((kind, object.clone())),
                 (Some(before), false) if selected(before) => {
-                    self.write(&mut out, "DELETED", &before.at(object.revision))
+                    events.push(("DELETED", Arc::new(before.at(object.revision))))
                 }
                 (_, false) => {}
             }
         }
-        out.extend_from_slice(&error.unwrap_or_default());
-        Some(out.freeze())
+        let encoded = self.request.render.events(&events, live);
+        Some(match error {
+            Some(error) => [encoded, error].concat().into(),
+            None => encoded,
+        })
     }
 
     /// An object that leaves the selection is DELETED, with the last state that was selected at the revision of the
@@ -330,21 +366,11 @@ impl Watcher {
         }
     }
 
-    fn write(&self, out: &mut BytesMut, kind: &str, object: &Cached) {
-        out.extend_from_slice(b"{\"type\":\"");
-        out.extend_from_slice(kind.as_bytes());
-        out.extend_from_slice(b"\",\"object\":");
-        self.request.render.object(object, out);
-        out.extend_from_slice(b"}\n");
-    }
-
     fn bookmark(&mut self, revision: u64, initial_end: bool) -> Bytes {
         self.sent = self.sent.max(revision);
-        let mut out = BytesMut::new();
-        out.extend_from_slice(b"{\"type\":\"BOOKMARK\",\"object\":");
-        self.request.render.bookmark(revision, initial_end, &mut out);
-        out.extend_from_slice(b"}\n");
-        out.freeze()
+        let render = &self.request.render;
+        let object = render.bookmark(revision, initial_end);
+        render.frame(format!("{{\"type\":\"BOOKMARK\",\"object\":{object}}}\n").into())
     }
 
     /// A bookmark, or the changes that came before one could be sent.

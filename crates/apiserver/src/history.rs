@@ -1,0 +1,57 @@
+//! The hook through which the embedding program keeps the history of objects, for `skiff history`.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use store::Store;
+
+/// A committed write. Objects are in stored form.
+#[derive(Clone, Debug)]
+pub struct ObjectChange {
+    /// The object's key in the store.
+    pub key: String,
+    /// The revision of the write.
+    pub revision: u64,
+    /// When it was committed.
+    pub time: Timestamp,
+    /// The name of the user.
+    pub user: String,
+    /// The field manager, or else the client program.
+    pub manager: String,
+    /// The previous revision and state; `None` for a new object.
+    pub before: Option<(u64, Bytes)>,
+    /// The new state; `None` if the object is gone.
+    pub after: Option<Bytes>,
+}
+
+/// An authorized request for the history of one object.
+#[derive(Clone, Debug)]
+pub struct HistoryQuery {
+    /// The object's key in the store.
+    pub key: String,
+    /// The user may not see changes before this time.
+    pub not_before: Timestamp,
+    /// Continues an earlier response with the changes below this revision.
+    pub below_revision: u64,
+    /// Whether the object's values are confidential.
+    pub is_confidential: bool,
+}
+
+/// Records changes and reads them back.
+pub trait History: Debug + Send + Sync {
+    /// Queues a change. It must not block.
+    fn record(&self, change: ObjectChange);
+
+    /// Writes queued changes until the future is dropped. `store` is the one that the server uses.
+    fn run(self: Arc<Self>, store: Arc<dyn Store>) -> BoxFuture<'static, ()>;
+
+    /// Writes what is still queued, after the last request.
+    fn close(&self) -> BoxFuture<'_, ()>;
+
+    /// The JSON response to a query.
+    fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>>;
+}

@@ -1,0 +1,122 @@
+//! Which writes go into the history, and who may read it.
+//!
+//! `GET …/NAME?history=true` is authorized as a `get` of the object, whether or not that still exists.
+
+use api_machinery::status::ApiError;
+use api_machinery::{clock, meta};
+use bytes::Bytes;
+use http::header::USER_AGENT;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::answer::Answer;
+use super::context::Registry;
+use crate::authz::node::NODES;
+use crate::call::ResourceCall;
+use crate::history::{HistoryQuery, ObjectChange};
+use crate::limits;
+use crate::memory::Tenant;
+use crate::types::{Decision, Lookup, RequestInfo};
+use crate::watch::Cached;
+
+/// Resources that change all the time by design.
+const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
+/// Resources that are the status of others when components write them.
+const DERIVED: [(&str, &str); 4] = [
+    ("", "endpoints"),
+    ("discovery.k8s.io", "endpointslices"),
+    ("resource.k8s.io", "resourceslices"),
+    ("storage.k8s.io", "csistoragecapacities"),
+];
+const MAX_MANAGER_CHARS: usize = 128;
+/// A file of the history, and a response.
+const READ_BYTES: usize = 48 << 20;
+
+fn is_one_of(resources: &[(&str, &str)], call: &ResourceCall) -> bool {
+    resources.contains(&(&*call.stored.group, &*call.stored.plural))
+}
+
+/// Whether the writes of this request are recorded.
+pub fn is_recorded(registry: &Registry, call: &ResourceCall) -> bool {
+    let is_churn =
+        || is_one_of(&NEVER_RECORDED, call) || (is_one_of(&DERIVED, call) && limits::is_system(&call.user));
+    registry.history.is_some() && !is_churn()
+}
+
+/// Whether an update changes anything but the status and the bookkeeping of the server.
+pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
+    let metadata = |object| {
+        let fields = meta::metadata(object).into_iter().flatten();
+        fields.filter(|(key, _)| !matches!(key.as_str(), "managedFields" | "generation"))
+    };
+    let rest = |object| {
+        let fields = Value::as_object(object).into_iter().flatten();
+        fields.filter(|(key, _)| !matches!(key.as_str(), "metadata" | "status"))
+    };
+    metadata(new).ne(metadata(old)) || (call.info.subresource != "status" && rest(new).ne(rest(old)))
+}
+
+/// Records a committed write of the object with this key in the store.
+pub fn record(
+    registry: &Registry,
+    call: &ResourceCall,
+    (key, revision): (&str, u64),
+    before: Option<&Cached>,
+    after: Option<&Bytes>,
+) {
+    let Some(history) = registry.history.as_ref().filter(|_| is_recorded(registry, call)) else { return };
+    let program = || call.headers.get(USER_AGENT)?.to_str().ok()?.split('/').next();
+    let manager = call.query.get("fieldManager").or_else(program).unwrap_or_default();
+    history.record(ObjectChange {
+        key: key.to_owned(),
+        revision,
+        time: registry.clock.now(),
+        user: call.user.name.clone(),
+        manager: manager.chars().take(MAX_MANAGER_CHARS).collect(),
+        before: before.map(|object| (object.revision, object.bytes.clone())),
+        after: after.cloned(),
+    });
+}
+
+/// Serves the history of an object.
+pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
+    let (group, plural) = call.names();
+    let history =
+        registry.history.as_ref().ok_or_else(|| ApiError::bad_request("this server keeps no history"))?;
+    if is_one_of(&NEVER_RECORDED, call) {
+        return Err(ApiError::bad_request(format!("no history is kept of {plural}")));
+    }
+    // A node may read a Secret for the sake of its present pods only.
+    if call.user.in_group(NODES) {
+        return Err(ApiError::forbidden(group, plural, &call.info.name, "nodes may not read the history"));
+    }
+    let below_revision = match call.query.get("continue").filter(|token| !token.is_empty()) {
+        Some(token) => token.parse().map_err(|_| ApiError::bad_request("invalid continue token"))?,
+        None => u64::MAX,
+    };
+    let query = HistoryQuery {
+        key: call.store_key(),
+        not_before: visible_since(registry, call).await?,
+        below_revision,
+        is_confidential: (group, plural) == ("", "secrets"),
+    };
+    let _memory = registry.memory.reserve(Tenant::of(&call.user), READ_BYTES).await?;
+    history.read(query).await.map(Answer::json)
+}
+
+/// A permission in a namespace does not extend to an earlier namespace of the same name, which may have been another
+/// tenant's.
+async fn visible_since(registry: &Registry, call: &ResourceCall) -> Result<Timestamp, ApiError> {
+    if call.namespace.is_empty() {
+        return Ok(Timestamp::MIN);
+    }
+    let everywhere = RequestInfo { namespace: String::new(), ..call.info.clone() };
+    if registry.gate.authorize(&call.user, &everywhere).await? == Decision::Allow {
+        return Ok(Timestamp::MIN);
+    }
+    registry.cache.fresh().await?;
+    let namespace = registry.cache.get("", "namespaces", "", &call.namespace).await?;
+    let created =
+        namespace.and_then(|namespace| clock::parse(namespace["metadata"]["creationTimestamp"].as_str()?));
+    Ok(created.unwrap_or(Timestamp::MAX))
+}

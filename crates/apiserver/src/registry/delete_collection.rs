@@ -1,0 +1,84 @@
+//! DELETE of a collection. However large that is, the request holds one object at a time and a bounded response.
+
+use std::sync::Arc;
+
+use api_machinery::partial;
+use api_machinery::status::{ApiError, Reason};
+
+use super::answer::{Answer, Page};
+use super::context::Registry;
+use super::delete::{delete_object, propagation_warning};
+use super::delete_options::DeleteOptions;
+use super::intake::STORED_COPIES;
+use crate::call::ResourceCall;
+use crate::decode::Body;
+use crate::memory::{Reservation, Tenant, estimate};
+use crate::storage;
+use crate::watch::{Cached, Found};
+
+/// The memory for an object's key and its abridged form in the response.
+const ITEM_BYTES: usize = 400;
+/// Objects that take more as a value need a reservation of their own.
+const MAX_UNRESERVED_BYTES: usize = 256 << 10;
+/// Admission may warn about every object.
+const MAX_COLLECTED_WARNINGS: usize = 1000;
+const IDENTITY: [&str; 5] =
+    ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace", "/metadata/uid"];
+const ABRIDGED: &str = "the deleted objects are too large for one response, so some are listed by name only";
+
+/// Deletes each selected object, and returns the list of them.
+pub async fn delete_collection(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
+    let options = DeleteOptions::parse(call, body)?;
+    let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
+    let (selection, memory, tenant) = (call.selection()?, &registry.memory, Tenant::of(&call.user));
+    registry.cache.catch_up().await?;
+    let Found { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
+    let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
+    warnings.extend(propagation_warning(call, &options));
+    let selected = registry.converter.selected(call, &selection, objects).await?;
+    let keys: Vec<Box<str>> = selected.into_iter().map(|object| object.key.clone()).collect();
+    let (mut deleted, mut whole_bytes, mut is_abridged, mut read_error) = (Vec::new(), 0, false, None);
+    for key in keys {
+        let size = cache.get(&key).map_or(0, |object| estimate::json(&object.bytes));
+        let _memory = match size > MAX_UNRESERVED_BYTES {
+            true => memory.reserve_more(tenant, size * STORED_COPIES).await?,
+            false => Reservation::default(),
+        };
+        let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
+        match delete_object(registry, &call.about(namespace, name), &options, warnings).await {
+            Ok((_, object)) => {
+                whole_bytes += object.bytes.len();
+                let fits = whole_bytes <= memory.share(32) && claim.grow(object.bytes.len());
+                is_abridged |= !fits;
+                deleted.push(Arc::new(if fits { object } else { abridge(call, &object)? }));
+            }
+            // Already deleted.
+            Err(error) if error.code() == 404 => {}
+            Err(error) if error.reason() == Reason::StorageReadError => read_error = Some(error),
+            Err(error) => return Err(error),
+        }
+        warnings.truncate(MAX_COLLECTED_WARNINGS);
+        // A dry run waits for nothing.
+        tokio::task::coop::consume_budget().await;
+    }
+    if is_abridged {
+        warnings.insert(0, ABRIDGED.to_owned());
+    }
+    let page = Page { claim: Some(claim), ..Page::whole(deleted, revision) };
+    read_error.map_or_else(|| Ok(Answer::list(page)), Err)
+}
+
+/// An object with only what identifies it.
+fn abridge(call: &ResourceCall, object: &Cached) -> Result<Cached, ApiError> {
+    let mut identity = partial::read(&object.bytes, &IDENTITY).map_err(ApiError::internal)?;
+    if call.custom.is_some() {
+        // A conversion webhook could not handle it.
+        identity["apiVersion"] = call.resource.api_version().into();
+    }
+    Ok(Cached::new(&object.key, storage::encode(&identity)?, object.revision))
+}

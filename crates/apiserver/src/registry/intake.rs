@@ -1,0 +1,37 @@
+//! Receives the body of a write, and reserves the memory that the write will take.
+
+use api_machinery::status::ApiError;
+
+use super::context::Registry;
+use crate::call::ResourceCall;
+use crate::decode::{self, Body};
+use crate::memory::{Tenant, estimate};
+use crate::types::RequestBody;
+
+/// The copies of the sent object that a write holds: as decoded, as admitted, for a webhook, and its field set.
+const SENT_COPIES: usize = 4;
+/// Those of the stored object: as read, as changed, and for a webhook.
+pub const STORED_COPIES: usize = 3;
+/// What any write takes, with the defaults of a small object.
+const BASE_BYTES: usize = 16 << 10;
+
+/// Reads a body of at most `limit` bytes. It holds the memory of the write until it is dropped.
+pub async fn receive(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: RequestBody,
+    limit: usize,
+) -> Result<Body, ApiError> {
+    let (memory, tenant) = (&registry.memory, Tenant::of(&call.user));
+    let mut body = decode::read_charged((&memory.uploads, tenant), &call.headers, body, limit).await?;
+    let sent = estimate::body(&body.media, &body.bytes);
+    body.max_decoded_bytes = Some(memory.max_decoded_bytes()).filter(|limit| sent > *limit / 4);
+    let stored = match call.info.name.is_empty() {
+        true => None,
+        false => registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key())),
+    };
+    let stored = stored.map_or(0, |object| estimate::json(&object.bytes));
+    let needed = BASE_BYTES + sent.saturating_mul(SENT_COPIES).saturating_add(stored * STORED_COPIES);
+    body.reservation = memory.reserve(tenant, needed).await?;
+    Ok(body)
+}

@@ -1,0 +1,115 @@
+//! Recently encoded watch events and large list items. Clients that get the same bytes share one buffer and the work.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use api_machinery::status::ApiError;
+use bytes::{Bytes, BytesMut};
+
+use crate::call::ResourceCall;
+use crate::watch::Cached;
+
+const MAX_CACHE_BYTES: usize = 8 << 20;
+/// The memory of an entry besides its buffer.
+const ENTRY_BYTES: usize = 256;
+/// Objects above this size are sent in a frame of their own, which is always shared.
+pub const MAX_COPIED_BYTES: usize = 64 << 10;
+
+/// Everything that an encoding depends on.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct EncodingKey {
+    revision: u64,
+    object: Box<str>,
+    /// The type of the event, or the position in a list.
+    role: &'static str,
+    form: Arc<str>,
+    /// Tables show ages, so theirs is the time in seconds.
+    time: i64,
+}
+
+#[derive(Default)]
+struct Entries {
+    all: BTreeMap<EncodingKey, Bytes>,
+    /// Oldest first.
+    order: VecDeque<EncodingKey>,
+    bytes: usize,
+}
+
+/// The encodings that all responses of a server share.
+#[derive(Default)]
+pub struct SharedEncodings(Mutex<Entries>);
+
+/// The access of one response to the shared encodings.
+pub struct Sharing {
+    encodings: Arc<SharedEncodings>,
+    form: Arc<str>,
+}
+
+impl SharedEncodings {
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn for_call(self: &Arc<Self>, call: &ResourceCall) -> Sharing {
+        let (resource, accept) = (&call.resource, call.accept);
+        let form = format!(
+            "{}/{}/{} {:?} {:?} {:?} {} {} {:?}",
+            resource.group,
+            resource.version,
+            resource.plural,
+            call.custom.as_ref().map(|custom| custom.since),
+            accept.format,
+            accept.transform,
+            accept.meta_version,
+            accept.untyped_items,
+            super::table::include(call),
+        );
+        Sharing { encodings: self.clone(), form: form.into() }
+    }
+}
+
+impl Sharing {
+    /// The encoding of a stored object, which `encode` writes unless another response has done so recently.
+    pub fn get(
+        &self,
+        object: &Cached,
+        (role, time): (&'static str, i64),
+        encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), ApiError>,
+    ) -> Result<Bytes, ApiError> {
+        let key = EncodingKey {
+            revision: object.revision,
+            object: object.key.clone(),
+            role,
+            form: self.form.clone(),
+            time,
+        };
+        if let Some(known) = self.encodings.lock().all.get(&key) {
+            return Ok(known.clone());
+        }
+        let mut out = BytesMut::new();
+        encode(&mut out)?;
+        let encoded = compact(out);
+        let mut entries = self.encodings.lock();
+        if let Some(known) = entries.all.get(&key) {
+            return Ok(known.clone());
+        }
+        entries.bytes += encoded.len() + ENTRY_BYTES;
+        entries.all.insert(key.clone(), encoded.clone());
+        entries.order.push_back(key);
+        while entries.bytes > MAX_CACHE_BYTES
+            && let Some(oldest) = entries.order.pop_front()
+        {
+            entries.bytes -= entries.all.remove(&oldest).map_or(0, |bytes| bytes.len() + ENTRY_BYTES);
+        }
+        Ok(encoded)
+    }
+}
+
+/// Freezes a buffer without much spare capacity, which no budget would see.
+pub fn compact(buffer: BytesMut) -> Bytes {
+    if buffer.capacity() - buffer.len() > buffer.len() / 4 + 256 {
+        Bytes::copy_from_slice(&buffer)
+    } else {
+        buffer.freeze()
+    }
+}

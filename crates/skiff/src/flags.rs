@@ -54,6 +54,8 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub datastore: DatastoreFlags,
     #[command(flatten)]
+    pub history: history::options::HistoryFlags,
+    #[command(flatten)]
     pub ha: managed_etcd::HaFlags,
     #[command(flatten)]
     pub node: Recorded<NodeFlags>,

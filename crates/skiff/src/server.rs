@@ -183,6 +183,7 @@ impl ServerConfig {
                 .map(|(k, v)| (k.into(), v.into()))
                 .into(),
             shared_store: elects,
+            history: flags.history.recorder(&flags.node.data_dir, elects),
             runs_components: !elects,
             stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
             egress: egress_mode(flags.egress_selector_mode),
@@ -259,6 +260,7 @@ impl ServerConfig {
         };
         let mut config = self.config.clone();
         config.explain = Some(Arc::new(Explainer));
+        config.memory_limit = host::memory::limit();
         config.proxy_client = Some(ProxyClient::from_resolver(certificates.front_proxy.clone()));
         config.authentication = Authentication {
             client_ca: pki.ca_certificate().to_owned(),

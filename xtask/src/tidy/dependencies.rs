@@ -41,6 +41,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("scheduler", &["api-machinery", "cel", "component", "pod-rules"]),
     ("hollow-node", &["api-machinery", "component", "pod-rules"]),
     ("why", &["api-machinery", "component", "network-policy", "pod-rules", "scheduler"]),
+    ("history", &["api-machinery", "apiserver", "store", "why"]),
     ("host", &[]),
     ("grpc", &[]),
     ("cri", &["grpc"]),

@@ -30,6 +30,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
         config.proxy_client = Some(ProxyClient::from_resolver(identity));
     }
     config.explain = Some(Arc::new(Explainer));
+    config.memory_limit = host::memory::limit();
     let kubelets = flags.kubelets(component::connect::any_certificate()?)?;
     let identity = Identity::from_files(&flags.kubelet_client_certificate, &flags.kubelet_client_key);
     let kubelets =

@@ -1,0 +1,173 @@
+//! The fields that differ between two states of an object.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+
+/// Stands for a confidential value.
+pub const HIDDEN: &str = "(hidden)";
+/// Changes with every `kubectl apply`, and repeats the whole object.
+const LAST_APPLIED: &str = r#"metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]"#;
+const IGNORED: [&str; 4] =
+    ["status", "metadata.managedFields", "metadata.generation", "metadata.resourceVersion"];
+
+/// A field that was added, changed or removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldChange {
+    /// Such as `spec.containers[name=web].image`.
+    pub path: String,
+    pub before: Option<Value>,
+    pub after: Option<Value>,
+    /// Whether the values are [`HIDDEN`].
+    pub is_hidden: bool,
+}
+
+/// The changes outside the status. With `hide`, they have no values but those of the metadata without annotations.
+pub fn changes(before: &Value, after: &Value, hide: bool) -> Vec<FieldChange> {
+    let mut differ = Differ { hide, found: Vec::new() };
+    differ.compare("", Some(before), Some(after));
+    if differ.found.len() > 1 {
+        differ.found.retain(|change| change.path != LAST_APPLIED);
+    }
+    differ.found
+}
+
+/// An object without its confidential values.
+pub fn hidden(object: &Value) -> Value {
+    fn hide(value: &mut Value) {
+        match value {
+            Value::Object(fields) => fields.values_mut().for_each(hide),
+            other => *other = HIDDEN.into(),
+        }
+    }
+    let mut object = object.clone();
+    for (key, value) in object.as_object_mut().into_iter().flatten() {
+        match key.as_str() {
+            "apiVersion" | "kind" => {}
+            "metadata" => {
+                value.as_object_mut().map(|metadata| metadata.remove("managedFields"));
+                value.get_mut("annotations").into_iter().for_each(hide);
+            }
+            _ => hide(value),
+        }
+    }
+    object
+}
+
+struct Differ {
+    hide: bool,
+    found: Vec<FieldChange>,
+}
+
+impl Differ {
+    fn compare(&mut self, path: &str, before: Option<&Value>, after: Option<&Value>) {
+        if before == after || IGNORED.contains(&path) {
+            return;
+        }
+        let none = Map::new();
+        match (before, after) {
+            (Some(Value::Object(old)), Some(Value::Object(new))) => self.fields(path, old, new),
+            (Some(Value::Object(old)), None) if !old.is_empty() => self.fields(path, old, &none),
+            (None, Some(Value::Object(new))) if !new.is_empty() => self.fields(path, &none, new),
+            (Some(Value::Array(old)), Some(Value::Array(new))) => self.items(path, old, new),
+            _ => self.report(path, before, after),
+        }
+    }
+
+    fn report(&mut self, path: &str, before: Option<&Value>, after: Option<&Value>) {
+        let is_public = path.starts_with("metadata.") && !path.starts_with("metadata.annotations");
+        let is_hidden = self.hide && !is_public;
+        let shown = |value: &Value| if is_hidden { HIDDEN.into() } else { value.clone() };
+        self.found.push(FieldChange {
+            path: path.to_owned(),
+            before: before.map(shown),
+            after: after.map(shown),
+            is_hidden,
+        });
+    }
+
+    fn fields(&mut self, path: &str, old: &Map<String, Value>, new: &Map<String, Value>) {
+        for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+            let is_word = !key.is_empty()
+                && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+            let path = match (is_word, path) {
+                (true, "") => key.clone(),
+                (true, _) => format!("{path}.{key}"),
+                (false, _) => format!("{path}[{}]", Value::from(key.as_str())),
+            };
+            self.compare(&path, old.get(key), new.get(key));
+        }
+    }
+
+    /// Items are matched by name if they have unique ones and kept their order, and else by position.
+    fn items(&mut self, path: &str, old: &[Value], new: &[Value]) {
+        let named = names(old).zip(names(new)).filter(|(old, new)| {
+            let kept = old.iter().filter(|name| new.contains(name));
+            !self.hide && kept.eq(new.iter().filter(|name| old.contains(name)))
+        });
+        if let Some((old_names, new_names)) = named {
+            for name in old_names.iter().chain(new_names.iter().filter(|name| !old_names.contains(name))) {
+                let find = |names: &[&str]| names.iter().position(|other| other == name);
+                let (before, after) =
+                    (find(&old_names).map(|at| &old[at]), find(&new_names).map(|at| &new[at]));
+                self.item(&format!("{path}[name={name}]"), before, after);
+            }
+        } else if old.len() != new.len() && !old.iter().chain(new).any(Value::is_object) {
+            self.report(path, Some(&old.into()), Some(&new.into()));
+        } else {
+            (0..old.len().max(new.len()))
+                .for_each(|at| self.item(&format!("{path}[{at}]"), old.get(at), new.get(at)));
+        }
+    }
+
+    /// An item that comes or goes is one change.
+    fn item(&mut self, path: &str, before: Option<&Value>, after: Option<&Value>) {
+        if before.is_some() && after.is_some() {
+            self.compare(path, before, after)
+        } else {
+            self.report(path, before, after)
+        }
+    }
+}
+
+fn names(items: &[Value]) -> Option<Vec<&str>> {
+    let names: Vec<&str> = items.iter().map(|item| item["name"].as_str()).collect::<Option<_>>()?;
+    (names.iter().collect::<BTreeSet<_>>().len() == names.len()).then_some(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn listed(before: &Value, after: &Value, hide: bool) -> Vec<String> {
+        let line = |change: FieldChange| format!("{} {}", change.path, json!([change.before, change.after]));
+        changes(before, after, hide).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn fields_are_named_as_users_know_them() {
+        let before = json!({"metadata": {"generation": 1}, "status": {"a": 1}, "spec": {
+            "args": ["a"], "containers": [{"name": "x"}, {"name": "web", "image": "1"}], "env": [{"name": "a"}, {"name": "b"}]}});
+        let after = json!({"metadata": {"generation": 2, "labels": {"a.b/c": "d"}}, "status": {"a": 2}, "spec": {
+            "args": ["b", "a"], "containers": [{"name": "web", "image": "2"}], "env": [{"name": "b"}, {"name": "a"}]}});
+        let expected = [
+            r#"metadata.labels["a.b/c"] [null,"d"]"#,
+            r#"spec.args [["a"],["b","a"]]"#,
+            r#"spec.containers[name=x] [{"name":"x"},null]"#,
+            r#"spec.containers[name=web].image ["1","2"]"#,
+            r#"spec.env[0].name ["a","b"]"#,
+            r#"spec.env[1].name ["b","a"]"#,
+        ];
+        assert_eq!(listed(&before, &after, false), expected);
+    }
+
+    #[test]
+    fn confidential_values_appear_nowhere() {
+        let secret = |value: &str| json!({"metadata": {"annotations": {"copy": value}}, "data": {"key": value}, "list": [{"name": value}]});
+        let (before, after) = (secret("hunter2"), secret("hunter3"));
+        let shown = listed(&before, &after, true);
+        assert_eq!(shown[0], r#"data.key ["(hidden)","(hidden)"]"#);
+        assert!(shown.len() == 3 && !format!("{shown:?} {}", hidden(&after)).contains("hunter"));
+    }
+}

@@ -1,0 +1,205 @@
+//! The file format, number 1: a line that names it, then records.
+//!
+//! A record is a marker, a CRC-32 of the rest, the lengths of key and body, the revision, the time, the key, and the
+//! encrypted body. The body is the previous revision, the lengths of user, manager and previous state, those three, and
+//! the new state. Integers are little-endian. After damage, reading resumes at the next marker with a valid checksum.
+
+use std::io;
+
+use apiserver::history::ObjectChange;
+use bytes::{Buf, BufMut, Bytes};
+use jiff::Timestamp;
+use store::DataKey;
+
+/// The first line of a file.
+pub const FILE_HEADER: &[u8] = b"skiff-history 1\n";
+/// No UTF-8 text has these bytes, so an object's name cannot look like a record.
+const MARKER: &[u8; 4] = b"\xffHI\xfe";
+/// Marker and checksum.
+const PREFIX_BYTES: usize = 8;
+
+/// A record whose checksum is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SealedRecord<'a> {
+    /// The object's key in the store.
+    pub key: &'a [u8],
+    /// The revision of the change.
+    pub revision: u64,
+    /// Its time, in seconds since 1970.
+    pub time: i64,
+    body: &'a [u8],
+}
+
+/// What could be read of a file.
+#[derive(Debug, Default)]
+pub struct FileContent<'a> {
+    /// In the order in which they were written.
+    pub records: Vec<SealedRecord<'a>>,
+    /// Whether something else was skipped than a last record that was cut off.
+    pub is_damaged: bool,
+}
+
+enum Defect {
+    CutOff,
+    Invalid,
+}
+
+fn length(bytes: &[u8]) -> io::Result<u32> {
+    u32::try_from(bytes.len()).map_err(io::Error::other)
+}
+
+/// Appends the record of a change.
+pub fn encode(change: &ObjectChange, key: &DataKey, out: &mut Vec<u8>) -> io::Result<()> {
+    let (before_revision, before) =
+        change.before.as_ref().map_or((0, &[][..]), |(at, bytes)| (*at, &bytes[..]));
+    let parts = [
+        change.user.as_bytes(),
+        change.manager.as_bytes(),
+        before,
+        change.after.as_deref().unwrap_or_default(),
+    ];
+    let mut body = Vec::with_capacity(20 + parts.iter().map(|part| part.len()).sum::<usize>());
+    body.put_u64_le(before_revision);
+    for part in &parts[..3] {
+        body.put_u32_le(length(part)?);
+    }
+    parts.iter().for_each(|part| body.put_slice(part));
+    let body = key.seal(&change.key, &body)?;
+    let (start, lengths) = (out.len(), [length(change.key.as_bytes())?, length(&body)?]);
+    out.put_slice(MARKER);
+    out.put_u32_le(0);
+    lengths.into_iter().for_each(|length| out.put_u32_le(length));
+    out.put_u64_le(change.revision);
+    out.put_i64_le(change.time.as_second());
+    out.put_slice(change.key.as_bytes());
+    out.put_slice(&body);
+    let checksum = crc32fast::hash(&out[start + PREFIX_BYTES..]);
+    out[start + MARKER.len()..start + PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
+    Ok(())
+}
+
+/// Reads the records of a file. One of another format has none and counts as damaged.
+pub fn parse(file: &[u8]) -> FileContent<'_> {
+    let mut content = FileContent::default();
+    let mut rest = match file.strip_prefix(FILE_HEADER) {
+        Some(rest) => rest,
+        None if FILE_HEADER.starts_with(file) => return content,
+        None if file.starts_with(b"skiff-history ") => return FileContent { is_damaged: true, ..content },
+        None => file,
+    };
+    let mut skipped = false;
+    while !rest.is_empty() {
+        match split_record(rest) {
+            Ok((record, after)) => {
+                content.records.push(record);
+                content.is_damaged |= skipped;
+                rest = after;
+            }
+            Err(defect) => {
+                skipped = true;
+                content.is_damaged |= matches!(defect, Defect::Invalid);
+                let next = rest[1..].windows(MARKER.len()).position(|window| window == MARKER);
+                rest = next.map_or(&[][..], |at| &rest[1 + at..]);
+            }
+        }
+    }
+    content
+}
+
+fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
+    let (header, rest) = bytes.split_first_chunk::<32>().ok_or(Defect::CutOff)?;
+    let mut fields = header.strip_prefix(MARKER).ok_or(Defect::Invalid)?;
+    let (checksum, key_length, body_length) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
+    let (revision, time) = (fields.get_u64_le(), fields.get_i64_le());
+    let (key, rest) = rest.split_at_checked(key_length as usize).ok_or(Defect::CutOff)?;
+    let (body, rest) = rest.split_at_checked(body_length as usize).ok_or(Defect::CutOff)?;
+    if crc32fast::hash(&bytes[PREFIX_BYTES..bytes.len() - rest.len()]) != checksum {
+        return Err(Defect::Invalid);
+    }
+    Ok((SealedRecord { key, revision, time, body }, rest))
+}
+
+impl SealedRecord<'_> {
+    /// Decrypts the change; `None` if it has another key.
+    pub fn open(&self, data_key: &DataKey) -> Option<ObjectChange> {
+        let key = String::from_utf8(self.key.to_vec()).ok()?;
+        let mut body = Bytes::from(data_key.open(&key, self.body)?);
+        let before_revision = body.try_get_u64_le().ok()?;
+        let lengths = [body.try_get_u32_le().ok()?, body.try_get_u32_le().ok()?, body.try_get_u32_le().ok()?];
+        let [user, manager, before] =
+            lengths.map(|length| (length as usize <= body.len()).then(|| body.split_to(length as usize)));
+        let before = before?;
+        Some(ObjectChange {
+            key,
+            revision: self.revision,
+            time: Timestamp::from_second(self.time).ok()?,
+            user: String::from_utf8(user?.to_vec()).ok()?,
+            manager: String::from_utf8(manager?.to_vec()).ok()?,
+            before: (!before.is_empty()).then_some((before_revision, before)),
+            after: (!body.is_empty()).then_some(body),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use store::simdisk::SimDisk;
+    use store::{EmbeddedStore, Options, Store, Txn};
+
+    use super::*;
+
+    /// Three changes of one Secret, encrypted with a key of 32 bytes `k`.
+    const FORMAT_1: &[u8] = include_bytes!("../fixtures/format-1.log");
+
+    fn revisions(file: &[u8]) -> (Vec<u64>, bool) {
+        let content = parse(file);
+        (content.records.iter().map(|record| record.revision).collect(), content.is_damaged)
+    }
+
+    #[tokio::test]
+    async fn format_1_is_read_and_written() {
+        let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
+        let stored_key = Txn::new().put("/skiff/keys/data/history", format!("1 {}", "k".repeat(32)));
+        store.commit(stored_key).await.expect("stored");
+        let key = DataKey::load(&store, "history", &store::system_random()).await.expect("a key");
+        let open = |file: &[u8]| -> Vec<ObjectChange> {
+            parse(file).records.iter().map(|record| record.open(&key).expect("decrypted")).collect()
+        };
+        let changes = open(FORMAT_1);
+        let shape =
+            |change: &ObjectChange| (change.before.as_ref().map(|(at, _)| *at), change.after.is_some());
+        assert_eq!(
+            changes.iter().map(shape).collect::<Vec<_>>(),
+            [(None, true), (Some(5), true), (Some(7), false)]
+        );
+        let update = &changes[1];
+        assert_eq!(
+            (&*update.key, &*update.user, &*update.manager),
+            ("/registry/secrets/a/s", "ann", "kubectl")
+        );
+        assert_eq!(update.time.to_string(), "2027-01-15T08:00:07Z");
+        assert_eq!(update.after.as_deref(), Some(&br#"{"metadata":{"name":"s"},"data":{"a":"dHdv"}}"#[..]));
+        let mut file = FILE_HEADER.to_vec();
+        changes.iter().for_each(|change| encode(change, &key, &mut file).expect("encoded"));
+        assert_eq!((file.len(), format!("{:?}", open(&file))), (FORMAT_1.len(), format!("{changes:?}")));
+    }
+
+    #[test]
+    fn damage_costs_one_record_and_a_torn_end_is_no_damage() {
+        assert_eq!(revisions(FORMAT_1), (vec![5, 7, 9], false));
+        for at in FILE_HEADER.len()..FORMAT_1.len() {
+            let mut damaged = FORMAT_1.to_vec();
+            damaged[at] ^= 0x40;
+            let (left, is_damaged) = revisions(&damaged);
+            assert!(left.len() == 2 && (is_damaged || left == [5, 7]), "byte {at}: {left:?}");
+        }
+        for length in 0..FORMAT_1.len() {
+            let (left, is_damaged) = revisions(&FORMAT_1[..length]);
+            assert!([5, 7].starts_with(&left) && !is_damaged, "{length} bytes");
+        }
+        let newer = [b"skiff-history 2\n", &FORMAT_1[FILE_HEADER.len()..]].concat();
+        assert_eq!(revisions(&newer), (vec![], true));
+    }
+}

@@ -1,0 +1,331 @@
+//! The server's side: queues changes, writes them in the background, and serves queries.
+//!
+//! Nothing here can fail or delay a write to the API. There is no index: a query reads the files, one query at a time.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use api_machinery::clock::{Clock, rfc3339};
+use api_machinery::status::ApiError;
+use apiserver::history::{History, HistoryQuery, ObjectChange};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde_json::json;
+use store::{DataKey, Store};
+use tokio::sync::{Notify, OnceCell};
+use tokio::time::{sleep, timeout};
+
+use crate::record;
+use crate::segments::{self, Limits, SegmentWriter};
+
+/// Changes are collected for so long, or until they have so many bytes.
+const FLUSH_DELAY: Duration = Duration::from_millis(250);
+const FLUSH_BYTES: usize = 1 << 20;
+/// Changes beyond this are dropped while the disk is slow or the key unavailable.
+const MAX_QUEUE_BYTES: usize = 16 << 20;
+/// The bytes of one write to a file, unless a record is larger.
+const WRITE_BYTES: usize = 128 << 10;
+const KEY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The limit on a file that is read; those that were written here are much smaller.
+const MAX_FILE_BYTES: u64 = 32 << 20;
+/// A response ends after so many changes or bytes.
+const PAGE_CHANGES: usize = 100;
+const PAGE_BYTES: usize = 2 << 20;
+
+/// The history of one server.
+pub struct Recorder {
+    state: Arc<State>,
+    store: OnceLock<Arc<dyn Store>>,
+    key: OnceCell<Arc<DataKey>>,
+    queued: Notify,
+    backlogged: Notify,
+    reading: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// What blocking threads use.
+struct State {
+    directory: PathBuf,
+    limits: Limits,
+    /// Whether other servers write to the same store.
+    is_shared: bool,
+    clock: Clock,
+    queue: Mutex<Queue>,
+    writer: Mutex<SegmentWriter>,
+}
+
+#[derive(Default)]
+struct Queue {
+    changes: Vec<ObjectChange>,
+    bytes: usize,
+    dropped: usize,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl std::fmt::Debug for Recorder {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Recorder({})", self.state.directory.display())
+    }
+}
+
+impl Recorder {
+    pub fn new(directory: PathBuf, limits: Limits, is_shared: bool, clock: Clock) -> Recorder {
+        let writer = Mutex::new(SegmentWriter::new(directory.clone(), limits));
+        Recorder {
+            state: Arc::new(State { directory, limits, is_shared, clock, queue: Mutex::default(), writer }),
+            store: OnceLock::new(),
+            key: OnceCell::new(),
+            queued: Notify::new(),
+            backlogged: Notify::new(),
+            reading: Arc::default(),
+        }
+    }
+
+    async fn key(&self) -> io::Result<Arc<DataKey>> {
+        let load = async {
+            let store = self.store.get().ok_or_else(|| io::Error::other("the server is starting"))?;
+            let random = store::system_random();
+            let key = timeout(KEY_TIMEOUT, DataKey::load(&**store, "history", &random)).await?;
+            key.map(Arc::new).map_err(|error| io::Error::other(format!("cannot load its key: {error}")))
+        };
+        self.key.get_or_try_init(|| load).await.cloned()
+    }
+
+    /// Writes the queue, and deletes expired files.
+    async fn flush(&self, close: bool) -> io::Result<()> {
+        let is_empty = lock(&self.state.queue).changes.is_empty();
+        let key = if is_empty { None } else { Some(self.key().await?) };
+        let state = self.state.clone();
+        tokio::task::spawn_blocking(move || state.flush(key.as_deref(), close)).await?
+    }
+
+    async fn write_in_background(&self) {
+        let seconds = self.state.limits.segment_seconds().clamp(1, 3600).unsigned_abs();
+        let mut is_failing = false;
+        loop {
+            if timeout(Duration::from_secs(seconds), self.queued.notified()).await.is_ok() {
+                tokio::select! {
+                    () = self.backlogged.notified() => {}
+                    () = sleep(FLUSH_DELAY) => {}
+                }
+            }
+            match self.flush(false).await {
+                Ok(()) => is_failing = false,
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        let directory = self.state.directory.display();
+                        tracing::warn!(%error, %directory, "failed to write the history; changes may be missing");
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                    if !lock(&self.state.queue).changes.is_empty() {
+                        self.queued.notify_one();
+                    }
+                }
+            }
+        }
+    }
+
+    async fn query(&self, query: HistoryQuery) -> io::Result<Bytes> {
+        // It moves to the thread, which goes on if the client disconnects.
+        let turn = self.reading.clone().lock_owned().await;
+        let (state, key) = (self.state.clone(), self.key().await?);
+        let is_complete = self.flush(false).await.is_ok();
+        let read = move || {
+            let _turn = turn;
+            state.read(&key, &query, is_complete)
+        };
+        tokio::task::spawn_blocking(read).await?
+    }
+}
+
+impl History for Recorder {
+    fn record(&self, change: ObjectChange) {
+        let states = change.before.iter().map(|(_, bytes)| bytes).chain(&change.after);
+        let size = size_of::<ObjectChange>() + change.user.len() + states.map(Bytes::len).sum::<usize>();
+        let mut queue = lock(&self.state.queue);
+        let before = queue.bytes;
+        if before > MAX_QUEUE_BYTES {
+            queue.dropped += 1;
+            return;
+        }
+        queue.changes.push(change);
+        queue.bytes += size;
+        drop(queue);
+        if before == 0 {
+            self.queued.notify_one();
+        }
+        if (before..before + size).contains(&FLUSH_BYTES) {
+            self.backlogged.notify_one();
+        }
+    }
+
+    fn run(self: Arc<Self>, store: Arc<dyn Store>) -> BoxFuture<'static, ()> {
+        self.store.get_or_init(|| store);
+        Box::pin(async move { self.write_in_background().await })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Err(error) = self.flush(true).await {
+                tracing::warn!(%error, "failed to write the last changes to the history");
+            }
+        })
+    }
+
+    fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>> {
+        let failed =
+            |error: io::Error| ApiError::service_unavailable(format!("failed to read the history: {error}"));
+        Box::pin(async move { self.query(query).await.map_err(failed) })
+    }
+}
+
+impl State {
+    fn flush(&self, key: Option<&DataKey>, close: bool) -> io::Result<()> {
+        let (mut writer, now) = (lock(&self.writer), self.clock.now().as_second());
+        let mut outcome = Ok(());
+        if let Some(key) = key {
+            let Queue { changes, dropped, .. } = std::mem::take(&mut *lock(&self.queue));
+            if dropped > 0 {
+                tracing::warn!(
+                    dropped,
+                    "changes are missing from the history: they came faster than they were written"
+                );
+            }
+            let (count, mut records) = (changes.len(), Vec::new());
+            for (at, change) in changes.into_iter().enumerate() {
+                record::encode(&change, key, &mut records)?;
+                if records.len() >= WRITE_BYTES || at + 1 == count {
+                    outcome = outcome.and(writer.append(&records, now));
+                    records.clear();
+                }
+            }
+        } else {
+            writer.prune(0, now)?;
+        }
+        if close { outcome.and(writer.close()) } else { outcome }
+    }
+
+    /// One page of an object's changes, newest first. What is damaged is skipped, and the response says so.
+    fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
+        let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
+        let oldest = oldest.max(query.not_before.as_second());
+        let (mut out, mut file) = (br#"{"kind":"History","items":["#.to_vec(), Vec::new());
+        let (mut count, mut last, mut next) = (0, 0, None);
+        'files: for segment in segments::list(&self.directory)?.iter().rev() {
+            file.clear();
+            if let Err(error) =
+                File::open(&segment.path).and_then(|open| open.take(MAX_FILE_BYTES).read_to_end(&mut file))
+            {
+                // A file that is gone has just expired.
+                is_complete &= error.kind() == ErrorKind::NotFound;
+            }
+            let mut content = record::parse(&file);
+            is_complete &= !content.is_damaged;
+            content.records.retain(|record| {
+                record.key == query.key.as_bytes()
+                    && record.time >= oldest
+                    && record.revision < query.below_revision
+            });
+            content.records.sort_by_key(|record| std::cmp::Reverse(record.revision));
+            for record in &content.records {
+                if count >= PAGE_CHANGES || out.len() >= PAGE_BYTES {
+                    next = Some(last.to_string());
+                    break 'files;
+                }
+                let Some(change) = record.open(key) else {
+                    is_complete = false;
+                    continue;
+                };
+                out.extend((count > 0).then_some(b','));
+                write_item(&change, &mut out);
+                (count, last) = (count + 1, change.revision);
+            }
+        }
+        let rest = json!({
+            "continue": next, "complete": is_complete, "confidential": query.is_confidential, "shared": self.is_shared,
+        });
+        out.extend_from_slice(format!("],{}", &rest.to_string()[1..]).as_bytes());
+        Ok(out.into())
+    }
+}
+
+fn write_item(change: &ObjectChange, out: &mut Vec<u8>) {
+    let (before_revision, before) = change.before.clone().unzip();
+    let about = json!({
+        "revision": change.revision, "time": rfc3339(change.time), "user": change.user, "manager": change.manager,
+        "beforeRevision": before_revision,
+    });
+    out.extend_from_slice(about.to_string().as_bytes());
+    out.pop();
+    for (name, state) in [("before", &before), ("after", &change.after)] {
+        out.extend_from_slice(format!(",\"{name}\":").as_bytes());
+        out.extend_from_slice(state.as_deref().unwrap_or(&b"null"[..]));
+    }
+    out.push(b'}');
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use serde_json::Value;
+    use store::simdisk::SimDisk;
+    use store::{EmbeddedStore, Options};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn changes_are_encrypted_paged_filtered_and_survive_a_restart_and_damage() {
+        let root = tempfile::tempdir().expect("a directory");
+        let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
+        let (store, now): (Arc<dyn Store>, _) = (Arc::new(store), Clock::system().now());
+        let start = || {
+            let limits = Limits { max_age_seconds: 3600, max_bytes: 64 << 20 };
+            let recorder = Arc::new(Recorder::new(root.path().into(), limits, false, Clock::system()));
+            drop(recorder.clone().run(store.clone()));
+            recorder
+        };
+        let change = |key: &str, revision, time| ObjectChange {
+            key: key.to_owned(),
+            revision,
+            time,
+            user: "ann".to_owned(),
+            manager: String::new(),
+            before: None,
+            after: Some(Bytes::from_static(br#"{"data":"hunter2"}"#)),
+        };
+        let recorder = start();
+        recorder.record(change("/a", 1, now - Duration::from_secs(4000)));
+        (2..152).for_each(|revision| recorder.record(change("/a", revision, now)));
+        recorder.record(change("/ab", 152, now));
+        recorder.close().await;
+        let path = segments::list(root.path()).expect("listed").remove(0).expect("a file").path;
+        let mut file = std::fs::read(&path).expect("read");
+        assert!(!file.windows(7).any(|window| window == b"hunter2"));
+        let recorder = start();
+        let page = async |below_revision, not_before| {
+            let query =
+                HistoryQuery { key: "/a".to_owned(), not_before, below_revision, is_confidential: false };
+            let page: Value =
+                serde_json::from_slice(&recorder.read(query).await.expect("read")).expect("JSON");
+            json!([
+                page["items"].as_array().map(Vec::len),
+                page["items"][0]["revision"],
+                page["continue"],
+                page["complete"]
+            ])
+        };
+        assert_eq!(page(u64::MAX, Timestamp::MIN).await, json!([100, 151, "52", true]));
+        assert_eq!(page(52, Timestamp::MIN).await, json!([50, 51, null, true]));
+        assert_eq!(page(u64::MAX, now + Duration::from_secs(1)).await, json!([0, null, null, true]));
+        let inside = file.len() / 10;
+        file[inside] ^= 1;
+        std::fs::write(&path, file).expect("written");
+        assert_eq!(page(52, Timestamp::MIN).await, json!([49, 51, null, false]));
+    }
+}

@@ -1,0 +1,176 @@
+//! The providers of each resource. The first one encrypts, and a value's prefix selects those that may decrypt it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use store::{PROVIDER_PREFIX, Random};
+use tokio::sync::Notify;
+
+use crate::ciphers::Algorithm;
+use crate::config::{Configuration, KmsConfig, ProviderConfig};
+use crate::kms::{self, Plugin};
+
+/// A configuration, ready for use.
+#[derive(Default)]
+pub struct Providers {
+    pub configuration: Configuration,
+    rules: Vec<((String, String), Chain)>,
+    pub plugins: Vec<Arc<Plugin>>,
+}
+
+/// The providers of one resource; never empty.
+pub struct Chain(Vec<Provider>);
+
+struct Provider {
+    /// The first bytes of its values. Empty for `identity`.
+    prefix: String,
+    method: Method,
+}
+
+enum Method {
+    Identity,
+    Key(Algorithm, Vec<u8>),
+    Kms(Arc<Plugin>),
+}
+
+/// A value that a provider has decrypted.
+pub struct Decrypted {
+    pub value: Vec<u8>,
+    /// Whether a write would encrypt it differently.
+    pub is_stale: bool,
+}
+
+impl Providers {
+    /// Unchanged plugins of `previous` are kept with their seeds. `failed` is notified when a plugin becomes unreachable.
+    pub fn new(configuration: Configuration, previous: &Providers, failed: &Arc<Notify>) -> Providers {
+        let mut plugins: Vec<Arc<Plugin>> = Vec::new();
+        let mut plugin = |config: &KmsConfig| {
+            let find = |among: &[Arc<Plugin>]| among.iter().find(|plugin| plugin.config == *config).cloned();
+            find(&plugins).unwrap_or_else(|| {
+                let new = || Arc::new(Plugin::new(config.clone(), failed.clone()));
+                let plugin = find(&previous.plugins).unwrap_or_else(new);
+                plugins.push(plugin.clone());
+                plugin
+            })
+        };
+        let mut provider = |config: &ProviderConfig| match config {
+            ProviderConfig::Identity => Provider { prefix: String::new(), method: Method::Identity },
+            ProviderConfig::Key { algorithm, name, secret } => Provider {
+                prefix: format!("{}{name}:", algorithm.prefix()),
+                method: Method::Key(*algorithm, secret.clone()),
+            },
+            ProviderConfig::Kms(config) => Provider {
+                prefix: format!("{}{}:", kms::PREFIX, config.name),
+                method: Method::Kms(plugin(config)),
+            },
+        };
+        let mut rules = Vec::new();
+        for (resource, configs) in &configuration.rules {
+            rules.push((resource.clone(), Chain(configs.iter().map(&mut provider).collect())));
+        }
+        Providers { configuration, rules, plugins }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rules.is_empty()
+    }
+
+    /// The providers of the most specific rule for a resource.
+    pub fn of(&self, group: &str, resource: &str) -> Option<&Chain> {
+        let find = |wanted: (&str, &str)| self.rules.iter().find(|(name, _)| (&*name.0, &*name.1) == wanted);
+        [(group, resource), (group, "*"), ("*", "*")].into_iter().find_map(find).map(|(_, chain)| chain)
+    }
+
+    /// Why plugins are unhealthy, if any are.
+    pub fn health(&self) -> Result<(), String> {
+        let failure = |plugin: &Arc<Plugin>| Some(format!("{:?}: {}", plugin.config.name, plugin.failure()?));
+        let failures: Vec<String> = self.plugins.iter().filter_map(failure).collect();
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    }
+}
+
+impl Provider {
+    /// Upstream's `transformer_prefix` label.
+    fn label(&self) -> &str {
+        match &self.method {
+            Method::Identity => "identity",
+            Method::Key(algorithm, _) => algorithm.prefix(),
+            Method::Kms(_) => &self.prefix,
+        }
+    }
+}
+
+impl Chain {
+    /// Whether new values are encrypted.
+    pub fn encrypts(&self) -> bool {
+        !self.0[0].prefix.is_empty()
+    }
+
+    /// Whether values that no provider has encrypted may be read.
+    pub fn has_identity(&self) -> bool {
+        self.0.iter().any(|provider| provider.prefix.is_empty())
+    }
+
+    /// The metric label of the provider that a stored value names.
+    pub fn label(&self, stored: &[u8]) -> &str {
+        self.candidates(stored).next().map_or("unknown", |(_, provider)| provider.label())
+    }
+
+    /// The metric label of the provider that encrypts.
+    pub fn write_label(&self) -> &str {
+        self.0[0].label()
+    }
+
+    /// The stored form of a value. `context` is its key in etcd.
+    pub fn encrypt(&self, context: &str, value: &Bytes, random: &Random) -> Result<Bytes, String> {
+        let Provider { prefix, method } = &self.0[0];
+        let encrypted = match method {
+            Method::Identity => return Ok(value.clone()),
+            Method::Key(algorithm, key) => algorithm.encrypt(key, context, value, random)?,
+            Method::Kms(plugin) => plugin.encrypt(context, value, random)?,
+        };
+        Ok([prefix.as_bytes(), &encrypted].concat().into())
+    }
+
+    fn candidates<'a>(&'a self, stored: &[u8]) -> impl Iterator<Item = (usize, &'a Provider)> {
+        let matches = move |(_, provider): &(usize, &Provider)| {
+            !provider.prefix.is_empty() && stored.starts_with(provider.prefix.as_bytes())
+        };
+        self.0.iter().enumerate().filter(matches).collect::<Vec<_>>().into_iter()
+    }
+
+    /// Decrypts a value that begins with [`PROVIDER_PREFIX`]. Several keys may have its name; all are tried.
+    pub async fn decrypt(&self, context: &str, stored: &Bytes) -> Result<Decrypted, String> {
+        let mut failure = None;
+        for (position, Provider { prefix, method }) in self.candidates(stored) {
+            let encrypted = stored.slice(prefix.len()..);
+            let outcome = match method {
+                Method::Identity => continue,
+                Method::Key(algorithm, key) => algorithm
+                    .decrypt(key, context, &encrypted)
+                    .map(|value| (value, false))
+                    .ok_or_else(|| "it does not decrypt with the key of its name".to_owned()),
+                Method::Kms(plugin) => plugin.decrypt(context, encrypted).await,
+            };
+            match outcome {
+                Ok((value, is_stale)) => return Ok(Decrypted { value, is_stale: is_stale || position > 0 }),
+                Err(error) => failure = Some(error),
+            }
+        }
+        Err(failure.unwrap_or_else(|| unknown_provider(stored)))
+    }
+}
+
+/// Why a value has no provider. Only its prefix is quoted: the provider, its version and the key's name.
+pub fn unknown_provider(stored: &[u8]) -> String {
+    let header = &stored[PROVIDER_PREFIX.len().min(stored.len())..stored.len().min(100)];
+    let parts: Vec<String> =
+        header.split(|byte| *byte == b':').take(3).map(|part| part.escape_ascii().to_string()).collect();
+    let name = parts.join(":");
+    if name.starts_with("kms:v1:") {
+        return format!("it is encrypted at rest with {name}, and KMS v1 is not supported");
+    }
+    format!(
+        "it is encrypted at rest with {name}, which --encryption-provider-config does not have for its resource"
+    )
+}

@@ -1,0 +1,394 @@
+//! A store that encrypts the values of another one.
+//!
+//! A value that cannot be decrypted is replaced by an [`unreadable`] marker, so it is not mistaken for a deleted one and
+//! delays no other. Its key is remembered. Once it decrypts, because a plugin is back or a key was added, the same bytes are
+//! stored again: the new revision carries the object to every cache and watcher.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream;
+use retry::Backoff;
+use store::{
+    Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,
+    Random, Revision, Space, Store, StoreError, Translate, Txn, Watch, unreadable,
+};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::config::ConfigFile;
+use crate::metrics;
+use crate::providers::{Chain, Providers, unknown_provider};
+
+const REGISTRY: &str = "/registry/";
+/// How long a start waits for the plugins. It then goes on without them, since a plugin may run in a pod.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between checks of the file, and of a plugin that is unhealthy.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between checks of a healthy plugin.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The backoff between attempts to decrypt unreadable values while nothing has changed.
+const RECOVERY_BACKOFF: Backoff = Backoff::from_millis(2_000, 60_000);
+
+/// What the keys of the underlying store mean.
+pub struct KeyLayout {
+    /// The API group and resource of each key prefix, such as `/registry/minions/`. Custom resources need no entry.
+    pub resources: BTreeMap<String, (String, String)>,
+    /// What stands for `/registry/` in etcd. The key there is the authenticated data of a value.
+    pub etcd_prefix: String,
+    /// The prefixes under which the underlying store encrypts and authenticates values itself.
+    pub self_encrypted: Vec<String>,
+    /// Converts a decrypted value, which a stock API server may have written.
+    pub translate: Translate,
+}
+
+impl KeyLayout {
+    /// The group and resource of a key. Data keys count as Secrets; other keys that name no object have none.
+    fn resource<'a>(&'a self, key: &'a str) -> Option<(&'a str, &'a str)> {
+        if key.starts_with(DATA_KEYS_PREFIX) {
+            return Some(("", "secrets"));
+        }
+        let below = key.strip_prefix(REGISTRY)?;
+        let mut prefixes = below.match_indices('/').take(2).map(|(slash, _)| &key[..=REGISTRY.len() + slash]);
+        if let Some((group, resource)) = prefixes.find_map(|prefix| self.resources.get(prefix)) {
+            return Some((group, resource));
+        }
+        let (group, rest) = below.split_once('/')?;
+        group.contains('.').then_some((group, rest.split_once('/')?.0))
+    }
+
+    fn context<'a>(&self, key: &'a str) -> Cow<'a, str> {
+        match key.strip_prefix(REGISTRY) {
+            Some(below) if self.etcd_prefix != REGISTRY => format!("{}{below}", self.etcd_prefix).into(),
+            _ => key.into(),
+        }
+    }
+
+    fn count(&self, key: &str, direction: &str, provider: &str, succeeded: bool) {
+        let resource = match self.resource(key).unwrap_or_default() {
+            ("", resource) => Cow::Borrowed(resource),
+            (group, resource) => format!("{resource}.{group}").into(),
+        };
+        metrics::transformation(&resource, direction, provider, succeeded);
+    }
+}
+
+/// A store whose values are encrypted as an EncryptionConfiguration says.
+pub struct EncryptedStore {
+    shared: Arc<Shared>,
+    /// Whether the configuration has a plugin, or may get one.
+    has_health_check: bool,
+    /// Aborted when the store is dropped.
+    _maintenance: JoinSet<()>,
+}
+
+impl std::fmt::Debug for EncryptedStore {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("EncryptedStore")
+    }
+}
+
+struct Shared {
+    store: Arc<dyn Store>,
+    layout: KeyLayout,
+    providers: Mutex<Arc<Providers>>,
+    /// The keys whose values could not be decrypted.
+    undecrypted: Mutex<BTreeSet<Arc<str>>>,
+    wake: Arc<Notify>,
+    random: Random,
+}
+
+impl EncryptedStore {
+    /// Wraps a store. Without a file nothing is encrypted, and encrypted values are unreadable.
+    pub async fn open(store: Arc<dyn Store>, layout: KeyLayout, file: Option<ConfigFile>) -> EncryptedStore {
+        let wake = Arc::new(Notify::new());
+        let configuration = file.as_ref().map(|file| file.configuration.clone()).unwrap_or_default();
+        let providers = Arc::new(Providers::new(configuration, &Providers::default(), &wake));
+        let shared = Arc::new(Shared {
+            store,
+            layout,
+            providers: Mutex::new(providers.clone()),
+            undecrypted: Mutex::default(),
+            wake,
+            random: store::system_random(),
+        });
+        let (deadline, mut backoff) = (Instant::now() + STARTUP_TIMEOUT, Backoff::from_millis(100, 500));
+        while shared.probe(&providers).await.is_err() && Instant::now() < deadline {
+            backoff.wait().await;
+        }
+        let has_health_check = !providers.plugins.is_empty() || file.as_ref().is_some_and(|file| file.reload);
+        let mut maintenance = JoinSet::new();
+        if let Some(file) = file.filter(|_| has_health_check) {
+            maintenance.spawn(shared.clone().maintain(file));
+        }
+        EncryptedStore { shared, has_health_check, _maintenance: maintenance }
+    }
+}
+
+impl Shared {
+    fn providers(&self) -> Arc<Providers> {
+        self.providers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn undecrypted(&self) -> MutexGuard<'_, BTreeSet<Arc<str>>> {
+        self.undecrypted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn chain<'a>(&self, providers: &'a Providers, key: &str) -> Option<&'a Chain> {
+        if providers.is_empty() {
+            return None;
+        }
+        self.layout.resource(key).and_then(|(group, resource)| providers.of(group, resource))
+    }
+
+    /// Replaces a stored value by its plaintext, or by a marker.
+    async fn reveal(&self, providers: &Providers, key: &Arc<str>, value: &mut Bytes) {
+        if !value.starts_with(PROVIDER_PREFIX) && self.chain(providers, key).is_none() {
+            return;
+        }
+        // Boxed, so that reads of other values do not carry the state of a gRPC call.
+        *value = match Box::pin(self.decrypt(providers, key, value)).await {
+            Ok((plaintext, _)) => plaintext,
+            Err(reason) => {
+                self.undecrypted().insert(key.clone());
+                unreadable::marker(&reason)
+            }
+        };
+    }
+
+    /// The plaintext of a stored value, and whether a write would encrypt it differently.
+    async fn decrypt(
+        &self,
+        providers: &Providers,
+        key: &str,
+        stored: &Bytes,
+    ) -> Result<(Bytes, bool), String> {
+        let (layout, chain) = (&self.layout, self.chain(providers, key));
+        if !stored.starts_with(PROVIDER_PREFIX) {
+            let Some(chain) = chain.filter(|_| unreadable::reason(stored).is_none()) else {
+                return Ok((stored.clone(), false));
+            };
+            if chain.has_identity() || layout.self_encrypted.iter().any(|prefix| key.starts_with(prefix)) {
+                return Ok((stored.clone(), chain.encrypts()));
+            }
+            return Err("it is not encrypted, and its resource has no identity provider".to_owned());
+        }
+        let chain = chain.ok_or_else(|| unknown_provider(stored))?;
+        let context = layout.context(key);
+        let mut decrypted = chain.decrypt(&context, stored).await;
+        // A snapshot may have been restored under another prefix.
+        if decrypted.is_err()
+            && context != key
+            && let Ok(mut moved) = chain.decrypt(key, stored).await
+        {
+            moved.is_stale = true;
+            decrypted = Ok(moved);
+        }
+        layout.count(key, "from_storage", chain.label(stored), decrypted.is_ok());
+        let decrypted = decrypted?;
+        Ok(((layout.translate)(key, decrypted.value.into())?, decrypted.is_stale))
+    }
+
+    async fn probe(&self, providers: &Providers) -> Result<(), String> {
+        for plugin in &providers.plugins {
+            plugin.probe(PROBE_INTERVAL, &self.random).await;
+        }
+        providers.health()
+    }
+
+    /// Follows the file and the plugins, and recovers unreadable values.
+    async fn maintain(self: Arc<Self>, file: ConfigFile) {
+        let (mut backoff, mut next_recovery, mut reload_error) = (RECOVERY_BACKOFF, Instant::now(), None);
+        loop {
+            let healthy_plugins = |providers: &Providers| {
+                providers.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
+            };
+            let is_idle = !file.reload && self.providers().health().is_ok() && self.undecrypted().is_empty();
+            tokio::select! {
+                () = tokio::time::sleep(if is_idle { PROBE_INTERVAL } else { CHECK_INTERVAL }) => {}
+                () = self.wake.notified() => {}
+            }
+            let mut has_changed = false;
+            if file.reload {
+                let reloaded = self.reload(&file).await;
+                has_changed = reloaded == Ok(true);
+                if let Some(error) =
+                    reloaded.as_ref().err().filter(|error| Some(*error) != reload_error.as_ref())
+                {
+                    tracing::error!(
+                        error,
+                        "failed to reload the encryption configuration; keeping the old one"
+                    );
+                    metrics::reload(false);
+                }
+                reload_error = reloaded.err();
+            }
+            let providers = self.providers();
+            let before = healthy_plugins(&providers);
+            if let Err(error) = self.probe(&providers).await {
+                tracing::debug!(error, "KMS plugins are unhealthy");
+            }
+            if has_changed || healthy_plugins(&providers) > before || self.undecrypted().is_empty() {
+                backoff.reset();
+            } else if Instant::now() < next_recovery {
+                continue;
+            }
+            self.recover(&providers).await;
+            next_recovery = Instant::now() + backoff.next_delay();
+        }
+    }
+
+    /// Applies the file if it has changed. As upstream, it is refused while a plugin that it adds is unhealthy.
+    async fn reload(&self, file: &ConfigFile) -> Result<bool, String> {
+        let (configuration, current) = (ConfigFile::read(&file.path, true)?.configuration, self.providers());
+        if configuration == current.configuration {
+            return Ok(false);
+        }
+        let providers = Providers::new(configuration, &current, &self.wake);
+        for plugin in &providers.plugins {
+            if !current.plugins.iter().any(|known| Arc::ptr_eq(known, plugin)) {
+                plugin.probe(Duration::ZERO, &self.random).await;
+                if let Some(failure) = plugin.failure() {
+                    return Err(format!("KMS provider {:?} is unhealthy: {failure}", plugin.config.name));
+                }
+            }
+        }
+        *self.providers.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(providers);
+        tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
+        metrics::reload(true);
+        Ok(true)
+    }
+
+    /// Stores the values again that were unreadable and now decrypt.
+    async fn recover(&self, providers: &Providers) {
+        let mut keys = std::mem::take(&mut *self.undecrypted()).into_iter();
+        for key in keys.by_ref() {
+            let outcome = self.republish(providers, &key).await;
+            if outcome != Ok(true) {
+                self.undecrypted().insert(key);
+            }
+            if let Err(error) = outcome {
+                tracing::warn!(%error, "failed to recover unreadable objects; retrying");
+                break;
+            }
+        }
+        self.undecrypted().extend(keys);
+    }
+
+    /// Returns false if the value is still unreadable.
+    async fn republish(&self, providers: &Providers, key: &Arc<str>) -> Result<bool, StoreError> {
+        let stored = self.store.get(key).await?.filter(|item| unreadable::reason(&item.value).is_none());
+        let Some(Item { value, mod_revision, .. }) = stored else { return Ok(true) };
+        if self.decrypt(providers, key, &value).await.is_err() {
+            return Ok(false);
+        }
+        // After a conflict, the other write has published the object.
+        let txn = Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key.clone(), value);
+        self.store.commit(txn).await.map(|_| true)
+    }
+}
+
+#[async_trait]
+impl Store for EncryptedStore {
+    async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
+        let mut found = self.shared.store.get(key).await?;
+        if let Some(item) = &mut found {
+            self.shared.reveal(&self.shared.providers(), &item.key, &mut item.value).await;
+        }
+        Ok(found)
+    }
+
+    async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
+        let mut listing = self.shared.store.list(prefix, options).await?;
+        let providers = self.shared.providers();
+        for item in &mut listing.items {
+            self.shared.reveal(&providers, &item.key, &mut item.value).await;
+        }
+        Ok(listing)
+    }
+
+    async fn commit(&self, mut txn: Txn) -> Result<Outcome, StoreError> {
+        let (shared, providers) = (&*self.shared, self.shared.providers());
+        for op in &mut txn.ops {
+            if let Op::Put(key, value) = op
+                && let Some(chain) = shared.chain(&providers, key)
+            {
+                let encrypted = chain.encrypt(&shared.layout.context(key), value, &shared.random);
+                shared.layout.count(key, "to_storage", chain.write_label(), encrypted.is_ok());
+                *value =
+                    encrypted.map_err(|error| StoreError::Encryption(format!("cannot encrypt: {error}")))?;
+            }
+        }
+        let mut outcome = shared.store.commit(txn).await?;
+        if let Outcome::Conflict { current: Some(item), .. } = &mut outcome {
+            shared.reveal(&providers, &item.key, &mut item.value).await;
+        }
+        Ok(outcome)
+    }
+
+    async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+        let state = (self.shared.store.watch(prefix, after).await?, self.shared.clone());
+        Ok(Watch::new(stream::unfold(state, |(mut watch, shared)| async move {
+            let mut next = watch.next_batch().await?;
+            let providers = shared.providers();
+            for event in next.as_mut().map(|batch| &mut batch.events[..]).unwrap_or_default() {
+                if let Some(value) = &mut event.value {
+                    shared.reveal(&providers, &event.key, value).await;
+                }
+            }
+            Some((next, (watch, shared)))
+        })))
+    }
+
+    async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
+        self.shared.store.compact(revision).await
+    }
+
+    fn current_revision(&self) -> Revision {
+        self.shared.store.current_revision()
+    }
+
+    async fn newest_revision(&self) -> Result<Revision, StoreError> {
+        self.shared.store.newest_revision().await
+    }
+
+    async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
+        let (shared, providers) = (&*self.shared, self.shared.providers());
+        if shared.chain(&providers, key).is_some()
+            && let Some(item) = shared.store.get(key).await?
+            && shared.decrypt(&providers, key, &item.value).await.is_ok_and(|(_, is_stale)| is_stale)
+        {
+            return Ok(true);
+        }
+        shared.store.is_stale(key).await
+    }
+
+    fn encryption_health(&self) -> Option<Result<(), String>> {
+        self.has_health_check.then(|| self.shared.providers().health())
+    }
+
+    async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.shared.store.set_keys(keys).await
+    }
+
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        self.shared.store.reencrypt().await
+    }
+
+    fn is_encrypted(&self, key: &str) -> bool {
+        self.shared.chain(&self.shared.providers(), key).is_some_and(Chain::encrypts)
+    }
+
+    fn space(&self) -> Space {
+        self.shared.store.space()
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        self.shared.store.check().await
+    }
+}

@@ -78,6 +78,10 @@ pub struct Config {
     pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
+    /// Replaces them while the server runs.
+    pub authentication_updates: Option<tokio::sync::watch::Receiver<AuthenticationUpdate>>,
+    /// The EncryptionConfiguration, for the caller to apply to the store.
+    pub encryption: Option<encryption::ConfigFile>,
 }
 
 /// The settings of the listener.
@@ -102,6 +106,15 @@ pub struct Authentication {
     pub client_ca: String,
     /// The trusted front proxies and their headers.
     pub request_header: Option<RequestHeader>,
+}
+
+/// The authentication settings after a stage of a CA rotation.
+#[derive(Clone, Debug, Default)]
+pub struct AuthenticationUpdate {
+    /// What is published.
+    pub settings: Authentication,
+    /// The CAs that are removed from what was published earlier, in PEM.
+    pub retired: String,
 }
 
 impl Default for Config {
@@ -137,6 +150,8 @@ impl Default for Config {
             history: None,
             join: None,
             authentication: Authentication::default(),
+            authentication_updates: None,
+            encryption: None,
         }
     }
 }

@@ -4,12 +4,12 @@
 //! node: nodes write their own addresses, so one could otherwise name another's and obtain its logs. Verification is
 //! off only where no kubelet CA is configured, as with kubeadm's self-signed certificates. Redirects are not followed.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::Request;
-use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reaches kubelets over TLS.
 pub struct TlsKubelets {
-    tls: Arc<ClientConfig>,
+    tls: RwLock<Arc<ClientConfig>>,
     pods: Arc<ClientConfig>,
     verifies: bool,
 }
@@ -54,19 +54,34 @@ impl TlsKubelets {
             config.client_auth_cert_resolver = own;
         }
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(TlsKubelets { tls: Arc::new(config), pods: Arc::new(pods), verifies: authorities.is_some() })
+        Ok(TlsKubelets {
+            tls: RwLock::new(Arc::new(config)),
+            pods: Arc::new(pods),
+            verifies: authorities.is_some(),
+        })
     }
 
     /// Like [`TlsKubelets::new`], with the CA and the kubelet client certificate of `pki`.
     pub fn from_pki(pki: &pki::Pki, pods: ClientConfig) -> Result<TlsKubelets, TlsError> {
         let client = pki.kubelet_client();
-        TlsKubelets::new(Some(&pki.authorities()), vec![client.certificate().clone()], client.key(), pods)
+        TlsKubelets::new(Some(&pki.authorities()), pki.chain(client), client.key(), pods)
+    }
+
+    /// Verifies kubelets against other CAs from now on.
+    pub fn trust(&self, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
+        let mut roots = RootCertStore::empty();
+        authorities.iter().try_for_each(|authority| roots.add(authority.clone()))?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+        let mut tls = self.tls.write().unwrap_or_else(PoisonError::into_inner);
+        Arc::make_mut(&mut tls).dangerous().set_certificate_verifier(verifier);
+        Ok(())
     }
 
     /// Takes the client certificate from `resolver` for every connection.
     #[must_use]
     pub fn with_certificate_resolver(mut self, resolver: Arc<dyn ResolvesClientCert>) -> TlsKubelets {
-        let config = Arc::make_mut(&mut self.tls);
+        let config = Arc::make_mut(self.tls.get_mut().unwrap_or_else(PoisonError::into_inner));
         config.client_auth_cert_resolver = resolver;
         // A resumed session keeps the certificates of its first handshake.
         config.resumption = Resumption::disabled();
@@ -93,7 +108,8 @@ impl Kubelets for TlsKubelets {
         let name = ServerName::try_from(kubelet.node.clone()).map_err(|error| failed(&error))?;
         let to = Destination::Kubelet { node: kubelet.node.clone(), address: kubelet.socket() };
         let stream = egress.dial(&to).await.map_err(|error| failed(&error))?;
-        let stream = handshake(stream, self.tls.clone(), name).await.map_err(|error| failed(&error))?;
+        let tls = self.tls.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let stream = handshake(stream, tls, name).await.map_err(|error| failed(&error))?;
         // A node may have obtained this DNS name before the node of that name joined.
         let subject = stream.get_ref().1.peer_certificates().and_then(|chain| subject_node(chain.first()?));
         if let Some(other) = subject.filter(|subject| self.verifies && *subject != kubelet.node) {

@@ -132,6 +132,7 @@ impl ApiServer {
         lifecycle.spawn_until_shutdown(cluster_authentication::run(
             context.clone(),
             config.authentication.clone(),
+            config.authentication_updates.clone(),
         ));
         lifecycle.spawn_until_shutdown(legacy_token_tracking::run(context, gate.clone()));
         Ok(())

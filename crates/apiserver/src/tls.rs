@@ -3,7 +3,8 @@
 //! A certificate that chains to the client CA or to the front proxy CA is passed on with each request; `authn` decides who the
 //! user is.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use http::Extensions;
 use pki::Pki;
@@ -47,6 +48,24 @@ pub struct Tls {
     clients: Arc<dyn ClientCertVerifier>,
     authorities: Arc<[CertificateDer<'static>]>,
     proxies: Option<(Arc<dyn ClientCertVerifier>, Arc<RequestHeader>)>,
+    /// Shared with the configurations that this one has replaced.
+    connections: Arc<Mutex<Vec<VerifiedConnection>>>,
+}
+
+/// A connection whose client certificate was accepted. It is verified again when a CA is dropped.
+#[derive(Clone, Debug)]
+struct VerifiedConnection {
+    certificate: Weak<ClientCertificate>,
+    /// Never empty.
+    chain: Arc<[CertificateDer<'static>]>,
+    /// The time of the handshake.
+    verified: UnixTime,
+}
+
+impl VerifiedConnection {
+    fn is_accepted_by(&self, verifier: &dyn ClientCertVerifier) -> bool {
+        verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.verified).is_ok()
+    }
 }
 
 impl Tls {
@@ -64,12 +83,13 @@ impl Tls {
             .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(clients.clone())))
             .with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Tls { config: Arc::new(config), clients, authorities: client_authorities.into(), proxies: None })
+        let (authorities, connections) = (client_authorities.into(), Arc::default());
+        Ok(Tls { config: Arc::new(config), clients, authorities, proxies: None, connections })
     }
 
     /// TLS with the serving certificate, the client CA and the front proxy CA of `pki`.
     pub fn from_pki(pki: &Pki) -> Result<Tls, TlsError> {
-        let tls = Tls::new(vec![pki.server().certificate().clone()], pki.server().key(), &pki.authorities())?;
+        let tls = Tls::new(pki.chain(pki.server()), pki.server().key(), &pki.authorities())?;
         tls.with_front_proxies(RequestHeader::from_pki(pki).into())
     }
 
@@ -81,6 +101,51 @@ impl Tls {
             return Err(TlsError::EveryClientAProxy);
         }
         Ok(Tls { proxies: Some((verifier(&authorities)?, rules)), ..self })
+    }
+
+    /// Takes over the connections of `previous`. Those whose certificate only a dropped CA vouches for get 401 from now on.
+    #[must_use]
+    pub fn replacing(self, previous: &Tls) -> Tls {
+        let tls = Tls { connections: previous.connections.clone(), ..self };
+        let proxy_cas = |tls: &Tls| tls.proxies.as_ref().map(|(_, rules)| rules.authorities.clone());
+        if tls.authorities == previous.authorities && proxy_cas(&tls) == proxy_cas(previous) {
+            return tls;
+        }
+        let connections = tls.connections().clone();
+        for connection in connections {
+            if let Some(certificate) = connection.certificate.upgrade()
+                && !connection.is_accepted_by(&*tls.clients)
+                && !tls.proxies.as_ref().is_some_and(|(proxies, _)| connection.is_accepted_by(&**proxies))
+            {
+                certificate.distrust();
+            }
+        }
+        tls
+    }
+
+    /// The `relevant` users with an open connection that needs another client CA than the first.
+    pub fn users_of_other_cas(&self, relevant: &dyn Fn(&str) -> bool) -> Result<BTreeSet<String>, TlsError> {
+        let (first, connections) = (verifier(&self.authorities[..1])?, self.connections().clone());
+        let user = |connection: &VerifiedConnection| {
+            let name = connection.certificate.upgrade()?.name().to_owned();
+            (relevant(&name)
+                && !connection.is_accepted_by(&*first)
+                && connection.is_accepted_by(&*self.clients))
+            .then_some(name)
+        };
+        Ok(connections.iter().filter_map(user).collect())
+    }
+
+    fn connections(&self) -> MutexGuard<'_, Vec<VerifiedConnection>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn remember(&self, connection: VerifiedConnection) {
+        let mut connections = self.connections();
+        if connections.len() == connections.capacity() {
+            connections.retain(|known| known.certificate.strong_count() > 0);
+        }
+        connections.push(connection);
     }
 
     /// The same certificates with other protocol versions and cipher suites.
@@ -97,7 +162,7 @@ impl Tls {
     /// Verifies the client's certificates after the handshake, and returns what they prove as request extensions.
     pub(crate) fn peer(&self, stream: &TlsStream<TcpStream>, now: UnixTime) -> Extensions {
         let mut proven = Extensions::new();
-        let Some([own, others @ ..]) = stream.get_ref().1.peer_certificates() else { return proven };
+        let Some(chain @ [own, others @ ..]) = stream.get_ref().1.peer_certificates() else { return proven };
         let Some(certificate) = ClientCertificate::read(own).map(Arc::new) else {
             tracing::debug!("client certificate is malformed or not valid for client authentication");
             proven.insert(UntrustedCertificate);
@@ -112,7 +177,11 @@ impl Tls {
             tracing::debug!(%error, "client certificate is not signed by the client CA");
             proven.insert(UntrustedCertificate);
         } else {
-            proven.insert(PeerCertificate(certificate));
+            proven.insert(PeerCertificate(certificate.clone()));
+        }
+        if proven.get::<PeerCertificate>().is_some() || proven.get::<FrontProxy>().is_some() {
+            let certificate = Arc::downgrade(&certificate);
+            self.remember(VerifiedConnection { certificate, chain: chain.into(), verified: now });
         }
         proven
     }

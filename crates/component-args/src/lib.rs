@@ -15,7 +15,7 @@ use apiserver::ApiServer;
 use apiserver::gate::{self, AdmissionSettings, GateConfig, Methods};
 use apiserver::limits::Limits;
 use apiserver::options::ApiserverSettings;
-use apiserver::tokens::{TokenOptions, Tokens};
+use apiserver::tokens::{TokenKeys, TokenOptions, Tokens};
 use apiserver::types::{Gate, Lookup};
 use clap::Args;
 use cloud::options::CloudSettings;
@@ -164,15 +164,14 @@ impl ComponentSettings {
 }
 
 impl GateSettings {
-    /// The gate constructor for `ApiServer::start`. `key` signs service account tokens.
+    /// The gate constructor for `ApiServer::start`. `keys` sign service account tokens.
     pub fn build(
         &self,
-        key: &[u8],
+        keys: Arc<TokenKeys>,
         clock: Clock,
         entropy: Entropy,
     ) -> Result<impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> + use<>> {
-        let tokens =
-            Tokens::new(key, ISSUER, entropy.clone()).and_then(|tokens| tokens.with_options(&self.tokens));
+        let tokens = Tokens::with_keys(keys, ISSUER, entropy.clone()).with_options(&self.tokens);
         let tokens = Arc::new(tokens.context("invalid service account signing key")?);
         let config = GateConfig { clock, entropy, tokens, limits: self.limits };
         Ok(gate::gate_with(config, self.methods.clone(), self.admission.clone()))

@@ -1,6 +1,6 @@
 //! Copies of the admin kubeconfig that belong to the user: `--write-kubeconfig`, and that of `skiff cluster`.
 //!
-//! Users edit these files and change their owner, so a renewal replaces the certificate and the key and nothing else.
+//! Users edit these files and change their owner, so a renewal replaces the certificate, the key and the CA, and nothing else.
 
 use std::fs;
 use std::io::{ErrorKind, Write};
@@ -8,6 +8,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 /// Fails unless a kubeconfig with these contents is at `path` or can be written there. Leaves no file behind.
@@ -93,10 +95,15 @@ fn with_credentials(text: &str, current: &str) -> Option<String> {
         entry[kind][field].as_str().filter(|data| !data.is_empty()).map(str::to_owned)
     };
     let ca = |config| field(config, "cluster", "certificate-authority-data");
-    if ca(&old)? != ca(&new)? {
+    let (old_ca, new_ca) = (ca(&old)?, ca(&new)?);
+    // The bundles of two consecutive stages of a rotation have a CA in common.
+    let certificates = |data: &str| {
+        pki::rotation::certificates(&String::from_utf8_lossy(&STANDARD.decode(data).unwrap_or_default()))
+    };
+    if old_ca != new_ca && !certificates(&old_ca).iter().any(|known| certificates(&new_ca).contains(known)) {
         return None;
     }
-    let mut text = text.to_owned();
+    let mut text = text.replace(&old_ca, &new_ca);
     for name in ["client-certificate-data", "client-key-data"] {
         text = text.replace(&field(&old, "user", name)?, &field(&new, "user", name)?);
     }

@@ -1,6 +1,8 @@
 //! Opens the control plane's store: the embedded one in the data directory, or an etcd that several servers share.
 
 mod etcd;
+mod identity;
+mod providers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,8 +22,6 @@ use sha2::{Digest as _, Sha256};
 use store::{
     EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, FileDisk, Options, Store, StoreError,
 };
-
-const ENCRYPTED_PREFIX: &str = "/registry/secrets/";
 
 /// How long to wait for an etcd that is still starting.
 const ETCD_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,12 +95,34 @@ pub enum Datastore {
 }
 
 impl Datastore {
-    /// The store as the API server uses it.
+    /// The store itself, in which the values of an EncryptionConfiguration are still encrypted.
     pub fn store(&self) -> Arc<dyn Store> {
         match self {
             Datastore::Embedded(store) => store.clone(),
             Datastore::Etcd(store) => store.clone(),
         }
+    }
+
+    /// The store as the API server uses it. `has_data_dir` says whether it was opened with a data directory.
+    pub async fn api_store(
+        &self,
+        flags: &DatastoreFlags,
+        config: &apiserver::Config,
+        has_data_dir: bool,
+    ) -> Result<Arc<dyn Store>> {
+        if config.encryption.is_none() && !self.is_shared() {
+            return providers::require_none(&*self.store()).await.map(|()| self.store());
+        }
+        let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
+        Ok(providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await)
+    }
+
+    /// Records in etcd the CAs that are added to the file of `bundle`, so that a later start recognizes it. Never returns.
+    pub async fn follow_authorities(&self, path: &Path, bundle: &str) {
+        if self.is_shared() {
+            identity::follow(&*self.store(), path, bundle).await;
+        }
+        std::future::pending().await
     }
 
     /// Whether other servers may use it too.
@@ -236,7 +258,7 @@ impl DatastoreFlags {
             identity: identity(ca)?,
             ..self.options_with(tls)
         };
-        let store = EtcdStore::open(options).await;
+        let store = identity::open(options, ca).await;
         let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({shared})"))?;
         Ok(Datastore::Etcd(store::offset::apply(Arc::new(store)).await?))
     }
@@ -277,11 +299,7 @@ fn warn_of_unused_store(data_dir: &Path) {
 /// The data directory's encryption keys, which are created if they are missing.
 pub fn encryption(data_dir: &Path) -> Result<Encryption> {
     let random = store::system_random();
-    Ok(Encryption::from_key_file(
-        &data_dir.join(ENCRYPTION_KEYS),
-        vec![ENCRYPTED_PREFIX.to_owned()],
-        &random,
-    )?)
+    Ok(Encryption::from_key_file(&data_dir.join(ENCRYPTION_KEYS), providers::encrypted_prefixes(), &random)?)
 }
 
 /// The cluster's ID: the hash of its CA certificate.

@@ -16,6 +16,7 @@ use component::options::{BaseContext, refuse_url_credentials};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 
+use crate::authority::AuthorityFollower;
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
 use crate::discovery;
 use crate::failover::KnownServers;
@@ -25,7 +26,7 @@ use crate::skew::{self, Skew};
 use crate::token::JoinToken;
 
 /// The directory of a joined node's certificates, below the data directory.
-const PKI_DIR: &str = "agent/pki";
+pub const PKI_DIR: &str = "agent/pki";
 /// The kubelet's client certificate and key.
 const CLIENT: &str = "kubelet-client.pem";
 const AUTHORITY: &str = "ca.crt";
@@ -131,6 +132,8 @@ pub struct Joined {
     pub serving: Arc<Identity>,
     /// The cluster's CA, in PEM.
     pub authority: String,
+    /// The file of that CA, which follows a rotation.
+    pub authority_path: PathBuf,
     /// The servers that are running.
     pub servers: tokio::sync::watch::Receiver<Vec<std::net::SocketAddr>>,
 }
@@ -146,21 +149,7 @@ pub async fn join(
     let name = node.name.clone();
     let directory = node.data_dir.join(PKI_DIR);
     let (path, authority_path) = (directory.join(CLIENT), directory.join(AUTHORITY));
-    let before = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
-    let why = before.as_ref().map_or(Some(NOT_JOINED.to_owned()), |(pair, _)| unusable(pair, &name, base));
-    let (pair, authority) = match (before, why) {
-        (Some(found), None) => found,
-        (_, why) => {
-            let token = flags.token()?.with_context(|| why.unwrap_or_default())?;
-            let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
-            let Some((pair, authority)) = bootstrap(server, &token, &name, base).await? else {
-                return Ok(None);
-            };
-            pki::write_if_changed(&authority_path, &authority)?;
-            pair.write(&path)?;
-            (pair, authority)
-        }
-    };
+    let Some((pair, authority)) = credentials(server, flags, node, base).await? else { return Ok(None) };
     let identity = pair.identity()?;
     let known = KnownServers::load(&node.data_dir);
     let client = connect(server, authority.as_bytes(), &known, identity.clone(), Component::Kubelet)?;
@@ -180,14 +169,16 @@ pub async fn join(
         connect(server, authority.as_bytes(), &known, network_identity.clone(), Component::KubeProxy)?;
     let servers = known.start(base.context(network.clone()));
     let serving_path = directory.join("kubelet-serving.pem");
-    let serving = Arc::new(Identity::default());
-    if let Some(pair) = CertificatePair::read(&serving_path)? {
-        serving
-            .replace(pair.certificate.as_bytes(), pair.key.as_bytes())
-            .context("cannot load the kubelet's serving certificate")?;
-    }
-    let context = base.context(client.clone());
-
+    let (serving, context) = (serving_identity(&serving_path)?, base.context(client.clone()));
+    let follower = AuthorityFollower {
+        node: name.clone(),
+        client: client.clone(),
+        path: authority_path.clone(),
+        bundle: authority.clone(),
+        identities: [identity.clone(), network_identity.clone()],
+        certificates: vec![path.clone(), network_path.clone(), serving_path.clone()],
+        renewals: Arc::default(),
+    };
     let names = Purpose::Serving(vec![name.clone()], vec![node.address]);
     let has_server_address = literal_address(server) == Some(node.address);
     let bootstrap = flags.bootstrap_client(server, &authority);
@@ -203,11 +194,39 @@ pub async fn join(
             identity,
             bootstrap: bootstrap.clone(),
             has_server_address,
+            wake: follower.renewals.clone(),
         };
         context.tasks.spawn(rotator.rotate(context.clone()));
     }
+    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
+    let server = server.to_owned();
+    Ok(Some(Joined { server, identity, client, network, serving, authority, authority_path, servers }))
+}
 
-    Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority, servers }))
+/// The kubelet's serving certificate, which a node that has not registered yet lacks.
+fn serving_identity(path: &Path) -> Result<Arc<Identity>> {
+    let identity = CertificatePair::read(path)?.map(|pair| pair.identity()).transpose();
+    Ok(identity.context("cannot load the kubelet's serving certificate")?.unwrap_or_default())
+}
+
+/// The node's client certificate and the CA: the stored ones, or else new ones. `None` if shutdown comes first.
+async fn credentials(
+    server: &str,
+    flags: &JoinFlags,
+    node: &LocalNode,
+    base: &BaseContext,
+) -> Result<Option<(CertificatePair, String)>> {
+    let directory = node.data_dir.join(PKI_DIR);
+    let (path, authority_path) = (directory.join(CLIENT), directory.join(AUTHORITY));
+    let before = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
+    let why =
+        before.as_ref().map_or(Some(NOT_JOINED.to_owned()), |(pair, _)| unusable(pair, &node.name, base));
+    let Some(why) = why else { return Ok(before) };
+    let Some(token) = flags.token()?.context(why)?.resolve(server, base).await? else { return Ok(None) };
+    let Some((pair, authority)) = bootstrap(server, &token, &node.name, base).await? else { return Ok(None) };
+    pki::write_if_changed(&authority_path, &authority)?;
+    pair.write(&path)?;
+    Ok(Some((pair, authority)))
 }
 
 /// The host of a URL, if it is an IP address.

@@ -23,7 +23,10 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use retry::Backoff;
+use tokio::sync::Notify;
 use x509_parser::extensions::GeneralName;
+
+use crate::authority::renewal_marker;
 
 const RETRY: Backoff = Backoff::from_millis(200, 60_000);
 /// The longest sleep before the clock is read again: machines are suspended and clocks are set.
@@ -205,6 +208,8 @@ pub struct CertificateRotator {
     pub bootstrap: Option<kube::Client>,
     /// Whether the node's address is the API server's, which is never approved automatically.
     pub has_server_address: bool,
+    /// Notified when a renewal was requested.
+    pub wake: Arc<Notify>,
 }
 
 impl CertificateRotator {
@@ -223,7 +228,7 @@ impl CertificateRotator {
             let due = self.due(context);
             let left = due.duration_since(context.clock.now());
             if left > SignedDuration::ZERO && !self.lacks_addresses() {
-                tokio::time::sleep(left.unsigned_abs().min(MAX_SLEEP)).await;
+                self.sleep(left.unsigned_abs()).await;
                 continue;
             }
             match self.renew(context).await {
@@ -246,6 +251,13 @@ impl CertificateRotator {
         }
     }
 
+    async fn sleep(&self, left: Duration) {
+        tokio::select! {
+            () = tokio::time::sleep(left.min(MAX_SLEEP)) => {}
+            () = self.wake.notified() => {}
+        }
+    }
+
     fn word(&self) -> &'static str {
         match self.purpose {
             Purpose::Client => "client",
@@ -254,8 +266,11 @@ impl CertificateRotator {
         }
     }
 
-    /// When renewal is due: now, if there is no certificate.
+    /// When renewal is due: now, if there is no certificate or a renewal was requested.
     fn due(&self, context: &Context) -> Timestamp {
+        if renewal_marker(&self.path).exists() {
+            return Timestamp::UNIX_EPOCH;
+        }
         let validity =
             CertificatePair::read(&self.path).and_then(|pair| pair.map(|pair| pair.validity()).transpose());
         match validity {
@@ -325,7 +340,7 @@ impl CertificateRotator {
             &request(&context.client, &self.node, &Purpose::Serving(names.clone(), Vec::new())).await?,
         )?;
         while let Ok(left) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
-            tokio::time::sleep(left.min(MAX_SLEEP)).await;
+            self.sleep(left).await;
         }
         Ok(())
     }
@@ -333,6 +348,10 @@ impl CertificateRotator {
     fn install(&self, pair: &CertificatePair) -> Result<()> {
         pair.write(&self.path)?;
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
+        let marker = renewal_marker(&self.path);
+        if marker.exists() {
+            std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
+        }
         tracing::info!(purpose = self.word(), "rotated a certificate");
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! failover between servers and the agent's tunnels. Talks only to the API.
 
 pub mod agent;
+pub mod authority;
 mod certificates;
 mod discovery;
 pub mod failover;

@@ -123,6 +123,7 @@ impl Bootstrapped {
             path: self.directory.join(file),
             identity,
             bootstrap: None,
+            wake: Default::default(),
         };
         base.tasks.spawn(rotator.rotate(base.context(self.client.clone())));
     }

@@ -101,7 +101,13 @@ impl CaPin {
         match self {
             CaPin::Pem(hash) => {
                 let found = sha256(authority.as_bytes());
-                if found == *hash { Ok(authority.to_owned()) } else { Err(found) }
+                if found == *hash {
+                    return Ok(authority.to_owned());
+                }
+                // During a rotation the bundle has two CAs, and a token pins one of them.
+                let mut singles =
+                    pki::rotation::certificates(authority).into_iter().map(|der| pki::certificate_pem(&der));
+                singles.find(|single| sha256(single.as_bytes()) == *hash).ok_or(found)
             }
             CaPin::PublicKey(hash) => {
                 let mut found = Vec::new();

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use component::Api;
 use controllers::bootstrap_tokens::{NAMESPACE, TYPE};
-use data_dir::layout::{ADMIN_KUBECONFIG, NODE_TOKEN};
+use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, PostParams};
@@ -78,6 +78,8 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
                 .context("cannot create the token's Secret")?;
             let (server, authority) = cluster(&client).await?;
             let server = api_machinery::terminal::escape(&server);
+            let authority =
+                signing_ca(&flags.data_dir).filter(|own| authority.contains(own)).unwrap_or(authority);
             println!("skiff agent --server {server} --token {}", JoinToken::full(&token, &authority));
         }
         TokenCommand::List => {
@@ -210,6 +212,24 @@ pub async fn create_node_token(
     secrets.create(&PostParams::default(), &secret).await.context("cannot create the node token")?;
     let text = format!("{}\n", JoinToken::full(&token, authority));
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
+}
+
+/// The CA in force, if this is a server. A token that pins it outlasts the stages of a rotation.
+fn signing_ca(data_dir: &Path) -> Option<String> {
+    let text = std::fs::read_to_string(data_dir.join(CA)).ok()?;
+    pki::rotation::certificates(&text).first().map(|der| pki::certificate_pem(der))
+}
+
+/// Makes `server/node-token` pin `authority`, if it pins one of the cluster's other CAs in `lineage`.
+pub fn repin_node_token(data_dir: &Path, authority: &str, lineage: &str) -> Result<()> {
+    let path = data_dir.join(NODE_TOKEN);
+    let token = std::fs::read_to_string(&path).ok().and_then(|text| JoinToken::parse(&text, None).ok());
+    if let Some(token) =
+        token.filter(|token| token.pin.choose(lineage).is_ok_and(|pinned| pinned != authority))
+    {
+        pki::write_if_changed(&path, &format!("{}\n", JoinToken::full(&token.bearer(), authority)))?;
+    }
+    Ok(())
 }
 
 /// Creates or updates the bootstrap token of agents that join with the server token. It does not sign `cluster-info`, which

@@ -38,7 +38,11 @@ pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
     );
     let squeeze = |text: &str| text.split_whitespace().collect::<String>();
     let path = files.data_dir.join(CA);
-    if files::read(&path)?.is_some_and(|found| !squeeze(&found).contains(&squeeze(&session.authority))) {
+    // During a rotation the server has two CAs.
+    let theirs = pki::rotation::certificates(&session.authority);
+    let is_known =
+        |found: &str| theirs.iter().any(|der| squeeze(found).contains(&squeeze(&pki::certificate_pem(der))));
+    if files::read(&path)?.is_some_and(|found| !is_known(&found)) {
         bail!(
             "{} is the CA of another cluster than that of {server}; use an empty --data-dir",
             path.display()

@@ -17,8 +17,10 @@ mod server;
 mod service;
 mod settings;
 mod supervisor;
+mod token;
 
 pub use flags::HaFlags;
 pub use protocol::LocalServer;
 pub use server::HighAvailability;
 pub use settings::Settings;
+pub use token::TokenAcceptor;

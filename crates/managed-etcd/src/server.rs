@@ -22,6 +22,7 @@ use crate::protocol::{ETCD_CA, LocalServer, client_url, peer_url};
 use crate::service::JoinService;
 use crate::settings::{self, Settings};
 use crate::supervisor::Supervisor;
+use crate::token::TokenAcceptor;
 use crate::{nodes, process};
 
 /// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
@@ -143,8 +144,7 @@ impl HighAvailability {
             .insert(Arc::new(JoinService {
                 files,
                 local,
-                authority: OnceLock::new(),
-                key: OnceLock::new(),
+                trust: Default::default(),
                 membership: OnceLock::new(),
             }))
             .clone()
@@ -298,27 +298,13 @@ impl HighAvailability {
         outcome
     }
 
-    /// Accepts the server token from now on, and writes it to `server/token`.
-    pub fn accept_token(&self, authority: &str) -> Result<()> {
-        let path = self.files.token();
-        let (token, source) = match (&self.token, files::read(&path)?) {
-            (Some(token), _) => (token.clone(), "--token".to_owned()),
-            (None, Some(text)) => {
-                let source = path.display().to_string();
-                let token = ServerToken::parse(&text, None).with_context(|| source.clone())?;
-                (token.with_context(|| format!("{source} is not a server token"))?, source)
-            }
-            (None, None) if self.start == Start::Unmanaged => return Ok(()),
-            (None, None) => (ServerToken::generate(&self.base.entropy), String::new()),
-        };
-        if token.pin.as_ref().is_some_and(|pin| pin.choose(authority).is_err()) {
-            bail!("{source} belongs to another cluster than {}", self.files.data_dir.display());
-        }
-        pki::write_if_changed(&path, &format!("{}\n", token.full(authority)))?;
-        let service = self.service.as_ref().context("the server is not configured")?;
-        service.authority.get_or_init(|| authority.to_owned());
-        service.key.get_or_init(|| token.key(authority));
-        Ok(())
+    /// What makes the join endpoint accept the server token.
+    pub fn token_acceptor(&self) -> Result<TokenAcceptor> {
+        Ok(TokenAcceptor {
+            service: self.service.clone().context("the server is not configured")?,
+            token: self.token.clone(),
+            entropy: (self.start != Start::Unmanaged).then(|| self.base.entropy.clone()),
+        })
     }
 
     /// Supervises the member until shutdown, which etcd survives. `client` has all permissions.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use api_machinery::names::is_dns1123_subdomain;
@@ -11,6 +11,7 @@ use api_machinery::status::{ApiError, Reason};
 use apiserver::join::JoinHandler;
 use component::Api;
 use futures::future::BoxFuture;
+use join::authority::AUTHORITIES;
 use join::server_token::{Prover, TokenKey};
 use join::session::{AGENT_TOKEN, CLUSTER_INFO};
 use k8s_openapi::api::core::v1::Node;
@@ -35,15 +36,21 @@ struct Request {
     body: Value,
 }
 
+/// The server's CAs, and the keys of its token.
+#[derive(Debug, Default)]
+pub struct Trust {
+    /// In PEM. Empty until the server has started.
+    pub bundle: String,
+    /// One for each form in which a client may know the CA. Empty without a token.
+    pub keys: Vec<TokenKey>,
+}
+
 /// The join endpoint of one server.
 #[derive(Debug)]
 pub struct JoinService {
     pub files: Files,
     pub local: LocalServer,
-    /// Set once the CA is known, if the server has a token.
-    pub key: OnceLock<TokenKey>,
-    /// That CA, in PEM.
-    pub authority: OnceLock<String>,
+    pub trust: RwLock<Arc<Trust>>,
     /// Set if the server has an etcd member.
     pub membership: OnceLock<Membership>,
 }
@@ -56,13 +63,18 @@ impl JoinHandler for JoinService {
         body: &'a [u8],
     ) -> BoxFuture<'a, Result<Value, ApiError>> {
         Box::pin(async move {
-            if let (CLUSTER_INFO, Some(authority)) = (operation, self.authority.get()) {
-                return Ok(join::session::cluster_info(authority));
+            let trust = self.trust();
+            match operation {
+                AUTHORITIES => return Ok(json!({"bundle": trust.bundle})),
+                CLUSTER_INFO if !trust.keys.is_empty() => {
+                    return Ok(join::session::cluster_info(&trust.bundle));
+                }
+                _ => {}
             }
             let (key, request) = self.authenticate(body)?;
             let body = match operation {
                 AGENT_TOKEN => {
-                    let enabled = join::token_command::enable_agent_token(&client, key).await;
+                    let enabled = join::token_command::enable_agent_token(&client, &key).await;
                     enabled.map_err(|error| ApiError::service_unavailable(format!("{error:#}")))?;
                     Value::Null
                 }
@@ -85,10 +97,17 @@ impl JoinHandler for JoinService {
 }
 
 impl JoinService {
-    fn authenticate(&self, body: &[u8]) -> Result<(&TokenKey, Request), ApiError> {
-        let found = self.key.get().zip(serde_json::from_slice::<Request>(body).ok());
-        let proven =
-            found.filter(|(key, request)| key.verify(Prover::Client, &request.nonce, &request.proof));
+    fn trust(&self) -> Arc<Trust> {
+        self.trust.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn authenticate(&self, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
+        let trust = self.trust();
+        let proven = serde_json::from_slice::<Request>(body).ok().and_then(|request| {
+            let key =
+                trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))?;
+            Some((key.clone(), request))
+        });
         proven.ok_or_else(|| {
             tracing::info!("rejected a request to join without the server token");
             ApiError::unauthorized()
@@ -206,13 +225,8 @@ mod tests {
             ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA")
         };
         let files = Files::new("/nowhere".as_ref());
-        let service = JoinService {
-            files,
-            local: local(),
-            authority: OnceLock::new(),
-            key: OnceLock::new(),
-            membership: OnceLock::new(),
-        };
+        let service =
+            JoinService { files, local: local(), trust: RwLock::default(), membership: OnceLock::new() };
         let accepts = |proof: &str| {
             service
                 .authenticate(json!({"nonce": "n", "proof": proof, "body": null}).to_string().as_bytes())
@@ -220,7 +234,8 @@ mod tests {
         };
         let right = key("right");
         assert!(!accepts(&right.prove(Prover::Client, "n")), "a server without a token accepts nothing");
-        service.key.set(right.clone()).expect("unset");
+        let trust = Trust { bundle: "CA".to_owned(), keys: vec![right.clone()] };
+        *service.trust.write().expect("not poisoned") = Arc::new(trust);
         assert!(accepts(&right.prove(Prover::Client, "n")));
         for proof in ["", "right", &right.agent_token(), &key("wrong").prove(Prover::Client, "n")] {
             assert!(!accepts(proof), "{proof}");

@@ -1,7 +1,7 @@
 //! The cluster's CAs, a certificate for each component, and the service account signing key.
 //!
 //! All are created at the first start and kept in `DIR/server/tls`. A leaf certificate is reissued when it expires soon
-//! or its names change; the CAs and the signing key never are. A damaged CA or key is an error, since a new one would
+//! or its names change; the CAs and the signing key change only by a rotation. A damaged CA or key is an error, since a new one would
 //! lock out every client of the old one. Loading and saving are separate, so that a refused start writes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,9 @@ use crate::files::{self, write_if_changed};
 use crate::issue::{
     self, Authority, CertificateIssuer, CertificateSpec, Credential, DEFAULT_LIFETIME, UnsavedFiles, Usage,
 };
+use crate::key_file::{KeyFile, Stage};
 use crate::kubeconfig;
+use crate::rotation::{Trust, certificates};
 
 /// The API server's user name towards kubelets. It is in no group and has no permissions on the API.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
@@ -166,7 +168,11 @@ pub struct Pki {
     /// Signs front proxy certificates only, whose holders may act as any user.
     front_authority: Authority,
     leaves: BTreeMap<&'static str, (CertificateSpec, Credential)>,
+    trust: Trust,
+    front_trust: Trust,
     signing: Vec<u8>,
+    /// The next or the previous signing key during a rotation, in PEM.
+    other_signing: Option<String>,
     lifetime: Duration,
     unsaved: UnsavedFiles,
 }
@@ -212,7 +218,18 @@ impl Pki {
             let credential = certificates.credential(file, &wanted, issuer)?;
             leaves.insert(file, (wanted, credential));
         }
-        Ok(Pki { directory, authority, front_authority, leaves, signing, lifetime, unsaved })
+        Ok(Pki {
+            trust: Trust::read(&tls.join("ca.pem"), authority.certificate_pem())?,
+            front_trust: Trust::read(&tls.join("front-proxy-ca.pem"), front_authority.certificate_pem())?,
+            other_signing: other_signing_key(&tls)?,
+            directory,
+            authority,
+            front_authority,
+            leaves,
+            signing,
+            lifetime,
+            unsaved,
+        })
     }
 
     /// Writes the CA and the service account key if they are new. They must be durable before any data is stored.
@@ -264,9 +281,44 @@ impl Pki {
         &self.leaves[FRONT_PROXY_FILE].1
     }
 
-    /// The CA's certificate as PEM: what every client trusts.
+    /// What every client trusts, as PEM: the CA in force, and during a rotation also the next or the previous one.
     pub fn ca_certificate(&self) -> &str {
+        &self.trust.bundle
+    }
+
+    /// The CA in force, as PEM.
+    pub fn signing_ca(&self) -> &str {
         self.authority.certificate_pem()
+    }
+
+    /// The cluster's first CA as PEM, which no rotation changes.
+    pub fn original_ca(&self) -> &str {
+        &self.trust.original
+    }
+
+    /// The present and all former CAs, as PEM. Each identifies the cluster.
+    pub fn ca_lineage(&self) -> String {
+        [&*self.trust.bundle, &self.trust.retired].concat()
+    }
+
+    /// The former CAs and front proxy CAs, as PEM.
+    pub fn retired_cas(&self) -> String {
+        [&*self.trust.retired, &self.front_trust.retired].concat()
+    }
+
+    /// The intermediate certificates, as PEM, with which a peer that trusts only a former CA verifies the present one.
+    pub fn ca_bridges(&self) -> &str {
+        &self.trust.bridges
+    }
+
+    /// Like [`Pki::ca_bridges`], for the front proxy CA.
+    pub fn front_proxy_ca_bridges(&self) -> &str {
+        &self.front_trust.bridges
+    }
+
+    /// A certificate of the cluster's CA, followed by [`Pki::ca_bridges`].
+    pub fn chain(&self, credential: &Credential) -> Vec<CertificateDer<'static>> {
+        [vec![credential.certificate().clone()], certificates(self.ca_bridges())].concat()
     }
 
     /// The CA's key as PEM, for the CSR signing controller.
@@ -274,9 +326,9 @@ impl Pki {
         self.authority.key_pem()
     }
 
-    /// The CA's certificate: signs servers and clients alike.
-    pub fn authorities(&self) -> [CertificateDer<'static>; 1] {
-        [self.authority.certificate().clone()]
+    /// The certificates of [`Pki::ca_certificate`], which sign servers and clients alike.
+    pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
+        certificates(self.ca_certificate())
     }
 
     /// The API server's certificate.
@@ -294,14 +346,19 @@ impl Pki {
         &self.leaves[client.file()].1
     }
 
-    /// The certificate of the front proxy CA, as PEM.
+    /// The trusted front proxy CAs, as PEM.
     pub fn front_proxy_ca_certificate(&self) -> &str {
-        self.front_authority.certificate_pem()
+        &self.front_trust.bundle
     }
 
     /// The key that signs service account tokens, in PKCS #8 (DER).
     pub fn service_account_key(&self) -> &[u8] {
         &self.signing
+    }
+
+    /// The key that also verifies tokens during a rotation, as PEM.
+    pub fn other_service_account_key(&self) -> Option<&str> {
+        self.other_signing.as_deref()
     }
 
     /// A kubeconfig with everything inside. `server` is such as `https://127.0.0.1:6443`.
@@ -335,6 +392,15 @@ fn signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiErr
         }
     };
     Ok(key.serialize_der())
+}
+
+fn other_signing_key(tls: &Path) -> Result<Option<String>, PkiError> {
+    let path = tls.join(SIGNING_KEY);
+    let Some(file) = KeyFile::read(&path)?.filter(|file| file.stage != Stage::Stable) else {
+        return Ok(None);
+    };
+    let key = issue::key_of(&file.other).map_err(|why| PkiError::Damaged { path, why })?;
+    Ok(Some(key.serialize_pem()))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub const DEFAULT_LIFETIME: Duration = Duration::from_hours(365 * 24);
 /// A certificate is renewed this many days before it expires, or after half of its lifetime if that is later.
 const RENEW_DAYS: i64 = 90;
 /// Tolerates clock skew between nodes.
-const BACKDATE_SECONDS: i64 = 3600;
+pub const BACKDATE_SECONDS: i64 = 3600;
 
 /// The extended key usage of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,21 +96,28 @@ impl Credential {
     /// Reads a file; anything but a certificate and its key is damage.
     fn read(path: &Path) -> Result<Option<Credential>, PkiError> {
         let Some(text) = files::read(path)? else { return Ok(None) };
+        Credential::parse(&text, path).map(Some)
+    }
+
+    /// The first certificate and the first key of a text from the file at `path`.
+    pub(crate) fn parse(text: &str, path: &Path) -> Result<Credential, PkiError> {
         let damaged = |why: String| PkiError::Damaged { path: path.to_owned(), why };
         let certificate =
             CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| damaged(error.to_string()))?;
-        let key = key_of(&text).map_err(damaged)?;
+        let key = key_of(text).map_err(damaged)?;
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|error| damaged(error.to_string()))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
             return Err(damaged("the certificate does not match its key".to_owned()));
         }
-        let certificate_pem = pem::encode_config(
-            &pem::Pem::new("CERTIFICATE", certificate.to_vec()),
-            pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
-        );
-        Ok(Some(Credential { certificate_pem, certificate, key }))
+        Ok(Credential { certificate_pem: certificate_pem(&certificate), certificate, key })
     }
+}
+
+/// A certificate (DER) as PEM.
+pub fn certificate_pem(der: &[u8]) -> String {
+    let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("CERTIFICATE", der), lines)
 }
 
 pub fn key_of(text: &str) -> Result<KeyPair, String> {
@@ -199,21 +206,39 @@ impl CertificateIssuer<'_> {
         if let Some(credential) = Credential::read(&path)? {
             let why = match seconds_left(&credential.certificate, self.now) {
                 Some(left) if left > 0 => return Ok(Authority { credential }),
-                Some(_) => "the CA certificate has expired",
+                Some(_) => "the CA certificate has expired; replace it with `skiff certificate rotate-ca`",
                 None => "the CA certificate is not valid yet; check the system clock",
             };
             return Err(PkiError::Validity { path, why });
         }
+        let credential = self.new_authority(&format!("{name}@{}", self.now.as_second()))?;
+        self.unsaved.insert(path, credential.to_file());
+        Ok(Authority { credential })
+    }
+
+    fn authority_params(&self, name: &str) -> CertificateParams {
         let mut params = self.params(CA_DAYS * DAY);
-        params.distinguished_name.push(DnType::CommonName, format!("{name}@{}", self.now.as_second()));
+        params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+
+    /// A self-signed CA with this common name.
+    pub fn new_authority(&self, name: &str) -> Result<Credential, PkiError> {
         let key = KeyPair::generate()?;
-        let certificate = params.self_signed(&key)?;
-        let credential = Credential::of(&certificate, key);
-        self.unsaved.insert(path, credential.to_file());
-        Ok(Authority { credential })
+        let certificate = self.authority_params(name).self_signed(&key)?;
+        Ok(Credential::of(&certificate, key))
+    }
+
+    /// A certificate (DER) with the name and the key of a CA from [`Self::new_authority`], signed by another CA.
+    pub fn cross_sign(&self, new: &Credential, old: &Credential) -> Result<Vec<u8>, PkiError> {
+        let subject = CertificateSpec::of(&new.certificate).ok_or(rcgen::Error::CouldNotParseCertificate)?;
+        let mut params = self.authority_params(&subject.name);
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::from_ca_cert_der(&old.certificate, &old.key)?;
+        Ok(params.signed_by(&new.key, &issuer)?.der().to_vec())
     }
 
     /// A credential from its file, or a new one if that is missing, damaged, not the wanted one or due for renewal.
@@ -307,6 +332,22 @@ impl Authority {
 }
 
 impl CertificateSpec {
+    /// The subject, usage and names of a certificate; `None` if it is malformed or has no common name.
+    pub fn of(certificate: &CertificateDer<'_>) -> Option<CertificateSpec> {
+        let (_, found) = X509Certificate::from_der(certificate).ok()?;
+        let usage =
+            found.extended_key_usage().ok()?.map(|usage| (usage.value.server_auth, usage.value.client_auth));
+        let groups = found.subject().iter_organization().filter_map(|group| group.as_str().ok());
+        let groups = groups.map(str::to_owned).collect();
+        let name = found.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
+        let usage = match usage {
+            Some((true, true)) => Usage::Both,
+            Some((true, false)) => Usage::Server,
+            _ => Usage::Client,
+        };
+        Some(CertificateSpec { name, groups, usage, alternatives: alternatives(&found) })
+    }
+
     /// Whether a certificate is the wanted one and the CA's.
     fn is(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
         let (Ok((_, found)), Ok((_, ca))) =

@@ -7,12 +7,15 @@ mod error;
 mod etcd;
 mod files;
 mod issue;
+mod key_file;
 mod kubeconfig;
 mod pkcs8;
+pub mod rotation;
 
 pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki};
 pub use error::PkiError;
 pub use etcd::EtcdPki;
 pub use files::{write as write_private, write_if_changed};
-pub use issue::{Credential, DEFAULT_LIFETIME};
+pub use issue::{Credential, DEFAULT_LIFETIME, certificate_pem};
+pub use key_file::{KeyFile, Stage};
 pub use pkcs8::to_pkcs8;

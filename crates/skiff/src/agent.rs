@@ -163,7 +163,7 @@ async fn credentials(
         let tls = ServerTls {
             identity: joined.serving,
             client_ca: joined.authority.into_bytes(),
-            client_ca_file: None,
+            client_ca_file: Some(joined.authority_path),
             clients,
         };
         return Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls }));

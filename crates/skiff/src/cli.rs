@@ -104,6 +104,10 @@ pub enum Command {
     Agent(AgentFlags),
     /// Create, list and delete bootstrap tokens
     Token(TokenFlags),
+    /// Check and rotate certificates, CAs and the service account key
+    Certificate(rotation::command::CertificateFlags),
+    /// Show and rotate the key that encrypts Secrets
+    SecretsEncrypt(rotation::command::SecretsEncryptFlags),
     /// List and remove the etcd members of a cluster with several servers
     Etcd(managed_etcd::command::EtcdFlags),
     /// Create and manage multi-node clusters on this machine

@@ -14,7 +14,6 @@ mod local_storage;
 mod node_process;
 mod policy_enforcement;
 mod server;
-mod server_certificates;
 #[cfg(test)]
 mod start_tests;
 mod tasks;
@@ -84,6 +83,8 @@ fn run(command: Command) -> Result<()> {
             Command::Server(flags) => server::run(flags, shutdown).await,
             Command::Agent(flags) => agent::run(flags, shutdown).await,
             Command::Etcd(flags) => managed_etcd::command::run(flags).await,
+            Command::Certificate(flags) => rotation::command::certificate(flags).await,
+            Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
             Command::Token(flags) => join::token_command::run(flags).await,
             Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
             Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,

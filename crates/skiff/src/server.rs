@@ -8,24 +8,22 @@ use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
-use apiserver::config::Authentication;
 use apiserver::gate;
-use apiserver::kubelets::TlsKubelets;
 use apiserver::types::UserInfo;
-use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
+use apiserver::{ApiServer, Dependencies};
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
 use component::Context;
 use component::options::{BaseContext, refuse_url_credentials};
-use component::reload::Reloading;
-use controllers::certificates::{ApiServers, Authority};
+use controllers::certificates::ApiServers;
 use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
 use datastore::Datastore;
 use jiff::SignedDuration;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use managed_etcd::HighAvailability;
-use pki::{Names, Pki};
+use pki::Names;
+use rotation::ServerCertificates;
 use settings::cluster::ClusterSettings;
 use settings::registration::Writer;
 use tokio::net::TcpListener;
@@ -34,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::flags::{AgentFlags, ServerFlags};
-use crate::server_certificates::ServerCertificates;
 use crate::tasks::{identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process};
@@ -66,7 +63,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         return Ok(());
     }
     let (server, datastore, certificates) = ha.confirm(plan.open(&flags, &mut lock).await).await?;
-    ha.accept_token(certificates.pki.ca_certificate())?;
+    let token = ha.token_acceptor()?;
+    token.accept(&certificates.pki)?;
     let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
@@ -76,7 +74,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         Ok(())
     });
     tracing::info!(address = %plan.listen, "the API server is ready");
-    plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
+    plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
     components.spawn(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
@@ -86,9 +84,14 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
             .await?,
     );
     let connection = certificates.agent_connection();
-    join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
-        .await?;
-    components.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
+    join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
+    components.spawn(rotation::run(
+        certificates,
+        context.clone(),
+        datastore.store(),
+        server.clone(),
+        Box::new(move |pki| token.accept(pki)),
+    ));
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
     components.spawn(addons::run(Context { client, ..context.clone() }, addons));
@@ -229,45 +232,50 @@ impl ServerConfig {
         lock: &mut RoleLock,
     ) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
         let store = flags.datastore.check(Some(&self.directory), &[CA, SERVICE_ACCOUNT_KEY]).await?;
-        data_dir::checks::require_issuers(&self.directory)?;
-        let pki =
-            Pki::load(&self.directory, &self.names, flags.certificate_lifetime, &self.clock, &self.entropy)?;
-        let mut certificates = ServerCertificates::new(pki, flags)?;
+        let url = flags.serving.local_url();
+        let mut certificates = ServerCertificates::load(rotation::Settings {
+            data_dir: self.directory.clone(),
+            names: self.names.clone(),
+            lifetime: flags.certificate_lifetime,
+            signing_duration: self.signing,
+            // Through the control plane endpoint, the agent survives the loss of this server.
+            agent_url: (!flags.disable_agent).then(|| self.endpoint.clone().unwrap_or_else(|| url.clone())),
+            url,
+            user_kubeconfig: flags
+                .write_kubeconfig
+                .clone()
+                .or_else(|| flags.serving.default_kubeconfig(&self.directory)),
+            kubeconfig_mode: flags.serving.write_kubeconfig_mode,
+            clock: self.clock.clone(),
+            entropy: self.entropy.clone(),
+        })?;
         lock.create()?;
         certificates.pki.save_cluster_keys()?;
-        let datastore = store.open(certificates.pki.ca_certificate()).await?;
-        let server = self.start(&certificates, &datastore).await?;
+        let datastore = store.open(&certificates.pki.ca_lineage()).await?;
+        let server = self.start(flags, &certificates, &datastore).await?;
         certificates.write_files()?;
         Ok((server, datastore, certificates))
     }
 
     async fn start(
         &self,
+        flags: &ServerFlags,
         certificates: &ServerCertificates,
         datastore: &Datastore,
     ) -> Result<Arc<ApiServer>> {
-        let pki = &certificates.pki;
-        let pods =
-            component::connect::any_certificate().context("cannot configure TLS for proxying to pods")?;
-        let kubelets =
-            TlsKubelets::from_pki(pki, pods).context("cannot configure TLS for connections to kubelets")?;
         let dependencies = Dependencies {
-            store: datastore.store(),
+            store: datastore.api_store(&flags.datastore, &self.config, true).await?,
             catalog: Catalog::built_in(),
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
-            kubelets: Arc::new(kubelets.with_certificate_resolver(certificates.kubelet_client.clone())),
+            kubelets: certificates.kubelets.clone(),
         };
         let mut config = self.config.clone();
         config.explain = Some(Arc::new(Explainer));
         config.memory_limit = host::memory::limit();
-        config.proxy_client = Some(ProxyClient::from_resolver(certificates.front_proxy.clone()));
-        config.authentication = Authentication {
-            client_ca: pki.ca_certificate().to_owned(),
-            request_header: Some(RequestHeader::from_pki(pki)),
-        };
+        certificates.configure(&mut config);
         let gate = self.components.gate.build(
-            pki.service_account_key(),
+            certificates.token_keys.clone(),
             self.clock.clone(),
             self.entropy.clone(),
         )?;
@@ -278,7 +286,7 @@ impl ServerConfig {
     fn start_clients(
         &self,
         server: &Arc<ApiServer>,
-        pki: &Pki,
+        certificates: &ServerCertificates,
         elect: bool,
         shutdown: &CancellationToken,
         components: &mut JoinSet<Result<()>>,
@@ -309,26 +317,23 @@ impl ServerConfig {
             components.spawn(embedded.run(context, cloud::options::NAME, id, run));
         }
         let controllers = context(gate::controller_manager());
-        let authority = Authority::from_pem(pki.ca_certificate(), &pki.ca_key(), self.entropy.clone());
+        let authority = certificates.controller_authority();
         let own = SocketAddr::new(self.config.advertise_address, self.config.port);
         let (config, embedded) = self.components.controllers(server);
         let config = controllers::Config {
-            root_ca: pki.ca_certificate().to_owned(),
-            signer: Some(Reloading::fixed(Arc::new(
-                authority.context("invalid cluster signing CA")?.with_longest(self.signing),
-            ))),
             api_servers: ApiServers {
                 names: self.names.of_server(),
                 node_name: Some(self.names.node_name.clone()),
                 url: None,
-                ca: elect.then(|| pki.ca_certificate().into()),
+                ca: None,
             },
             server: Some(self.endpoint.clone().unwrap_or_else(|| format!("https://{own}"))),
             local_path: self.local_storage,
             ..config
         };
-        let (id, run) =
-            (identity(&controllers, elect)?, move |context| controllers::run(context, config.clone()));
+        let (id, run) = (identity(&controllers, elect)?, move |context| {
+            authority.clone().run_controllers(context, config.clone(), elect)
+        });
         let embedded = embedded.with_default_listener(controllers::options::PORT, self.directory.join(CA));
         components.spawn(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())

@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, Stream, StreamExt};
 
+use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
 use crate::revision::Revision;
 
@@ -276,6 +277,21 @@ pub trait Store: Send + Sync {
     /// Whether a key's value is not encrypted as a new one would be, so that writing it again has an effect.
     async fn is_stale(&self, _key: &str) -> Result<bool, StoreError> {
         Ok(false)
+    }
+
+    /// Whether an EncryptionConfiguration covers a key.
+    fn is_encrypted(&self, _key: &str) -> bool {
+        false
+    }
+
+    /// Replaces the store's own encryption keys. They must include every key that its data still needs.
+    async fn set_keys(&self, _keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        Err(StoreError::Encryption("this store cannot change its keys".to_owned()))
+    }
+
+    /// Encrypts all data with the first key and discards the history. After a success nothing needs another key.
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        Err(StoreError::Encryption("this store cannot change its keys".to_owned()))
     }
 
     /// The health of the KMS plugins; `None` if the store can have none.

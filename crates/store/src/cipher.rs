@@ -92,6 +92,20 @@ impl Cipher {
         self.keys.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn prefixes(&self) -> &[String] {
+        &self.prefixes
+    }
+
+    /// Whether there are keys that only decrypt.
+    pub(crate) fn has_old_keys(&self) -> bool {
+        self.keys().len() > 1
+    }
+
+    /// Whether an encrypted value names a key that only decrypts.
+    pub(crate) fn is_stale(&self, sealed: &[u8]) -> bool {
+        self.keys().iter().skip(1).any(|(id, _)| sealed.starts_with(&id.to_le_bytes()))
+    }
+
     pub(crate) fn random(&self) -> &Random {
         &self.random
     }

@@ -67,11 +67,6 @@ impl EmbeddedStore {
         Ok(EmbeddedStore { shared, cipher, recovery: report, changes, space: Arc::default() })
     }
 
-    /// Replaces the encryption keys. They must include every key that the files still need.
-    pub fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
-        self.cipher.set_keys(keys)
-    }
-
     /// Enforces a quota from now on, and keeps the store able to delete and compact when the disk fills up. The data may
     /// already exceed the quota.
     pub async fn set_limits(&self, limits: Limits) -> Result<(), StoreError> {
@@ -210,6 +205,14 @@ impl Store for EmbeddedStore {
 
     async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
         self.run(Box::new(move |writer| writer.compact(revision))).await
+    }
+
+    async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.cipher.set_keys(keys)
+    }
+
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        self.checkpoint().await
     }
 
     fn current_revision(&self) -> Revision {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::stream;
 
 use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
+use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
 use crate::revision::Revision;
 use crate::scan::Scan;
@@ -214,6 +215,14 @@ impl Store for OffsetStore {
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
         self.store.is_stale(key).await
+    }
+
+    async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.store.set_keys(keys).await
+    }
+
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        self.store.reencrypt().await
     }
 
     async fn check(&self) -> Result<(), StoreError> {

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use futures::stream;
 
 use crate::api::{Batch, Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
+use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
 use crate::group;
 use crate::index::Usage;
@@ -182,6 +183,18 @@ impl Store for QuotaStore {
 
     async fn check(&self) -> Result<(), StoreError> {
         self.store.check().await
+    }
+
+    async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.store.set_keys(keys).await
+    }
+
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        self.store.reencrypt().await
+    }
+
+    fn is_encrypted(&self, key: &str) -> bool {
+        self.store.is_encrypted(key)
     }
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {

@@ -12,6 +12,21 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cel", &["api-machinery"]),
     ("store", &["api-machinery"]),
     ("api-protobuf", &["api-catalog", "api-machinery"]),
+    ("encryption", &["api-machinery", "grpc", "store"]),
+    (
+        "rotation",
+        &[
+            "api-machinery",
+            "apiserver",
+            "component",
+            "controllers",
+            "data-dir",
+            "host",
+            "join",
+            "pki",
+            "store",
+        ],
+    ),
     ("pki", &["api-machinery"]),
     ("streaming", &["api-machinery"]),
     ("flow-control", &["api-machinery"]),
@@ -25,6 +40,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "api-protobuf",
             "cel",
             "flow-control",
+            "encryption",
             "http-client",
             "pki",
             "pod-rules",
@@ -69,7 +85,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
     ("component-args", &["api-machinery", "apiserver", "cloud", "component", "controllers", "scheduler"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
-    ("datastore", &["apiserver", "component", "data-dir", "store"]),
+    ("datastore", &["apiserver", "component", "data-dir", "encryption", "store"]),
     (
         "installer",
         &[

@@ -4,6 +4,7 @@
 //! period is checked on every request, since connections outlive certificates.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::status::ApiError;
 use jiff::Timestamp;
@@ -20,6 +21,8 @@ pub struct ClientCertificate {
     user: UserInfo,
     begins: Timestamp,
     ends: Timestamp,
+    /// Set when its CA is dropped while the connection is open.
+    is_distrusted: Arc<AtomicBool>,
 }
 
 impl ClientCertificate {
@@ -45,6 +48,7 @@ impl ClientCertificate {
             user: UserInfo { name: name.to_owned(), uid: String::new(), groups, extra: extra.into() },
             begins: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
             ends: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
+            is_distrusted: Arc::default(),
         })
     }
 
@@ -52,7 +56,17 @@ impl ClientCertificate {
     pub fn user(&self, now: Timestamp) -> Result<&UserInfo, ApiError> {
         // Validity has a resolution of seconds, and includes the last one.
         let good = self.begins <= now && now.as_second() <= self.ends.as_second();
+        let good = good && !self.is_distrusted.load(Ordering::Relaxed);
         if good { Ok(&self.user) } else { Err(ApiError::unauthorized()) }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.user.name
+    }
+
+    /// Makes [`ClientCertificate::user`] fail from now on.
+    pub(crate) fn distrust(&self) {
+        self.is_distrusted.store(true, Ordering::Relaxed);
     }
 
     /// The end of the validity period.

@@ -11,9 +11,10 @@ use jiff::Timestamp;
 use retry::Backoff;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
+use tokio::sync::watch;
 
 use crate::authn::certificate_ends;
-use crate::config::Authentication;
+use crate::config::{Authentication, AuthenticationUpdate};
 use crate::loopback::{self, ControllerContext};
 use crate::watch::Selection;
 
@@ -24,14 +25,32 @@ const PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
 /// Keeps this server's settings in the ConfigMap.
-pub async fn run(context: ControllerContext, own: Authentication) {
+pub async fn run(
+    context: ControllerContext,
+    own: Authentication,
+    updates: Option<watch::Receiver<AuthenticationUpdate>>,
+) {
+    let Some(mut updates) = updates else { return publish(&context, own, String::new()).await };
+    loop {
+        let AuthenticationUpdate { settings, retired } = updates.borrow_and_update().clone();
+        tokio::select! {
+            () = publish(&context, settings, retired) => return,
+            Ok(()) = updates.changed() => {}
+        }
+    }
+}
+
+/// The `retired` CAs are removed only once, since a server that is a step behind adds them again.
+async fn publish(context: &ControllerContext, own: Authentication, mut retired: String) {
     let Some(cache) = context.cache.by_name("", "configmaps") else { return };
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
         let found = found.first().and_then(|found| found.value());
         let known = found.as_deref().and_then(|found| found["data"].as_object());
-        let Some(data) = merged(known, &own, context.clock.now()) else {
+        let pruned = known.and_then(|known| without(known, &retired));
+        let Some(data) = merged(pruned.as_ref().or(known), &own, context.clock.now()).or(pruned) else {
+            retired.clear();
             changes.wait().await;
             continue;
         };
@@ -50,6 +69,7 @@ pub async fn run(context: ControllerContext, own: Authentication) {
         };
         match context.client.request::<Value>(request).await {
             Ok(written) => {
+                retired.clear();
                 tracing::debug!(revision = meta::resource_version(&written), "{NAME} was written")
             }
             // Another server was faster, or the stored object is unreadable.
@@ -65,6 +85,19 @@ pub async fn run(context: ControllerContext, own: Authentication) {
             tracing::warn!(%error, "the watch cache did not catch up after ConfigMap {NAME} was written");
         }
     }
+}
+
+/// The data without some CAs; `None` if it has none of them.
+fn without(known: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
+    let (mut data, retired) = (known.clone(), pki::rotation::certificates(retired));
+    for bundle in data.values_mut() {
+        let all = pki::rotation::certificates(bundle.as_str().unwrap_or_default());
+        if all.iter().any(|certificate| retired.contains(certificate)) {
+            let kept = all.iter().filter(|certificate| !retired.contains(certificate));
+            *bundle = kept.map(|der| pki::certificate_pem(der)).collect::<String>().into();
+        }
+    }
+    (data != *known).then_some(data)
 }
 
 /// The existing data merged with this server's; `None` if that changes nothing.

@@ -84,6 +84,9 @@ async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
     let started =
         health.lifecycle.is_ready() || health.lifecycle.shutdown.is_cancelled() || endpoint == "livez";
     checks.extend(STARTUP_CHECKS.map(|name| check(name, started, "not finished")));
+    if let Some(plugins) = health.backend.store.encryption_health().filter(|_| endpoint != "livez") {
+        checks.push(Check { name: "kms-providers", failure: plugins.err() });
+    }
     if endpoint == "readyz" {
         let lag = if store.is_none() { cache_lag(health).await } else { None };
         checks.push(Check { name: "etcd-readiness", failure: store });

@@ -108,6 +108,9 @@ pub struct ApiserverSettings {
     /// GROUP/VERSION=true|false; the served APIs are fixed, so a value that differs from them is refused
     #[arg(long, value_delimiter = ',')]
     pub runtime_config: Vec<String>,
+    /// Encryption at rest.
+    #[command(flatten)]
+    pub encryption: encryption::EncryptionFlags,
 }
 
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
@@ -147,6 +150,7 @@ impl ApiserverSettings {
             min_watch_seconds: self.min_request_timeout.into(),
             kubelet_address_types: self.kubelet_preferred_address_types.clone(),
             serving: self.serving()?,
+            encryption: self.encryption.load().map_err(anyhow::Error::msg)?,
             ..config
         })
     }

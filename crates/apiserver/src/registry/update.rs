@@ -306,7 +306,9 @@ impl Change<'_> {
         registry.memory.check_stored(&bytes, &stored.bytes)?;
         // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes;
-        if !owners.changed && is_same(&new, old) && current {
+        let is_unchanged = !owners.changed && is_same(&new, old) && current;
+        // So is one that is encrypted with an old key.
+        if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
             return Ok(Some(Changed::Stored(Cached::new(&key, stored.bytes.clone(), stored.revision))));
         }
         if self.dry_run {

@@ -4,7 +4,7 @@ mod claims;
 mod keys;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use api_machinery::entropy::Entropy;
 use base64::Engine;
@@ -64,8 +64,8 @@ struct Header {
 /// The size of one generation of the signature cache.
 const SIGNATURE_CACHE_SIZE: usize = 2048;
 
-/// The digests of tokens with a verified signature, since verification dominates the cost of a small request. Keys are
-/// never removed, so entries stay valid; all other checks run on every use.
+/// The digests of tokens with a verified signature, since verification dominates the cost of a small request. It is
+/// replaced with the keys, so entries stay valid; all other checks run on every use.
 #[derive(Default)]
 struct SignatureCache {
     young: BTreeMap<[u8; 32], Arc<Claims>>,
@@ -106,12 +106,55 @@ pub struct TokenOptions {
     pub max_seconds: Option<i64>,
 }
 
-/// Signs and verifies service account tokens.
-pub struct Tokens {
+/// The cluster's own keys, which a rotation replaces while the server runs.
+pub struct TokenKeys(RwLock<Arc<KeySet>>);
+
+struct KeySet {
     key: SigningKey,
-    /// Our own key first, then the previous and foreign ones.
+    /// That of the signing key first, then that of the next or the previous one.
     verifiers: Vec<Verifier>,
     signed: Mutex<SignatureCache>,
+}
+
+impl KeySet {
+    fn new(pkcs8: &[u8], other: Option<&str>) -> Result<Arc<KeySet>, TokenError> {
+        let (key, own) = SigningKey::from_pkcs8(pkcs8).map_err(TokenError::Key)?;
+        let mut verifiers = vec![own];
+        verifiers.extend(other.map(Verifier::all).transpose().map_err(TokenError::Key)?.unwrap_or_default());
+        Ok(Arc::new(KeySet { key, verifiers, signed: Mutex::default() }))
+    }
+}
+
+impl TokenKeys {
+    /// Signs with a private key in PKCS #8 (DER), and also accepts the key in the PEM text `other`.
+    pub fn new(pkcs8: &[u8], other: Option<&str>) -> Result<Arc<TokenKeys>, TokenError> {
+        Ok(Arc::new(TokenKeys(RwLock::new(KeySet::new(pkcs8, other)?))))
+    }
+
+    /// Replaces both keys. Tokens of a key that is dropped are rejected at once.
+    pub fn replace(&self, pkcs8: &[u8], other: Option<&str>) -> Result<(), TokenError> {
+        let keys = KeySet::new(pkcs8, other)?;
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(())
+    }
+
+    /// Whether a token was signed with the second key, going by its header.
+    pub fn is_of_other_key(&self, token: &str) -> bool {
+        let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default()).unwrap_or_default();
+        let header = serde_json::from_slice::<Header>(&header);
+        header.is_ok_and(|header| self.get().verifiers[1..].iter().any(|other| other.kid == header.kid))
+    }
+
+    fn get(&self) -> Arc<KeySet> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Signs and verifies service account tokens.
+pub struct Tokens {
+    keys: Arc<TokenKeys>,
+    /// The keys of other issuers.
+    further: Vec<Verifier>,
     /// Never empty. The first issues tokens.
     issuers: Vec<String>,
     jwks_uri: Option<String>,
@@ -124,18 +167,21 @@ pub struct Tokens {
 impl Tokens {
     /// With a private key in PKCS #8 (DER). Tokens are from `issuer` and, unless asked for otherwise, for it.
     pub fn new(pkcs8: &[u8], issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
-        let (key, own) = SigningKey::from_pkcs8(pkcs8).map_err(TokenError::Key)?;
-        Ok(Tokens {
-            key,
-            verifiers: vec![own],
-            signed: Mutex::default(),
+        Ok(Tokens::with_keys(TokenKeys::new(pkcs8, None)?, issuer, entropy))
+    }
+
+    /// Like [`Tokens::new`], with keys that may be replaced.
+    pub fn with_keys(keys: Arc<TokenKeys>, issuer: &str, entropy: Entropy) -> Tokens {
+        Tokens {
+            keys,
+            further: Vec::new(),
             issuers: vec![issuer.to_owned()],
             jwks_uri: None,
             max_seconds: None,
             audiences: vec![issuer.to_owned()],
             random: SystemRandom::new(),
             entropy,
-        })
+        }
     }
 
     /// With a private key from a PEM file, in PKCS #8 (`PRIVATE KEY`).
@@ -148,8 +194,8 @@ impl Tokens {
     /// Also accepts tokens signed with the keys in this PEM file: `PUBLIC KEY`, or private keys in PKCS #8.
     pub fn trust(&mut self, pem: &str) -> Result<(), TokenError> {
         for key in Verifier::all(pem).map_err(TokenError::Key)? {
-            if !self.verifiers.iter().any(|known| known.kid == key.kid) {
-                self.verifiers.push(key);
+            if !self.further.iter().any(|known| known.kid == key.kid) {
+                self.further.push(key);
             }
         }
         Ok(())
@@ -186,9 +232,10 @@ impl Tokens {
         Tokens::new(document.as_ref(), issuer, entropy)
     }
 
-    /// The verifier of the signing key.
-    fn own(&self) -> &Verifier {
-        self.verifiers.first().expect("there is one from the start")
+    /// All trusted keys, each once.
+    fn verifiers<'a>(&'a self, keys: &'a KeySet) -> impl Iterator<Item = &'a Verifier> {
+        let is_new = |key: &&Verifier| keys.verifiers.iter().all(|own| own.kid != key.kid);
+        keys.verifiers.iter().chain(self.further.iter().filter(is_new))
     }
 
     /// The issuer.
@@ -205,11 +252,12 @@ impl Tokens {
     pub fn sign(&self, mut claims: Claims) -> Result<String, TokenError> {
         claims.iss.clone_from(&self.issuers[0]);
         claims.jti = self.entropy.uuid();
-        let header = json!({"alg": self.own().algorithm, "kid": self.own().kid});
+        let keys = self.keys.get();
+        let header = json!({"alg": keys.verifiers[0].algorithm, "kid": keys.verifiers[0].kid});
         let claims = serde_json::to_string(&claims).map_err(|_| TokenError::Signing)?;
         let signed =
             format!("{}.{}", URL_SAFE_NO_PAD.encode(header.to_string()), URL_SAFE_NO_PAD.encode(claims));
-        let signature = self.key.sign(signed.as_bytes(), &self.random)?;
+        let signature = keys.key.sign(signed.as_bytes(), &self.random)?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
@@ -241,16 +289,17 @@ impl Tokens {
         }
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
         let digest = <[u8; 32]>::try_from(digest.as_ref()).ok()?;
-        let signed = || self.signed.lock().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.keys.get();
+        let signed = || keys.signed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(claims) = signed().find(&digest) {
             return Some(claims);
         }
-        let claims = Arc::new(self.open_anew(token)?);
+        let claims = Arc::new(self.open_anew(&keys, token)?);
         signed().add(digest, claims.clone());
         Some(claims)
     }
 
-    fn open_anew(&self, token: &str) -> Option<Claims> {
+    fn open_anew(&self, keys: &KeySet, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
@@ -259,9 +308,9 @@ impl Tokens {
         }
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         // Other issuers may use other key IDs; all keys are tried then.
-        let named = self.verifiers.iter().find(|verifier| verifier.kid == header.kid);
+        let named = self.verifiers(keys).find(|verifier| verifier.kid == header.kid);
         let by = |verifier: &Verifier| verifier.has_signed(&header.alg, signed, &signature);
-        if !named.map_or_else(|| self.verifiers.iter().any(by), by) {
+        if !named.map_or_else(|| self.verifiers(keys).any(by), by) {
             return None;
         }
         Claims::read(&URL_SAFE_NO_PAD.decode(claims).ok()?, &self.issuers, &self.audiences)
@@ -269,17 +318,19 @@ impl Tokens {
 
     /// The public keys as a JWKS document.
     pub fn jwks(&self) -> Value {
-        json!({"keys": self.verifiers.iter().map(|key| &key.jwk).collect::<Vec<_>>()})
+        let keys = self.keys.get();
+        json!({"keys": self.verifiers(&keys).map(|key| &key.jwk).collect::<Vec<_>>()})
     }
 
     /// The public key as PEM.
     pub fn public_key_pem(&self) -> String {
-        self.own().to_pem()
+        self.keys.get().verifiers[0].to_pem()
     }
 
     /// The discovery document.
     pub fn openid_configuration(&self) -> Value {
-        let algorithms: BTreeSet<&str> = self.verifiers.iter().map(|key| key.algorithm).collect();
+        let keys = self.keys.get();
+        let algorithms: BTreeSet<&str> = self.verifiers(&keys).map(|key| key.algorithm).collect();
         json!({
             "issuer": self.issuer(),
             "jwks_uri": self.jwks_uri.clone().unwrap_or_else(|| format!("{}/openid/v1/jwks", self.issuer())),
@@ -359,10 +410,14 @@ mod tests {
         let both = format!("{}{}", old.public_key_pem(), new.public_key_pem());
         new.trust(&both).expect("known already");
         assert_eq!(new.jwks()["keys"].as_array().map(Vec::len), Some(2));
-        assert_eq!(new.jwks()["keys"][0]["kid"], new.own().kid, "our own comes first");
+        assert_eq!(new.jwks()["keys"][0]["kid"], new.keys.get().verifiers[0].kid, "our own comes first");
         // A key's name alone makes no signature good.
-        let mut forged = Tokens::ephemeral(ISSUER, Entropy::seeded(3)).expect("a key");
-        forged.verifiers[0].kid.clone_from(&old.own().kid);
+        let forged = Tokens::ephemeral(ISSUER, Entropy::seeded(3)).expect("a key");
+        let mut keys = forged.keys.0.write().expect("not poisoned");
+        Arc::get_mut(&mut keys).expect("not shared").verifiers[0]
+            .kid
+            .clone_from(&old.keys.get().verifiers[0].kid);
+        drop(keys);
         let forged = forged.sign(claims()).expect("a token");
         assert_eq!(new.verify(&forged, &own, at(2000)), Err(TokenError::Invalid));
         let rsa = "-----BEGIN PUBLIC KEY-----\nMFwwDQYJKoZIhvcNAQEBBQADSwAwSAJB\n-----END PUBLIC KEY-----\n";
@@ -378,7 +433,7 @@ mod tests {
         let own = tokens.audiences();
         let mut claims = claims();
         claims.iss = ISSUER.to_owned();
-        let kid = tokens.own().kid.clone();
+        let kid = tokens.keys.get().verifiers[0].kid.clone();
         let good = tokens.sign(claims.clone()).expect("a token");
         let (_, signature) = good.rsplit_once('.').expect("three parts");
         let pem = tokens.public_key_pem();
@@ -401,7 +456,8 @@ mod tests {
         }
         let signed = |header: &Value| {
             let signed = segments(header, &claims);
-            let signature = tokens.key.sign(signed.as_bytes(), &tokens.random).expect("a signature");
+            let signature =
+                tokens.keys.get().key.sign(signed.as_bytes(), &tokens.random).expect("a signature");
             format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
         };
         // Our own signature under a header that we would not write is no token either.
@@ -451,7 +507,8 @@ mod tests {
             other.verify(&token, other.audiences(), at(2000)).expect("a trusted key");
             // The same signature under a header that names another algorithm.
             let (_, rest) = token.split_once('.').expect("three parts");
-            let header = URL_SAFE_NO_PAD.encode(json!({"alg": "HS256", "kid": first.own().kid}).to_string());
+            let header = URL_SAFE_NO_PAD
+                .encode(json!({"alg": "HS256", "kid": first.keys.get().verifiers[0].kid}).to_string());
             let forged = other.verify(&format!("{header}.{rest}"), other.audiences(), at(2000));
             assert_eq!(forged, Err(TokenError::Invalid), "{algorithm}");
         }
@@ -470,9 +527,9 @@ mod tests {
                 format!("{account}/secret.name"): "robot-token", format!("{account}/service-account.name"): "robot",
                 format!("{account}/service-account.uid"): "7",
             });
-            let header = json!({"alg": "RS256", "kid": tokens.own().kid}).to_string();
+            let header = json!({"alg": "RS256", "kid": tokens.keys.get().verifiers[0].kid}).to_string();
             let text = [header, claims.to_string()].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
-            let signature = tokens.key.sign(text.as_bytes(), &tokens.random).expect("a signature");
+            let signature = tokens.keys.get().key.sign(text.as_bytes(), &tokens.random).expect("a signature");
             format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature))
         };
         let token = claims("kubernetes/serviceaccount");

@@ -60,6 +60,8 @@ pub struct Authority {
     key_identifier: Option<Vec<u8>>,
     ends: Timestamp,
     longest: SignedDuration,
+    /// Appended to each certificate, in PEM.
+    intermediates: String,
     entropy: Entropy,
 }
 
@@ -112,6 +114,7 @@ impl Authority {
             ends: ends.map_err(|error| bad(error.to_string()))?,
             key,
             longest: MAX_LIFETIME,
+            intermediates: String::new(),
             entropy,
         })
     }
@@ -121,6 +124,12 @@ impl Authority {
     pub fn with_longest(mut self, longest: SignedDuration) -> Authority {
         self.longest = longest.max(SignedDuration::from_secs(1));
         self
+    }
+
+    /// Sets the certificates that link this CA to its predecessors, in PEM.
+    #[must_use]
+    pub fn with_intermediates(self, intermediates: &str) -> Authority {
+        Authority { intermediates: intermediates.to_owned(), ..self }
     }
 
     /// Issues a PEM certificate, valid from `now`.
@@ -155,7 +164,7 @@ impl Authority {
         let signature = self.key.sign(&body).map_err(|error| error.to_string())?;
         let whole = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-        Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", whole), config))
+        Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", whole), config) + &self.intermediates)
     }
 
     fn extensions(&self, csr: &ParsedCsr, usages: &[String]) -> Vec<u8> {

@@ -39,10 +39,10 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let methods = flags.methods()?;
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let ca = &config.authentication.client_ca;
-    let datastore = datastore_flags(&flags).open(flags.data_dir.as_deref(), ca).await?;
+    let (ca, store_flags) = (config.authentication.client_ca.clone(), datastore_flags(&flags));
+    let datastore = store_flags.open(flags.data_dir.as_deref(), &ca).await?;
     let dependencies = Dependencies {
-        store: datastore.store(),
+        store: datastore.api_store(&store_flags, &config, flags.data_dir.is_some()).await?,
         catalog: Catalog::built_in(),
         clock: clock.clone(),
         entropy: entropy.clone(),
@@ -52,7 +52,10 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let gate = gate::gate_with(gate, methods, admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
     tracing::info!(%address, "the API server is ready");
-    apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown).await;
+    tokio::select! {
+        () = apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown) => {}
+        () = datastore.follow_authorities(&flags.client_ca_file, &ca) => {}
+    }
     server.stop().await;
     datastore.close().await
 }

@@ -9,6 +9,7 @@ mod auth;
 mod cluster;
 mod commit;
 mod compaction;
+mod encryption;
 mod failure;
 mod keyspace;
 mod messages;
@@ -43,7 +44,7 @@ use self::newest::{HealthCheck, RevisionReader};
 use self::transport::{RANGE, TXN};
 use self::txn::ValueCodec;
 use crate::api::{Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
-use crate::cipher::{Cipher, Random};
+use crate::cipher::{Cipher, EncryptionKey, Random};
 use crate::error::StoreError;
 use crate::group;
 use crate::revision::Revision;
@@ -66,6 +67,8 @@ struct Inner {
     /// The task that polls etcd's status.
     polling: OnceLock<JoinSet<()>>,
     form: ValueCodec,
+    /// Shared by the writes of encrypted values, so that a change of keys can wait for them.
+    encrypting: tokio::sync::RwLock<()>,
     random: Random,
     newest: RevisionReader,
     compaction: Compaction,
@@ -122,6 +125,7 @@ impl Inner {
             is_full: AtomicBool::new(false),
             resource_names: options.resource_names.clone(),
             polling: OnceLock::new(),
+            encrypting: tokio::sync::RwLock::default(),
             form: ValueCodec {
                 cipher: Cipher::new(&options.encryption, options.random.clone())?,
                 translate: options.translate.clone(),
@@ -235,6 +239,8 @@ impl Store for EtcdStore {
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::check(&txn)?;
         let (began, (operation, key)) = (Instant::now(), metrics::operation(&txn));
+        let encrypts = txn.ops.iter().any(|op| self.0.form.cipher.covers(op.key()));
+        let _encrypting = if encrypts { Some(self.0.encrypting.read().await) } else { None };
         let outcome = self.0.commit(&txn).await;
         self.0.record(operation, key, began, outcome.is_err());
         if let Ok(Outcome::Committed { revision }) = outcome {
@@ -269,6 +275,18 @@ impl Store for EtcdStore {
             return Space::Ample;
         }
         Space::Exhausted(format!("etcd has reached its quota (alarm NOSPACE); {NOSPACE_ADVICE}"))
+    }
+
+    async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
+        self.0.is_stale(key).await
+    }
+
+    async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.0.set_keys(keys).await
+    }
+
+    async fn reencrypt(&self) -> Result<(), StoreError> {
+        self.0.reencrypt().await
     }
 
     async fn check(&self) -> Result<(), StoreError> {

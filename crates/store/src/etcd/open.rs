@@ -22,9 +22,9 @@ const MIN_ETCD_VERSION: (u32, u32) = (3, 4);
 /// The key that holds the identity of the owning cluster.
 const CLUSTER_ID_KEY: &str = "/skiff/cluster";
 /// The key of a canary value, encrypted like any other.
-const CANARY_KEY: &str = "/skiff/encryption";
+pub(super) const CANARY_KEY: &str = "/skiff/encryption";
 /// The canary's plaintext. It is stored, so it must not change.
-const CANARY_TEXT: &[u8] = b"these keys are the cluster's";
+pub(super) const CANARY_TEXT: &[u8] = b"these keys are the cluster's";
 /// The stored canary of a cluster without encryption.
 const UNENCRYPTED_CANARY: &[u8] = b"nothing is encrypted";
 /// The timeout of a member's status request, as long as another member responds within it.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::messages::{self, CompareResult, CompareTarget, KeyValue, Request, Target, revision, signed};
 use super::options::Translate;
 use crate::api::{Compare, Item, Op, Outcome, Txn};
-use crate::cipher::{Cipher, OpenError};
+use crate::cipher::{Cipher, OpenError, PROVIDER_PREFIX};
 use crate::error::StoreError;
 use crate::revision::Revision;
 use crate::unreadable;
@@ -97,7 +97,8 @@ pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &ValueCodec
 
 /// The value to store in etcd, encrypted if its key requires that.
 fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError> {
-    if !cipher.covers(key) {
+    // A provider's values are stored as a stock API server expects them.
+    if !cipher.covers(key) || value.starts_with(PROVIDER_PREFIX) {
         return Ok(value.clone());
     }
     let mut out = Vec::new();
@@ -108,6 +109,7 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
 /// The plaintext of a stored value, or an [`unreadable`] marker.
 pub(crate) fn opened(key: &str, value: Bytes, form: &ValueCodec) -> Bytes {
     let opened = match &form.translate {
+        _ if value.starts_with(PROVIDER_PREFIX) => Ok(value),
         _ if form.cipher.covers(key) => {
             form.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
                 // The id is not shown: if the value is plain text, it is the first bytes of a secret.

@@ -1,0 +1,52 @@
+//! Puts the providers of an EncryptionConfiguration between the API server and its store.
+
+use std::sync::{Arc, LazyLock};
+
+use anyhow::{Result, bail};
+use apiserver::Foreign;
+use apiserver::catalog::Catalog;
+use apiserver::storage_keys::{REGISTRY, prefix_of};
+use encryption::{ConfigFile, EncryptedStore, KeyLayout};
+use store::{KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
+
+/// The prefixes that the data directory's own key encrypts.
+pub fn encrypted_prefixes() -> Vec<String> {
+    vec!["/registry/secrets/".to_owned(), KEYS_PREFIX.to_owned()]
+}
+
+/// Wraps a store. `etcd_prefix` stands for `/registry/` in etcd, and `has_own_key` says whether there is a data directory.
+pub async fn wrap(
+    store: Arc<dyn Store>,
+    file: Option<ConfigFile>,
+    etcd_prefix: String,
+    has_own_key: bool,
+) -> Arc<dyn Store> {
+    let stored = file.iter().flat_map(|_| Catalog::built_in().stored().into_keys());
+    let foreign = LazyLock::new(|| Foreign::new(Catalog::built_in()));
+    let layout = KeyLayout {
+        resources: stored
+            .map(|name| {
+                (prefix_of(&name.group, &name.plural), (name.group.to_string(), name.plural.to_string()))
+            })
+            .collect(),
+        etcd_prefix,
+        self_encrypted: if has_own_key { encrypted_prefixes() } else { Vec::new() },
+        translate: Arc::new(move |key, value| foreign.read(key, value)),
+    };
+    Arc::new(EncryptedStore::open(store, layout, file).await)
+}
+
+/// Refuses an embedded store with objects that only an EncryptionConfiguration can decrypt.
+pub async fn require_none(store: &dyn Store) -> Result<()> {
+    let items = store.list(REGISTRY, ListOptions::default()).await?.items;
+    let mut encrypted = items.iter().filter(|item| item.value.starts_with(PROVIDER_PREFIX));
+    if let Some(first) = encrypted.next() {
+        bail!(
+            "{} objects in the store, such as {:?}, are encrypted by an EncryptionConfiguration; pass \
+             --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)",
+            encrypted.count() + 1,
+            first.key
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! Accepts the server token. Its key is derived from the CA, so it is derived again at each stage of a CA rotation.
+
+use std::sync::{Arc, PoisonError};
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::entropy::Entropy;
+use join::server_token::ServerToken;
+use pki::rotation::certificates;
+use pki::{Pki, certificate_pem};
+
+use crate::files;
+use crate::service::{JoinService, Trust};
+
+/// Tells the join endpoint the server's token and CAs.
+#[derive(Clone)]
+pub struct TokenAcceptor {
+    pub(crate) service: Arc<JoinService>,
+    /// `--token`.
+    pub(crate) token: Option<ServerToken>,
+    /// Generates a token if there is none; only a server with an etcd member needs one.
+    pub(crate) entropy: Option<Entropy>,
+}
+
+impl TokenAcceptor {
+    /// Accepts the token with the CAs of `pki` from now on, and writes it to `server/token`.
+    pub fn accept(&self, pki: &Pki) -> Result<()> {
+        let (bundle, mut keys) = (pki.ca_certificate().to_owned(), Vec::new());
+        if let Some((token, source)) = self.token()? {
+            // The token in a unit file keeps the hash of the CA that it was created with.
+            if token.pin.as_ref().is_some_and(|pin| pin.choose(&pki.ca_lineage()).is_err()) {
+                bail!("{source} belongs to another cluster than {}", self.service.files.data_dir.display());
+            }
+            pki::write_if_changed(
+                &self.service.files.token(),
+                &format!("{}\n", token.full(pki.signing_ca())),
+            )?;
+            // A client uses the CA that its token pins, or else the whole bundle.
+            let single = certificates(&bundle).into_iter().map(|der| certificate_pem(&der));
+            keys.extend(single.filter(|single| *single != bundle).map(|single| token.key(&single)));
+            keys.push(token.key(&bundle));
+        }
+        *self.service.trust.write().unwrap_or_else(PoisonError::into_inner) =
+            Arc::new(Trust { bundle, keys });
+        Ok(())
+    }
+
+    /// The token, and where it is from.
+    fn token(&self) -> Result<Option<(ServerToken, String)>> {
+        let path = self.service.files.token();
+        Ok(match (&self.token, files::read(&path)?) {
+            (Some(token), _) => Some((token.clone(), "--token".to_owned())),
+            (None, Some(text)) => {
+                let source = path.display().to_string();
+                let token = ServerToken::parse(&text, None).with_context(|| source.clone())?;
+                Some((token.with_context(|| format!("{source} is not a server token"))?, source))
+            }
+            (None, None) => {
+                self.entropy.as_ref().map(|entropy| (ServerToken::generate(entropy), String::new()))
+            }
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! `skiff certificate check`: the certificates in a data directory, and when they expire.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use api_machinery::clock::rfc3339;
+use api_machinery::terminal::escape;
+use jiff::Timestamp;
+use pki::rotation::{CertificateInfo, certificates};
+use serde::Serialize;
+
+const DIRECTORIES: [&str; 4] = ["server/tls", "server/tls/etcd", "agent", "agent/pki"];
+/// Every certificate is renewed before this part of its lifetime remains.
+const WARNING_FRACTION: i32 = 12;
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Row {
+    file: String,
+    subject: String,
+    issuer: String,
+    expires: String,
+    days_left: i64,
+    status: &'static str,
+}
+
+impl Row {
+    pub fn is_usable(&self) -> bool {
+        ["OK", "EXPIRES SOON"].contains(&self.status)
+    }
+
+    fn new(file: &str, der: &[u8], now: Timestamp) -> Row {
+        let file = file.to_owned();
+        let Some(info) = CertificateInfo::of(der) else {
+            return Row { file, status: "DAMAGED", ..Row::default() };
+        };
+        let left = info.not_after.duration_since(now);
+        let status = match left {
+            _ if now < info.not_before => "NOT YET VALID",
+            left if left.is_negative() => "EXPIRED",
+            left if left < info.not_after.duration_since(info.not_before) / WARNING_FRACTION => {
+                "EXPIRES SOON"
+            }
+            _ => "OK",
+        };
+        let (expires, days_left) = (rfc3339(info.not_after), left.as_hours() / 24);
+        Row { file, subject: info.subject, issuer: info.issuer, expires, days_left, status }
+    }
+}
+
+/// A row for each leaf certificate, and for each CA of a bundle.
+pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for directory in DIRECTORIES {
+        let path = data_dir.join(directory);
+        let entries = match std::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let mut names: Vec<String> =
+            entries.iter().map(|entry| entry.file_name().to_string_lossy().into()).collect();
+        names.retain(|name| name.ends_with(".pem") || name.ends_with(".crt"));
+        names.sort();
+        for name in names {
+            let (path, file) = (path.join(&name), format!("{directory}/{name}"));
+            let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let mut found = certificates(&String::from_utf8_lossy(&bytes));
+            if !name.ends_with("ca.pem") && !name.ends_with("ca.crt") {
+                found.truncate(1);
+            }
+            rows.extend(found.iter().map(|der| Row::new(&file, der, now)));
+            rows.extend(found.is_empty().then(|| Row::new(&file, &[], now)));
+        }
+    }
+    Ok(rows)
+}
+
+pub fn table(rows: &[Row]) -> String {
+    let mut lines = vec![["FILE", "SUBJECT", "ISSUER", "EXPIRES", "DAYS LEFT", "STATUS"].map(str::to_owned)];
+    for Row { file, subject, issuer, expires, days_left, status } in rows {
+        let cells: [&str; 6] = [file, subject, issuer, expires, &days_left.to_string(), status];
+        lines.push(cells.map(escape));
+    }
+    let mut text = String::new();
+    for line in &lines {
+        for (column, cell) in line[..5].iter().enumerate() {
+            let width = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+            text.push_str(&format!("{cell:width$}   "));
+        }
+        text.extend([line[5].as_str(), "\n"]);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::clock::Clock;
+    use api_machinery::entropy::Entropy;
+    use jiff::SignedDuration;
+
+    use super::*;
+
+    #[test]
+    fn expiry_and_damage_are_reported() {
+        let (directory, clock) = (tempfile::tempdir().expect("a directory"), Clock::system());
+        pki::Pki::load_or_create(directory.path(), &pki::Names::default(), &clock, &Entropy::seeded(1))
+            .expect("created");
+        std::fs::write(directory.path().join("server/tls/admin.pem"), b"\xff").expect("written");
+        let status = |file: &str, days: i64| {
+            let rows =
+                rows(directory.path(), clock.now() + SignedDuration::from_hours(24 * days)).expect("read");
+            rows.iter().find(|row| row.file == format!("server/tls/{file}.pem")).expect(file).status
+        };
+        let expected = ["NOT YET VALID", "OK", "EXPIRES SOON", "EXPIRED"];
+        assert_eq!([-1, 0, 350, 366].map(|days| status("server", days)), expected);
+        assert_eq!([status("ca", 366), status("admin", 0)], ["OK", "DAMAGED"]);
+    }
+}

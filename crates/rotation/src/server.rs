@@ -1,0 +1,206 @@
+//! The server's task: renews certificates, serves the commands' requests, and follows the other servers.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use apiserver::ApiServer;
+use component::Context;
+use data_dir::layout::ENCRYPTION_KEYS;
+use pki::Pki;
+use store::{Store, StoreError};
+use tokio::time::Instant;
+
+use crate::certificates::ServerCertificates;
+use crate::peers::{Peers, ServerIdentity};
+use crate::request::{self, Action, Blocker, Response};
+use crate::safety::Cluster;
+use crate::steps::{self, KeyFiles, Kind, Step};
+
+/// How often the server looks for a request, and for a step that another server has taken.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for [`ACTIVE_PERIOD`] after either was found, since the next step usually follows.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
+const ACTIVE_PERIOD: Duration = Duration::from_secs(20);
+
+/// Called with the server's certificates whenever they were loaded again.
+pub type ReloadHook = Box<dyn Fn(&Pki) -> Result<()> + Send + Sync>;
+
+/// What the task needs besides the certificates.
+struct Dependencies {
+    context: Context,
+    store: Arc<dyn Store>,
+    server: Arc<ApiServer>,
+    on_reload: ReloadHook,
+}
+
+struct Rotator {
+    certificates: ServerCertificates,
+    dependencies: Dependencies,
+    data_dir: PathBuf,
+    own: ServerIdentity,
+    /// The key files that are in effect.
+    applied: KeyFiles,
+    peers: Option<Peers>,
+    active_until: Instant,
+}
+
+/// Runs until shutdown. What fails is logged and repeated. The client of `context` has all permissions, and `store` is the
+/// datastore below any EncryptionConfiguration.
+pub async fn run(
+    certificates: ServerCertificates,
+    context: Context,
+    store: Arc<dyn Store>,
+    server: Arc<ApiServer>,
+    on_reload: ReloadHook,
+) -> Result<()> {
+    let dependencies = Dependencies { context, store, server: server.clone(), on_reload };
+    let (settings, config) = (&certificates.settings, server.config());
+    let own = ServerIdentity {
+        name: settings.names.node_name.clone(),
+        address: (config.advertise_address, config.port).into(),
+        has_node: settings.agent_url.is_some(),
+    };
+    let (data_dir, shutdown) = (settings.data_dir.clone(), dependencies.context.shutdown.clone());
+    let rotator = Rotator {
+        applied: steps::read(&data_dir)?,
+        peers: config.shared_store.then(|| Peers::new(dependencies.store.clone(), own.clone())),
+        active_until: Instant::now(),
+        certificates,
+        dependencies,
+        data_dir,
+        own,
+    };
+    shutdown.run_until_cancelled(Box::pin(rotator.run())).await;
+    Ok(())
+}
+
+impl Rotator {
+    async fn run(mut self) {
+        let mut last_error = None;
+        loop {
+            self.certificates.renew_if_due();
+            let outcome = self.follow_peers().await.and(self.serve_request().await);
+            let error = outcome.err().filter(|error| {
+                // The API server reports an etcd that is down.
+                !matches!(
+                    error.downcast_ref(),
+                    Some(StoreError::Unavailable(_) | StoreError::OutcomeUnknown(_))
+                )
+            });
+            let error = error.map(|error| format!("{error:#}"));
+            if error.is_some() && error != last_error {
+                tracing::error!(error, "failed to follow the rotation of keys; retrying");
+            }
+            last_error = error;
+            let interval = if Instant::now() < self.active_until { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
+            tokio::time::sleep(interval.min(self.certificates.check_interval())).await;
+        }
+    }
+
+    async fn follow_peers(&mut self) -> Result<()> {
+        let Some(peers) = &mut self.peers else { return Ok(()) };
+        let newer = peers.exchange(&self.applied).await?;
+        if !newer.is_empty() {
+            self.install(&newer).await?;
+            self.active_until = Instant::now() + ACTIVE_PERIOD;
+            tracing::info!(files = ?newer, "applied another server's step of a rotation");
+        }
+        self.report().await
+    }
+
+    async fn report(&mut self) -> Result<()> {
+        match &mut self.peers {
+            Some(peers) => peers.report(&self.applied).await,
+            None => Ok(()),
+        }
+    }
+
+    /// A key is durable before it is used.
+    async fn install(&mut self, files: &KeyFiles) -> Result<()> {
+        steps::write(&self.data_dir, files)?;
+        self.reload().await
+    }
+
+    /// Puts the files on disk into effect.
+    async fn reload(&mut self) -> Result<()> {
+        // Fails if a key is missing, which loading would create anew.
+        let files = steps::read(&self.data_dir)?;
+        self.dependencies.store.set_keys(&steps::encryption_keys(&files[ENCRYPTION_KEYS])?).await?;
+        self.certificates.reload()?;
+        (self.dependencies.on_reload)(&self.certificates.pki)?;
+        self.applied = files;
+        Ok(())
+    }
+
+    async fn serve_request(&mut self) -> Result<()> {
+        let Some(request) = request::take(&self.data_dir, &self.dependencies.context.clock)? else {
+            return Ok(());
+        };
+        let outcome = match request.action {
+            Action::Status(kind) => {
+                self.blockers(kind, Step::after(kind.main_file(&self.applied).stage)).await
+            }
+            Action::Reload => self.reload().await.map(|()| Vec::new()),
+            Action::Advance { kind, step, force } => self.advance(kind, step, force).await,
+        };
+        self.active_until = Instant::now() + ACTIVE_PERIOD;
+        let response = Response {
+            id: request.id,
+            error: outcome.as_ref().err().map(|error| format!("{error:#}")),
+            blockers: outcome.unwrap_or_default(),
+            has_providers: self.dependencies.server.config().encryption.is_some(),
+        };
+        request::respond(&self.data_dir, &response)
+    }
+
+    async fn blockers(&self, kind: Kind, step: Step) -> Result<Vec<Blocker>> {
+        let servers = match &self.peers {
+            Some(peers) => peers.all().await?,
+            None => Vec::new(),
+        };
+        let Context { client, clock, .. } = &self.dependencies.context;
+        let (certificates, files, own) = (&self.certificates, &self.applied, &self.own);
+        Cluster { client, certificates, files, own, servers, now: clock.now() }.blockers(kind, step).await
+    }
+
+    /// Takes a step if it is safe or forced, and returns the objections.
+    async fn advance(&mut self, kind: Kind, step: Step, force: bool) -> Result<Vec<Blocker>> {
+        // An earlier attempt may have written its files and then failed.
+        if steps::read(&self.data_dir)? != self.applied {
+            self.reload().await?;
+        }
+        self.follow_peers().await?;
+        if !step.is_pending(kind, &self.applied)? {
+            return Ok(Vec::new());
+        }
+        let blockers = match self.blockers(kind, step).await {
+            Err(error) if force => vec![Blocker { message: format!("{error:#}"), is_transient: false }],
+            found => found?,
+        };
+        if !blockers.is_empty() && !force {
+            return Ok(blockers);
+        }
+        if let Some(peers) = self.peers.as_ref().filter(|_| !blockers.is_empty()) {
+            peers.forget_lagging(kind, &self.applied).await?;
+        }
+        if (kind, step) == (Kind::Encryption, Step::Finish) {
+            let rewritten = self.dependencies.store.reencrypt().await;
+            rewritten.context("cannot encrypt the stored data again, so the old key is kept")?;
+            // That has given the published files new revisions.
+            self.follow_peers().await?;
+            if !step.is_pending(kind, &self.applied)? {
+                return Ok(Vec::new());
+            }
+        }
+        let Context { clock, entropy, .. } = &self.dependencies.context;
+        let changed = steps::advance(kind, step, &self.applied, clock.now(), entropy)?;
+        if let Some(peers) = &mut self.peers {
+            peers.publish(&changed).await?;
+        }
+        self.install(&changed).await?;
+        tracing::info!(key = kind.noun(), step = step.name(), force, "completed a step of a rotation");
+        self.report().await.map(|()| blockers)
+    }
+}

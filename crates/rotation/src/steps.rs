@@ -1,0 +1,246 @@
+//! The steps of a rotation, as changes to the contents of key files.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::entropy::Entropy;
+use clap::ValueEnum;
+use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY};
+use jiff::Timestamp;
+use pki::rotation::{certificates, new_authority, new_signing_key, switch_authority};
+use pki::{KeyFile, Stage};
+use serde::{Deserialize, Serialize};
+use store::EncryptionKey;
+
+const FRONT_PROXY_CA: &str = "server/tls/front-proxy-ca.pem";
+
+/// Key files, by their paths below the data directory.
+pub type KeyFiles = BTreeMap<&'static str, KeyFile>;
+
+/// What is rotated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Kind {
+    Authority,
+    ServiceAccount,
+    Encryption,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 3] = [Kind::Authority, Kind::ServiceAccount, Kind::Encryption];
+
+    /// Its files. The last one is written last, and so tells the stage.
+    pub fn files(self) -> &'static [&'static str] {
+        match self {
+            Kind::Authority => &[FRONT_PROXY_CA, CA],
+            Kind::ServiceAccount => &[SERVICE_ACCOUNT_KEY],
+            Kind::Encryption => &[ENCRYPTION_KEYS],
+        }
+    }
+
+    pub fn main_file(self, files: &KeyFiles) -> &KeyFile {
+        &files[self.files()[self.files().len() - 1]]
+    }
+
+    pub fn noun(self) -> &'static str {
+        match self {
+            Kind::Authority => "CA",
+            Kind::ServiceAccount => "service account key",
+            Kind::Encryption => "encryption key",
+        }
+    }
+
+    pub fn command(self) -> &'static str {
+        match self {
+            Kind::Authority => "skiff certificate rotate-ca",
+            Kind::ServiceAccount => "skiff certificate rotate-service-account-key",
+            Kind::Encryption => "skiff secrets-encrypt rotate-keys",
+        }
+    }
+}
+
+/// A step of a rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+pub enum Step {
+    /// Create the new key and trust it, without using it
+    Prepare,
+    /// Use the new key, and still trust the old one
+    Switch,
+    /// Drop the old key
+    Finish,
+}
+
+impl Step {
+    /// The stages before and after it.
+    pub fn stages(self) -> (Stage, Stage) {
+        match self {
+            Step::Prepare => (Stage::Stable, Stage::Prepared),
+            Step::Switch => (Stage::Prepared, Stage::Switched),
+            Step::Finish => (Stage::Switched, Stage::Stable),
+        }
+    }
+
+    /// The step that follows a stage.
+    pub fn after(stage: Stage) -> Step {
+        match stage {
+            Stage::Stable => Step::Prepare,
+            Stage::Prepared => Step::Switch,
+            Stage::Switched => Step::Finish,
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Step::Prepare => "prepare",
+            Step::Switch => "switch",
+            Step::Finish => "finish",
+        }
+    }
+
+    /// Whether the step has yet to be taken. Fails if it is out of order.
+    pub fn is_pending(self, kind: Kind, files: &KeyFiles) -> Result<bool> {
+        let (stage, (before, after)) = (kind.main_file(files).stage, self.stages());
+        if stage != before && stage != after {
+            bail!("run `{} --stage {}` first", kind.command(), Step::after(stage).name());
+        }
+        Ok(stage == before)
+    }
+}
+
+/// The paths of all key files, in the order in which they are written.
+pub fn all_files() -> impl Iterator<Item = &'static str> {
+    Kind::ALL.into_iter().flat_map(Kind::files).copied()
+}
+
+/// Reads all key files, which must exist.
+pub fn read(data_dir: &Path) -> Result<KeyFiles> {
+    let read = |name: &'static str| {
+        let path = data_dir.join(name);
+        let missing =
+            || format!("{} does not exist; run this on a server, with its --data-dir", path.display());
+        Ok((name, KeyFile::read(&path)?.with_context(missing)?))
+    };
+    all_files().map(read).collect()
+}
+
+/// Writes each of the files atomically.
+pub fn write(data_dir: &Path, files: &KeyFiles) -> Result<()> {
+    // The embedded store that a move to etcd left behind is not encrypted again, so its keys are kept.
+    let copy = data_dir.join(ENCRYPTION_KEYS).with_added_extension("embedded");
+    if files.contains_key(ENCRYPTION_KEYS)
+        && data_dir::checks::recorded_store(data_dir)? == Some(data_dir::checks::StoreKind::Etcd)
+        && data_dir::checks::has_embedded_store(data_dir)?
+        && !copy.exists()
+    {
+        pki::write_private(&copy, read(data_dir)?[ENCRYPTION_KEYS].to_text().as_bytes())?;
+    }
+    for (name, file) in all_files().filter_map(|name| Some((name, files.get(name)?))) {
+        pki::write_if_changed(&data_dir.join(name), &file.to_text())?;
+    }
+    Ok(())
+}
+
+/// The keys of the encryption key file, the one that encrypts first.
+pub fn encryption_keys(file: &KeyFile) -> Result<Vec<EncryptionKey>> {
+    Ok(EncryptionKey::parse_all(Path::new(ENCRYPTION_KEYS), &file.to_text())?)
+}
+
+/// The files that a step changes. One that an interrupted attempt has changed already is left out.
+pub fn advance(
+    kind: Kind,
+    step: Step,
+    files: &KeyFiles,
+    now: Timestamp,
+    entropy: &Entropy,
+) -> Result<KeyFiles> {
+    let ((before, after), mut changed) = (step.stages(), KeyFiles::new());
+    for name in kind.files().iter().filter(|name| files[*name].stage == before) {
+        let mut file = files[name].clone();
+        match step {
+            Step::Prepare => file.other = new_key(name, &file, now, entropy)?,
+            Step::Switch if kind == Kind::Authority => {
+                switch_authority(&mut file, Path::new(name), now, entropy)?
+            }
+            Step::Switch => std::mem::swap(&mut file.current, &mut file.other),
+            Step::Finish => {
+                let old = certificates(&std::mem::take(&mut file.other));
+                file.retired.splice(..0, old.iter().map(|certificate| certificate.to_vec()));
+            }
+        }
+        (file.stage, file.generation, file.since) = (after, file.generation + 1, now.as_second());
+        changed.insert(name, file);
+    }
+    Ok(changed)
+}
+
+fn new_key(name: &str, file: &KeyFile, now: Timestamp, entropy: &Entropy) -> Result<String> {
+    Ok(match name {
+        CA => new_authority("skiff-ca", now, entropy)?,
+        FRONT_PROXY_CA => new_authority("skiff-front-proxy-ca", now, entropy)?,
+        SERVICE_ACCOUNT_KEY => new_signing_key()?,
+        _ => {
+            let (known, random) = (encryption_keys(file)?, store::system_random());
+            let (mut id, mut secret) = ([0; 4], [0; 32]);
+            random(&mut secret)?;
+            random(&mut id)?;
+            while known.iter().any(|key| key.id.to_le_bytes() == id) {
+                random(&mut id)?;
+            }
+            EncryptionKey { id: u32::from_le_bytes(id), secret }.to_line()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::clock::Clock;
+    use pki::{Names, Pki};
+
+    use super::*;
+
+    #[test]
+    fn every_stage_loads_and_an_interrupted_step_is_completed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, clock, entropy) = (directory.path(), Clock::system(), Entropy::seeded(1));
+        let load = || Pki::load_or_create(path, &Names::default(), &clock, &entropy).expect("loaded");
+        let first = load();
+        pki::write_private(&path.join(ENCRYPTION_KEYS), format!("7 {}\n", "ab".repeat(32)).as_bytes())
+            .expect("written");
+        let mut states = Vec::new();
+        for step in [Step::Prepare, Step::Switch, Step::Finish] {
+            let advanced = |kind| advance(kind, step, &read(path).expect("read"), clock.now(), &entropy);
+            let mut half = advanced(Kind::Authority).expect("advanced");
+            half.remove(CA);
+            write(path, &half).expect("written");
+            for kind in Kind::ALL {
+                assert!(step.is_pending(kind, &read(path).expect("read")).expect("in order"));
+                write(path, &advanced(kind).expect("advanced")).expect("written");
+                assert!(!step.is_pending(kind, &read(path).expect("read")).expect("repeatable"));
+            }
+            let (pki, files) = (load(), read(path).expect("read"));
+            assert!(files.values().all(|file| file.stage == step.stages().1), "{files:?}");
+            assert!(
+                pki.original_ca() == first.ca_certificate()
+                    && pki.ca_lineage().contains(first.ca_certificate())
+            );
+            let keys = encryption_keys(&files[ENCRYPTION_KEYS]).expect("keys");
+            let uses_old = [
+                pki.signing_ca() == first.signing_ca(),
+                pki.server().certificate() == first.server().certificate(),
+                pki.front_proxy_client().certificate() == first.front_proxy_client().certificate(),
+                pki.service_account_key() == first.service_account_key(),
+                keys[0].id == 7,
+            ];
+            let has_two =
+                [pki.authorities().len() == 2, pki.other_service_account_key().is_some(), keys.len() == 2];
+            states.push((uses_old, has_two, pki.chain(pki.server()).len()));
+        }
+        assert_eq!(
+            states,
+            [([true; 5], [true; 3], 1), ([false; 5], [true; 3], 2), ([false; 5], [false; 3], 2)]
+        );
+        let error =
+            Step::Switch.is_pending(Kind::Authority, &read(path).expect("read")).expect_err("out of order");
+        assert!(error.to_string().contains("--stage prepare"), "{error}");
+    }
+}

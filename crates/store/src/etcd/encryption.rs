@@ -1,0 +1,91 @@
+//! Rotates the encryption key of the values in etcd.
+
+use super::cluster::CALL_TIMEOUT;
+use super::failure::Failure;
+use super::messages::{self, KeyValue, RangeRequest, revision, signed};
+use super::open::{CANARY_KEY, CANARY_TEXT};
+use super::{Inner, txn};
+use crate::api::{Compare, Txn};
+use crate::cipher::EncryptionKey;
+use crate::error::StoreError;
+
+/// The values that are read at a time. Each may have a megabyte.
+const PAGE_KEYS: i64 = 50;
+/// Bounds the passes over all values, and the attempts to compact.
+const MAX_ROUNDS: usize = 5;
+
+impl Inner {
+    async fn read_raw(&self, request: RangeRequest) -> Result<Vec<KeyValue>, StoreError> {
+        match self.range(request).await {
+            Ok(response) => Ok(response.kvs),
+            Err(failure) => Err(self.failed(failure, 0).await),
+        }
+    }
+
+    /// Replaces the keys, and waits for the writes that may have used the old ones.
+    pub(super) async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {
+        self.form.cipher.set_keys(keys)?;
+        drop(self.encrypting.write().await);
+        Ok(())
+    }
+
+    pub(super) async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
+        let cipher = &self.form.cipher;
+        if !cipher.covers(key) || !cipher.has_old_keys() {
+            return Ok(false);
+        }
+        Ok(self.read_raw(txn::get(key)).await?.iter().any(|found| cipher.is_stale(&found.value)))
+    }
+
+    /// Rewrites values until none has an old key, and then discards the history that still has.
+    pub(super) async fn reencrypt(&self) -> Result<(), StoreError> {
+        for _ in 0..MAX_ROUNDS {
+            let mut found = false;
+            for prefix in self.form.cipher.prefixes() {
+                found |= self.rewrite_stale(prefix).await?;
+            }
+            if !found {
+                let mut canary = Vec::new();
+                let sealed = self.form.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut canary);
+                sealed.map_err(|error| StoreError::io("encrypting a value", error))?;
+                self.commit(&Txn::new().put(CANARY_KEY, canary)).await?;
+                return self.discard_history().await;
+            }
+        }
+        Err(StoreError::Encryption("another server still writes with the old encryption key".to_owned()))
+    }
+
+    /// Returns whether any value had an old key.
+    async fn rewrite_stale(&self, prefix: &str) -> Result<bool, StoreError> {
+        let (cipher, range_end) = (&self.form.cipher, messages::prefix_end(prefix.as_bytes()));
+        let (mut request, mut found) =
+            (RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get(prefix) }, false);
+        loop {
+            let page = self.read_raw(request.clone()).await?;
+            let Some(last) = page.last() else { return Ok(found) };
+            request.key = [&last.key[..], &[0]].concat();
+            for stored in page.into_iter().filter(|stored| cipher.is_stale(&stored.value)) {
+                // No key makes a damaged value readable.
+                let Some(key) = txn::text(stored.key) else { continue };
+                let Ok(value) = cipher.open(&key, &stored.value) else { continue };
+                let unchanged = Compare::ModRevision(revision(stored.mod_revision));
+                self.commit(&Txn::new().when(key.clone(), unchanged).put(key, value)).await?;
+                found = true;
+            }
+        }
+    }
+
+    async fn discard_history(&self) -> Result<(), StoreError> {
+        let newest = self.newest.get(self, CALL_TIMEOUT).await?;
+        for _ in 0..MAX_ROUNDS {
+            // Does nothing if it was another server's turn.
+            self.compact(newest).await?;
+            match self.range(RangeRequest { revision: signed(newest - 1), ..txn::get(CANARY_KEY) }).await {
+                Err(Failure::Compacted) => return Ok(()),
+                Err(failure) => return Err(self.failed(failure, newest).await),
+                Ok(_) => {}
+            }
+        }
+        Err(StoreError::Encryption("etcd did not compact its history".to_owned()))
+    }
+}

@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use api_machinery::status::ApiError;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::call::AdmissionAttributes;
+use crate::metrics::AdmissionStep;
 use crate::types::Gate;
 use crate::webhooks::{self, DynamicAdmission, Mutation};
 
@@ -21,6 +23,18 @@ impl AdmissionChain {
     /// Mutating admission. Returns whether a webhook or policy changed the object; server-owned fields must then be
     /// reset.
     pub async fn mutate(
+        &self,
+        admission: &AdmissionAttributes<'_>,
+        object: Option<&mut Value>,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, ApiError> {
+        let started = Instant::now();
+        let result = self.run_mutating(admission, object, warnings).await;
+        AdmissionStep { operation: admission.operation, is_mutating: true }.record(result.is_err(), started);
+        result
+    }
+
+    async fn run_mutating(
         &self,
         admission: &AdmissionAttributes<'_>,
         mut object: Option<&mut Value>,
@@ -47,7 +61,13 @@ impl AdmissionChain {
         mut object: Option<&mut Value>,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        warnings.extend(self.plugins.check(&admission.request(object.as_deref_mut())).await?);
-        webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
+        let started = Instant::now();
+        let validating = async {
+            warnings.extend(self.plugins.check(&admission.request(object.as_deref_mut())).await?);
+            webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
+        };
+        let result = validating.await;
+        AdmissionStep { operation: admission.operation, is_mutating: false }.record(result.is_err(), started);
+        result
     }
 }

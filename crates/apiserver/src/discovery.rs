@@ -117,6 +117,7 @@ fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
         ["/.well-known/openid-configuration", "/api", "/apis", "/healthz", "/livez", "/metrics"]
             .map(str::to_owned)
             .into();
+    paths.push("/metrics/slis".to_owned());
     paths.extend(["/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"].map(str::to_owned));
     paths.extend(core.iter().flat_map(GroupDiscovery::versions).map(|version| format!("/api/{version}")));
     for described in named {

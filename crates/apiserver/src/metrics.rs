@@ -1,41 +1,123 @@
-//! The metrics at `/metrics`. Label values come from fixed sets, so clients cannot raise their cardinality.
+//! Metrics that several stages share: those of admission, and the time that a request spends in webhooks.
 
-use http::{Method, StatusCode};
-use prometheus_client::encoding::{EncodeLabelSet, prometheus_text};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::registry::Registry;
+use std::cell::Cell;
+use std::time::Duration;
 
-/// The methods that are counted by name; all others are counted as `other`.
-const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+use instrumentation::{API_SERVER, Counter, Histogram};
+use tokio::time::Instant;
 
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct RequestLabels {
-    verb: &'static str,
-    code: u16,
+use crate::types::Operation;
+
+const ADMISSION_BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
+
+static STEP_DURATION: Histogram<3> = Histogram::new(
+    &API_SERVER,
+    "apiserver_admission_step_admission_duration_seconds",
+    "[STABLE] Duration of all mutating or all validating admission of a request.",
+    &["operation", "rejected", "type"],
+    ADMISSION_BUCKETS,
+);
+static PLUGIN_DURATION: Histogram<4> = Histogram::new(
+    &API_SERVER,
+    "apiserver_admission_controller_admission_duration_seconds",
+    "[STABLE] Duration of a built-in admission plugin.",
+    &["name", "operation", "rejected", "type"],
+    ADMISSION_BUCKETS,
+);
+static WEBHOOK_DURATION: Histogram<4> = Histogram::new(
+    &API_SERVER,
+    "apiserver_admission_webhook_admission_duration_seconds",
+    "[STABLE] Duration of calls to an admission webhook.",
+    &["name", "operation", "rejected", "type"],
+    &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0],
+);
+pub static TERMINATIONS: Counter<8> = Counter::new(
+    &API_SERVER,
+    "apiserver_request_terminations_total",
+    "[ALPHA] Requests that were shed, timed out or were abandoned by their client.",
+    &["code", "component", "group", "resource", "scope", "subresource", "verb", "version"],
+);
+pub static UNAVAILABLE_API_SERVICES: Counter<2> = Counter::new(
+    &API_SERVER,
+    "aggregator_unavailable_apiservice_total",
+    "[ALPHA] How often an APIService became unavailable.",
+    &["name", "reason"],
+);
+pub static CERTIFICATE_EXPIRATION: Histogram<0> = Histogram::new(
+    &API_SERVER,
+    "apiserver_client_certificate_expiration_seconds",
+    "[ALPHA] Remaining lifetime of the client certificate of each request.",
+    &[],
+    &[
+        0.0,
+        1800.0,
+        3600.0,
+        7200.0,
+        21_600.0,
+        43_200.0,
+        86_400.0,
+        172_800.0,
+        345_600.0,
+        604_800.0,
+        2_592_000.0,
+        7_776_000.0,
+        15_552_000.0,
+        31_104_000.0,
+    ],
+);
+
+tokio::task_local! {
+    /// How long the write that this task runs has waited for admission webhooks.
+    static WEBHOOK_TIME: Cell<Duration>;
 }
 
-/// Request counters.
-#[derive(Debug, Default)]
-pub struct Metrics {
-    requests: Family<RequestLabels, Counter>,
+/// Creates a series with the value zero for the metrics of rare events, which alerts expect to exist.
+pub fn create_series() {
+    TERMINATIONS.with(["429", "apiserver", "", "", "resource", "", "GET", ""]);
+    UNAVAILABLE_API_SERVICES.with(["", ""]);
+    CERTIFICATE_EXPIRATION.with([]);
 }
 
-impl Metrics {
-    pub fn count(&self, method: &Method, code: StatusCode) {
-        let verb = METHODS.into_iter().find(|known| *known == method.as_str()).unwrap_or("other");
-        self.requests.get_or_create(&RequestLabels { verb, code: code.as_u16() }).inc();
+/// One of the two steps of admission, for one operation.
+#[derive(Clone, Copy)]
+pub struct AdmissionStep {
+    pub operation: Operation,
+    pub is_mutating: bool,
+}
+
+impl AdmissionStep {
+    fn labels(self, rejected: bool) -> [&'static str; 3] {
+        let kind = if self.is_mutating { "admit" } else { "validate" };
+        [self.operation.as_str(), if rejected { "true" } else { "false" }, kind]
     }
 
-    /// Renders all metrics in the Prometheus text format. `revision` is that of the watch cache.
-    pub fn render(&self, revision: u64) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
-        let help = "Counter of apiserver requests by HTTP method and response code";
-        registry.register("apiserver_request", help, self.requests.clone());
-        let help = "The newest revision that the watch cache holds";
-        registry.register("skiff_store_revision", help, ConstGauge::new(revision));
-        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
-        text
+    pub fn record(self, rejected: bool, started: Instant) {
+        STEP_DURATION.with(self.labels(rejected)).observe_duration(started.elapsed());
     }
+
+    pub fn record_plugin(self, name: &str, rejected: bool, elapsed: Duration) {
+        let [operation, rejected, kind] = self.labels(rejected);
+        PLUGIN_DURATION.with([name, operation, rejected, kind]).observe_duration(elapsed);
+    }
+
+    pub fn record_webhook(self, name: &str, rejected: bool, started: Instant) {
+        let [operation, rejected, _] = self.labels(rejected);
+        // Unlike in the other two metrics, upstream's word is "validating".
+        let kind = if self.is_mutating { "admit" } else { "validating" };
+        WEBHOOK_DURATION.with([name, operation, rejected, kind]).observe_duration(started.elapsed());
+    }
+}
+
+/// Runs a write, and also returns the time that it passed to [`add_webhook_time`].
+pub fn with_webhook_time<F: Future>(write: F) -> impl Future<Output = (F::Output, Duration)> {
+    WEBHOOK_TIME.scope(
+        Cell::default(),
+        futures::FutureExt::map(write, |output| (output, WEBHOOK_TIME.with(Cell::get))),
+    )
+}
+
+/// Notes that the current write has waited for webhooks since `started`.
+pub fn add_webhook_time(started: Instant) {
+    // Outside a write, as for CONNECT, no SLI is affected.
+    WEBHOOK_TIME.try_with(|time| time.set(time.get() + started.elapsed())).unwrap_or_default();
 }

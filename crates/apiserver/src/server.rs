@@ -32,7 +32,6 @@ use crate::error::StartError;
 use crate::lifecycle::Lifecycle;
 use crate::loopback::{self, ControllerContext};
 use crate::memory::{ConnectionAccount, MemoryBudgets};
-use crate::metrics::Metrics;
 use crate::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
 use crate::proxy::{KubeletClient, Kubelets, Proxy};
 use crate::registry::Registry;
@@ -287,7 +286,6 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
             git_version: config.git_version.clone(),
             last: Default::default(),
         },
-        metrics: Metrics::default(),
         advertised: SocketAddr::new(config.advertise_address, config.port),
     };
     RequestHandler {

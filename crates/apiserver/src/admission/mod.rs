@@ -24,6 +24,7 @@ pub mod settings;
 mod settings_tests;
 mod storage_object_in_use;
 mod taint_nodes_by_condition;
+mod timer;
 mod token_audience;
 pub mod topology_labels;
 
@@ -37,6 +38,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 
 use self::settings::AdmissionSettings;
+use self::timer::PluginTimer;
 use crate::authz::Authorizer;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -81,48 +83,59 @@ impl Admission {
     /// Mutating admission, and what is decided before anything is validated.
     pub async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let (lookup, settings) = (&*self.lookup, &*self.settings);
+        let mut timer = PluginTimer::new(request, true);
         if settings.runs("NamespaceLifecycle") {
-            namespace_lifecycle::admit(lookup, request).await?;
+            timer.checked("NamespaceLifecycle", namespace_lifecycle::admit(lookup, request).await)?;
         }
         if settings.runs("LimitRanger") {
-            limit_ranger::admit(lookup, request).await?;
+            timer.checked("LimitRanger", limit_ranger::admit(lookup, request).await)?;
         }
         if settings.runs("ServiceAccount") {
-            service_account::admit(lookup, &self.entropy, request).await?;
+            timer.checked("ServiceAccount", service_account::admit(lookup, &self.entropy, request).await)?;
         }
         if settings.runs("NodeRestriction") {
-            node_restriction::admit(lookup, &self.authorizer, request).await?;
+            timer.checked(
+                "NodeRestriction",
+                node_restriction::admit(lookup, &self.authorizer, request).await,
+            )?;
         }
         if settings.runs("TaintNodesByCondition") {
             taint_nodes_by_condition::admit(request);
+            timer.ran("TaintNodesByCondition");
         }
         if settings.runs("AlwaysPullImages") {
             always_pull_images::admit(request);
+            timer.ran("AlwaysPullImages");
         }
         if settings.runs("PodNodeSelector") {
-            pod_node_selector::admit(lookup, &settings.node_selectors, request).await?;
+            timer.checked(
+                "PodNodeSelector",
+                pod_node_selector::admit(lookup, &settings.node_selectors, request).await,
+            )?;
         }
         if settings.runs("Priority") {
-            priority::admit(lookup, request).await?;
+            timer.checked("Priority", priority::admit(lookup, request).await)?;
         }
         if settings.runs("DefaultTolerationSeconds") {
             default_toleration_seconds::admit(settings.toleration_seconds, request);
+            timer.ran("DefaultTolerationSeconds");
         }
         if settings.runs("PodTopologyLabels") {
-            topology_labels::admit(lookup, request).await?;
+            timer.checked("PodTopologyLabels", topology_labels::admit(lookup, request).await)?;
         }
         if settings.runs("DefaultStorageClass") {
-            default_storage_class::admit(lookup, request).await?;
+            timer.checked("DefaultStorageClass", default_storage_class::admit(lookup, request).await)?;
         }
         if settings.runs("StorageObjectInUseProtection") {
             storage_object_in_use::admit(request);
+            timer.ran("StorageObjectInUseProtection");
         }
         if settings.runs("RuntimeClass") {
-            runtime_class::admit(lookup, request).await?;
+            timer.checked("RuntimeClass", runtime_class::admit(lookup, request).await)?;
         }
         certificates::admit(&self.clock, request);
         if settings.runs("DefaultIngressClass") {
-            default_ingress_class::admit(lookup, request).await?;
+            timer.checked("DefaultIngressClass", default_ingress_class::admit(lookup, request).await)?;
         }
         devices::admit(&self.clock, request);
         Ok(Vec::new())
@@ -130,36 +143,44 @@ impl Admission {
 
     pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let (lookup, settings) = (&*self.lookup, &*self.settings);
+        let mut timer = PluginTimer::new(request, false);
         if settings.runs("LimitRanger") {
-            limit_ranger::check(lookup, request).await?;
+            timer.checked("LimitRanger", limit_ranger::check(lookup, request).await)?;
         }
         if settings.runs("ServiceAccount") {
-            service_account::check(lookup, request).await?;
+            timer.checked("ServiceAccount", service_account::check(lookup, request).await)?;
         }
         if settings.runs("AlwaysPullImages") {
-            always_pull_images::check(request)?;
+            timer.checked("AlwaysPullImages", always_pull_images::check(request))?;
         }
         let mut warnings = Vec::new();
         if settings.runs("PodSecurity") {
-            warnings = pod_security::check(lookup, &settings.pod_security, request).await?;
+            warnings = timer
+                .checked("PodSecurity", pod_security::check(lookup, &settings.pod_security, request).await)?;
         }
         if settings.runs("PodNodeSelector") {
-            pod_node_selector::check(lookup, &settings.node_selectors, request).await?;
+            timer.checked(
+                "PodNodeSelector",
+                pod_node_selector::check(lookup, &settings.node_selectors, request).await,
+            )?;
         }
         if settings.runs("EventRateLimit") {
-            event_rate_limit::check(&settings.event_limits, self.clock.now(), request)?;
+            timer.checked(
+                "EventRateLimit",
+                event_rate_limit::check(&settings.event_limits, self.clock.now(), request),
+            )?;
         }
         if settings.runs("DenyServiceExternalIPs") {
-            deny_external_ips::check(request)?;
+            timer.checked("DenyServiceExternalIPs", deny_external_ips::check(request))?;
         }
         if settings.runs("Priority") {
-            priority::check(lookup, request).await?;
+            timer.checked("Priority", priority::check(lookup, request).await)?;
         }
         if settings.runs("PersistentVolumeClaimResize") {
-            claim_resize::check(lookup, request).await?;
+            timer.checked("PersistentVolumeClaimResize", claim_resize::check(lookup, request).await)?;
         }
         if settings.runs("RuntimeClass") {
-            runtime_class::check(lookup, request).await?;
+            timer.checked("RuntimeClass", runtime_class::check(lookup, request).await)?;
         }
         devices::check(lookup, request).await?;
         Ok(warnings)

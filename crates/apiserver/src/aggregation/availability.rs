@@ -60,6 +60,12 @@ impl Availability {
     }
 }
 
+/// Whether an APIService's `Available` condition is true.
+pub fn is_available(registration: &Value) -> bool {
+    let mut conditions = registration["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|condition| condition["type"] == "Available" && condition["status"] == "True")
+}
+
 fn fill(condition: &mut Value, status: &str, verdict: &Availability, now: &str) {
     if condition["status"] != status {
         condition["lastTransitionTime"] = now.into();

@@ -24,6 +24,7 @@ use super::local::{self, GROUP, PLURAL};
 use super::remote::{BackendDiscovery, RemoteApiService};
 use crate::egress::service::SERVICE_NAME;
 use crate::loopback::{self, ControllerContext};
+use crate::metrics::UNAVAILABLE_API_SERVICES;
 use crate::references::text;
 use crate::watch::{Cached, ResourceCache, Selection};
 
@@ -254,10 +255,15 @@ impl AvailabilityProber {
         let now = rfc3339(self.context.clock.now());
         let Some(found) = self.own.get(name).and_then(|found| found.value()) else { return Ok(true) };
         let Some(conditions) = verdict.conditions(&found, &now) else { return Ok(true) };
+        let is_lost = !verdict.available && availability::is_available(&found);
         let mut found = Arc::unwrap_or_clone(found);
         found["status"]["conditions"] = conditions;
         tracing::info!(name, available = verdict.available, verdict.reason, verdict.message, "an APIService");
-        self.send("PUT", &format!("{PATH}/{name}/status"), &found).await
+        let written = self.send("PUT", &format!("{PATH}/{name}/status"), &found).await?;
+        if !verdict.available {
+            UNAVAILABLE_API_SERVICES.with([name, verdict.reason]).add((is_lost && written).into());
+        }
+        Ok(written)
     }
 
     /// Replaces the spec of an APIService.

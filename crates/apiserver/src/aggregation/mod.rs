@@ -13,6 +13,7 @@ pub mod local;
 mod pass;
 mod remote;
 
+pub use availability::is_available;
 pub use client::{BackendClient, ProxyClient};
 pub use controller::run as run_controller;
 pub use documents::foreign;

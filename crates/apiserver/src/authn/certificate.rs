@@ -12,6 +12,7 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{AUTHENTICATED, CREDENTIAL};
+use crate::metrics::CERTIFICATE_EXPIRATION;
 use crate::types::UserInfo;
 
 /// The user and the validity period of a client certificate.
@@ -54,6 +55,7 @@ impl ClientCertificate {
 
     /// The user, whose name may be empty. Fails with 401 outside the validity period.
     pub fn user(&self, now: Timestamp) -> Result<&UserInfo, ApiError> {
+        CERTIFICATE_EXPIRATION.with([]).observe((self.ends.as_second() - now.as_second()) as f64);
         // Validity has a resolution of seconds, and includes the last one.
         let good = self.begins <= now && now.as_second() <= self.ends.as_second();
         let good = good && !self.is_distrusted.load(Ordering::Relaxed);

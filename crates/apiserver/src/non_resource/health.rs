@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
+use instrumentation::Component;
 
 use crate::call::Call;
 use crate::lifecycle::Lifecycle;
@@ -93,7 +94,17 @@ async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
         checks.push(Check { name: "informer-sync", failure: lag });
         checks.push(check("shutdown", !health.lifecycle.shutdown.is_cancelled(), "the server is stopping"));
     }
+    for check in &checks {
+        Component::ApiServer.record_health_check(endpoint, check.name, check.failure.is_none());
+    }
     checks
+}
+
+/// Runs the checks of all endpoints, for their metrics.
+pub async fn run_all(health: &HealthChecks) {
+    for endpoint in ["healthz", "livez", "readyz"] {
+        checks(health, endpoint).await;
+    }
 }
 
 /// Serves a health check. `segments` are those of the path.

@@ -2,6 +2,7 @@
 
 mod etag;
 mod health;
+mod metrics;
 mod openapi;
 
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use api_machinery::negotiate::Offer;
 use api_machinery::status::ApiError;
 use http::header::{CONTENT_TYPE, HeaderValue, VARY};
-use http::{Method, Response, StatusCode};
+use http::{Method, Response};
 use serde_json::{Value, json};
 
 pub use self::health::HealthChecks;
@@ -20,7 +21,6 @@ use crate::call::Call;
 use crate::call::negotiate::{self, Accept};
 use crate::catalog::Catalog;
 use crate::discovery::TaggedDocument;
-use crate::metrics::Metrics;
 use crate::response::encode;
 use crate::types::{Body, Gate};
 use crate::watch::Cache;
@@ -35,7 +35,6 @@ pub struct NonResourceHandler {
     pub gate: Arc<dyn Gate>,
     pub health: HealthChecks,
     pub openapi: OpenApi,
-    pub metrics: Metrics,
     /// The address and port at which clients reach this server.
     pub advertised: SocketAddr,
 }
@@ -58,10 +57,8 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
         ["apis", group, version] => found_or_not(call, resources(&catalog, group, version)),
         ["openapi", rest @ ..] => openapi::serve(&handler.openapi, call, rest).await,
         ["healthz" | "livez" | "readyz", ..] => Ok(health::serve(&handler.health, call, &segments).await),
-        ["metrics"] => {
-            let text = handler.metrics.render(handler.cache.revision());
-            Ok(encode::text(StatusCode::OK, text))
-        }
+        ["metrics"] => Ok(metrics::serve(&handler.cache, &handler.openapi.git_version)),
+        ["metrics", "slis"] => Ok(metrics::serve_slis(&handler.health).await),
         [".well-known", "openid-configuration"] => plain(call, &handler.gate.openid_configuration()),
         ["openid", "v1", "jwks"] => {
             let mut response = plain(call, &handler.gate.jwks())?;

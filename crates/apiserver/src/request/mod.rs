@@ -4,6 +4,7 @@
 //! No kind is named here, and no stage knows the pipeline.
 
 mod flow;
+mod metrics;
 mod observe;
 mod path;
 mod route;
@@ -20,9 +21,11 @@ use http::header::{ACCEPT, CONNECTION, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use tokio::time::Instant;
 
 pub use self::flow::FlowStage;
 use self::flow::{DUMP_PATH, FlowState, NestedRequest};
+use self::metrics::ClientMetrics;
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
@@ -35,6 +38,7 @@ use crate::egress::connect::{self, TunnelAcceptor};
 use crate::join::{self, JOIN_PATH, JoinHandler};
 use crate::lifecycle::Lifecycle;
 use crate::memory::{ConnectionAccount, Tenant};
+use crate::metrics::with_webhook_time;
 use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Answer, Registry};
@@ -83,7 +87,6 @@ impl RequestHandler {
         let (parts, body) = request.into_parts();
         let head = parts.method == http::Method::HEAD;
         let accept = parts.headers.get(ACCEPT).cloned();
-        let method = parts.method.clone();
         let mut state = RequestState {
             observation: Observation::received(&parts),
             flow: FlowState::default(),
@@ -107,7 +110,6 @@ impl RequestHandler {
             // Bytes that the client sent after a failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        self.non_resource.metrics.count(&method, response.status());
         let response = if head { encode::without_body(response) } else { response };
         let mut response = self.flow.finish(state.flow, response);
         if let Some(account) = account {
@@ -136,11 +138,21 @@ impl RequestHandler {
         let user = self.authenticate(&parts).await?;
         state.observation.authenticated(&user, &parsed.info);
         state.tenant = Tenant::of(&user);
+        state.observation.metrics.classify(
+            &self.registry.cache.catalog(),
+            &user,
+            &parsed.info,
+            &query,
+            &parts,
+        );
+        let queued = Instant::now();
         let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
+        state.observation.metrics.exclude(queued.elapsed());
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
         }
         authz::require(&*self.gate, &user, &parsed.info).await?;
+        state.observation.metrics.authorized();
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
         }
@@ -205,19 +217,23 @@ impl RequestHandler {
         // A task of the server does the rest, so a client that disconnects cannot leave it half done.
         let work = async move {
             let mut warnings = Vec::new();
-            Ok(match registry::write(&this.registry, &call, &body, &mut warnings).await {
+            let (written, in_webhooks) =
+                with_webhook_time(registry::write(&this.registry, &call, &body, &mut warnings)).await;
+            let outcome = match written {
                 Ok(answer) => {
                     Ok(response::send(&this.responder, &call, answer.with_warnings(warnings), permit).await?)
                 }
                 Err(error) => Err((error, warnings)),
-            })
+            };
+            Ok((outcome, in_webhooks))
         };
-        self.detach(self.flow.pace_write(&mut state.flow, Box::pin(work))).await?.map_err(
-            |(error, warnings)| {
-                state.warnings.extend(warnings);
-                error
-            },
-        )
+        let (outcome, in_webhooks) =
+            self.detach(self.flow.pace_write(&mut state.flow, Box::pin(work))).await?;
+        state.observation.metrics.exclude(in_webhooks);
+        outcome.map_err(|(error, warnings)| {
+            state.warnings.extend(warnings);
+            error
+        })
     }
 
     /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.
@@ -267,13 +283,18 @@ impl RequestHandler {
 
     /// With `nested`, the client serves a request that already holds seats.
     fn new_client(self: &Arc<Self>, user: UserInfo, nested: bool) -> kube::Client {
-        let handler = self.clone();
+        let (handler, metrics) = (self.clone(), ClientMetrics::of(&user));
         let service = tower::service_fn(move |mut request: Request<kube::client::Body>| {
             if nested {
                 request.extensions_mut().insert(NestedRequest);
             }
             let (handler, user) = (handler.clone(), user.clone());
-            async move { Ok::<_, std::convert::Infallible>(handler.call(user, request).await) }
+            async move {
+                let (method, started) = (request.method().clone(), Instant::now());
+                let response = handler.call(user, request).await;
+                metrics.record(&method, response.status(), started.elapsed());
+                Ok::<_, std::convert::Infallible>(response)
+            }
         });
         kube::Client::new(service, "default")
     }

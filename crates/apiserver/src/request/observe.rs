@@ -13,6 +13,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::time::Instant;
 
+use super::metrics::RequestMetrics;
 use crate::types::{Body, BoxError, RequestInfo, UserInfo};
 
 /// What is known about a request so far. It is dropped when the request ends, which includes a client that disconnects
@@ -25,6 +26,7 @@ pub struct Observation {
     pub status: Option<StatusCode>,
     /// The bytes of the response body that were handed to the transport.
     pub response_bytes: u64,
+    pub metrics: RequestMetrics,
 }
 
 /// Keeps the [`Observation`] of an upgraded connection. The request ends when the last clone is dropped.
@@ -39,6 +41,7 @@ impl Observation {
             target: parts.uri.clone(),
             status: None,
             response_bytes: 0,
+            metrics: RequestMetrics::new(&parts.method),
         }
     }
 
@@ -69,6 +72,7 @@ impl Observation {
 
 impl Drop for Observation {
     fn drop(&mut self) {
+        self.metrics.finish(self.status, self.response_bytes, self.started.elapsed());
         tracing::debug!(
             method = %self.method,
             path = self.target.path(),

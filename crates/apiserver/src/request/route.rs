@@ -93,7 +93,7 @@ fn stored(
     Ok((resource.clone(), custom.cloned()))
 }
 
-fn deprecation(catalog: &Catalog, resource: &Resource) -> Option<String> {
+pub(super) fn deprecation(catalog: &Catalog, resource: &Resource) -> Option<String> {
     if resource.defined.is_none() {
         return resource.deprecation.map(str::to_owned);
     }

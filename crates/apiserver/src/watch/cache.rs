@@ -215,6 +215,11 @@ impl Cache {
         *self.revision.borrow()
     }
 
+    /// How many objects each resource has.
+    pub fn object_counts(&self) -> Vec<(Arc<Resource>, usize)> {
+        self.all().iter().map(|(_, cache)| (cache.resource().clone(), cache.object_count())).collect()
+    }
+
     /// How many objects the store could not read.
     pub fn unreadable_count(&self) -> usize {
         self.all().iter().map(|(_, cache)| cache.unreadable_count()).sum()

@@ -187,6 +187,11 @@ impl ResourceCache {
         self.lock().changed
     }
 
+    /// How many objects there are.
+    pub fn object_count(&self) -> usize {
+        self.lock().objects.len()
+    }
+
     /// How many objects the store could not read.
     pub fn unreadable_count(&self) -> usize {
         self.lock().unreadable.len()

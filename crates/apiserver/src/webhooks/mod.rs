@@ -36,6 +36,8 @@ use self::mutations::Mutations;
 use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
+use crate::metrics::{AdmissionStep, add_webhook_time};
+use crate::types::Operation;
 
 enum CallOutcome {
     /// With a patch, which may be empty.
@@ -129,8 +131,11 @@ impl<'a> Mutation<'a> {
         let Some(form) = matching_resource(self.dynamic, hook, &subject, object.as_deref()).await? else {
             return Ok(false);
         };
+        let started = Instant::now();
         let asked =
             call_webhook(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
+        record_call(self.admission.operation, hook, true, &asked, started);
+        add_webhook_time(started);
         let changed = match asked {
             CallOutcome::Allowed(patch) => {
                 change(self.dynamic, hook, &subject, &form, &patch, object).await?
@@ -211,12 +216,15 @@ async fn validate_by_webhooks(
             matched.push((hook, form));
         }
     }
+    let started = Instant::now();
     let asking = matched.iter().map(|(hook, form)| async move {
         let mut said = Vec::new();
         let asked = call_webhook(dynamic, hook, subject, form, object, false, &mut said).await;
+        record_call(subject.operation(), hook, false, &asked, started);
         (asked, said)
     });
     let answers = join_all(asking).await;
+    add_webhook_time(started);
     for (_, said) in &answers {
         said.iter().for_each(|warning| warn(warnings, warning));
     }
@@ -298,6 +306,21 @@ async fn call_webhook(
         Ok(patch) => CallOutcome::Allowed(patch),
         Err(error) => CallOutcome::Denied(error),
     }
+}
+
+fn record_call(
+    operation: Operation,
+    hook: &Hook,
+    is_mutating: bool,
+    outcome: &CallOutcome,
+    started: Instant,
+) {
+    let rejected = match outcome {
+        CallOutcome::Allowed(_) => false,
+        CallOutcome::Denied(_) => true,
+        CallOutcome::Failed(_) => !hook.ignores_failure,
+    };
+    AdmissionStep { operation, is_mutating }.record_webhook(&hook.name, rejected, started);
 }
 
 /// Applies the failure policy to a failed call.

@@ -1,0 +1,225 @@
+//! The `apiserver_request_*` metrics, and `rest_client_*` for the components in this process.
+//!
+//! Label values come from the catalog and from fixed sets, never from the request's text. A request that is not authorized gets
+//! no resource labels, so that a client without permissions cannot create series.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::resource::{Resource, Text};
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use instrumentation::{API_SERVER, Component, Counter, Gauge, GaugeGuard, Histogram, exponential_buckets};
+
+use crate::call::query::Query;
+use crate::catalog::Catalog;
+use crate::metrics::TERMINATIONS;
+use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
+
+const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+/// The subresources whose verb is CONNECT.
+const CONNECT_SUBRESOURCES: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
+/// The non-resource URLs that are reported, with all paths below them, as the `subresource`.
+const PATHS: [&str; 9] =
+    ["/api", "/apis", "/healthz", "/livez", "/metrics", "/openapi/v2", "/openapi/v3", "/readyz", "/version"];
+const DURATION_BUCKETS: [f64; 23] = [
+    0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
+    20.0, 30.0, 45.0, 60.0,
+];
+
+static REQUESTS: Counter<9> = Counter::new(
+    &API_SERVER,
+    "apiserver_request_total",
+    "[STABLE] Finished requests.",
+    &["code", "dry_run", "component", "group", "resource", "scope", "subresource", "verb", "version"],
+);
+static DURATION: Histogram<8> = Histogram::new(
+    &API_SERVER,
+    "apiserver_request_duration_seconds",
+    "[STABLE] Time from the arrival of a request to the end of its response.",
+    &["dry_run", "component", "group", "resource", "scope", "subresource", "verb", "version"],
+    &DURATION_BUCKETS,
+);
+static SLI_DURATION: Histogram<7> = Histogram::new(
+    &API_SERVER,
+    "apiserver_request_sli_duration_seconds",
+    "[ALPHA] Duration of requests, without admission webhooks and flow control queues.",
+    &["component", "group", "resource", "scope", "subresource", "verb", "version"],
+    DURATION_BUCKETS.split_at(2).1,
+);
+static RESPONSE_SIZES: Histogram<7> = Histogram::new(
+    &API_SERVER,
+    "apiserver_response_sizes",
+    "[STABLE] Bytes in the responses to GET and LIST.",
+    &["component", "group", "resource", "scope", "subresource", "verb", "version"],
+    &exponential_buckets::<7>(1000.0, 10.0),
+);
+static LONG_RUNNING: Gauge<7> = Gauge::new(
+    &API_SERVER,
+    "apiserver_longrunning_requests",
+    "[STABLE] Open watches, logs, streams and proxied requests.",
+    &["component", "group", "resource", "scope", "subresource", "verb", "version"],
+);
+static DEPRECATED: Gauge<5> = Gauge::new(
+    &API_SERVER,
+    "apiserver_requested_deprecated_apis",
+    "[STABLE] 1 for each deprecated API that has been requested.",
+    &["group", "removed_release", "resource", "subresource", "version"],
+);
+
+/// What the metrics need to know about one request.
+#[derive(Default)]
+pub struct RequestMetrics {
+    verb: &'static str,
+    scope: &'static str,
+    is_dry_run: bool,
+    /// `None` unless this server serves the resource itself.
+    resource: Option<Arc<Resource>>,
+    subresource: Text,
+    is_deprecated: bool,
+    is_anonymous: bool,
+    is_authorized: bool,
+    /// Time that does not count towards the SLI.
+    excluded: Duration,
+    _long_running: Option<GaugeGuard>,
+}
+
+impl RequestMetrics {
+    pub fn new(method: &Method) -> Self {
+        Self { verb: method_label(method), ..Self::default() }
+    }
+
+    /// Derives the labels of an authenticated request.
+    pub fn classify(
+        &mut self,
+        catalog: &Catalog,
+        user: &UserInfo,
+        info: &RequestInfo,
+        query: &Query,
+        parts: &Parts,
+    ) {
+        self.is_anonymous = user.name == ANONYMOUS;
+        if !info.is_resource {
+            let covers = |path: &&str| {
+                info.path.strip_prefix(*path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            };
+            self.subresource = PATHS.into_iter().find(covers).unwrap_or_default().into();
+            return;
+        }
+        self.scope = match (info.name.is_empty() && info.verb != "create", info.namespace.is_empty()) {
+            (false, _) => "resource",
+            (true, false) => "namespace",
+            (true, true) => "cluster",
+        };
+        let is_apply = || {
+            let media = parts.headers.get(CONTENT_TYPE);
+            media.is_some_and(|media| media.as_bytes().starts_with(b"application/apply-patch"))
+        };
+        self.verb = match info.verb.as_str() {
+            _ if CONNECT_SUBRESOURCES.contains(&info.subresource.as_str()) => "CONNECT",
+            "watch" => "WATCH",
+            "list" if self.scope != "resource" => "LIST",
+            "get" | "list" => "GET",
+            "patch" if is_apply() => "APPLY",
+            _ => self.verb,
+        };
+        self.is_dry_run = query.get("dryRun") == Some("All");
+        let Some(resource) = catalog.find(&info.api_group, &info.api_version, &info.resource) else { return };
+        self.subresource = match info.subresource.as_str() {
+            "status" => "status".into(),
+            "scale" => "scale".into(),
+            name => {
+                let known = resource.subresources.others.iter().find(|other| other.name == name);
+                known.map(|other| other.name.clone()).unwrap_or_default()
+            }
+        };
+        self.is_deprecated = super::route::deprecation(catalog, resource).is_some();
+        self.resource = Some(resource.clone());
+    }
+
+    /// Leaves time in a flow control queue or in admission webhooks out of the SLI.
+    pub fn exclude(&mut self, duration: Duration) {
+        self.excluded += duration;
+    }
+
+    /// The request has passed flow control and authorization.
+    pub fn authorized(&mut self) {
+        self.is_authorized = true;
+        if self.is_deprecated {
+            let [_, group, resource, _, subresource, _, version] = self.labels();
+            DEPRECATED.with([group, "", resource, subresource, version]).set(1.0);
+        }
+        if matches!(self.verb, "WATCH" | "CONNECT") {
+            self._long_running = Some(LONG_RUNNING.with(self.labels()).track());
+        }
+    }
+
+    /// Records the end of the request. Without a `status` the client left first, which upstream reports as a timeout.
+    pub fn finish(&mut self, status: Option<StatusCode>, response_bytes: u64, elapsed: Duration) {
+        let status = status.unwrap_or(StatusCode::GATEWAY_TIMEOUT);
+        // An eviction's 429 comes from a PodDisruptionBudget.
+        let is_shed = status == StatusCode::TOO_MANY_REQUESTS
+            && !(self.is_authorized && self.subresource == "eviction");
+        if !self.is_authorized && (self.is_anonymous || !is_shed) {
+            (self.resource, self.subresource, self.is_dry_run) = (None, Text::default(), false);
+        }
+        let (code, dry_run) = (status.as_str(), if self.is_dry_run { "All" } else { "" });
+        let labels = self.labels();
+        let [component, group, resource, scope, subresource, verb, version] = labels;
+        REQUESTS.with([code, dry_run, component, group, resource, scope, subresource, verb, version]).inc();
+        if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
+            TERMINATIONS.with([code, component, group, resource, scope, subresource, verb, version]).inc();
+        }
+        if !self.is_authorized {
+            return;
+        }
+        DURATION
+            .with([dry_run, component, group, resource, scope, subresource, verb, version])
+            .observe_duration(elapsed);
+        if !self.is_dry_run {
+            SLI_DURATION.with(labels).observe_duration(elapsed.saturating_sub(self.excluded));
+        }
+        if matches!(verb, "GET" | "LIST") {
+            RESPONSE_SIZES.with(labels).observe(response_bytes as f64);
+        }
+    }
+
+    /// The values of component, group, resource, scope, subresource, verb and version.
+    fn labels(&self) -> [&str; 7] {
+        let component = if self.scope.is_empty() { "" } else { "apiserver" };
+        let (group, plural, version) = self
+            .resource
+            .as_deref()
+            .map_or(("", "", ""), |found| (&*found.group, &*found.plural, &*found.version));
+        [component, group, plural, self.scope, &self.subresource, self.verb, version]
+    }
+}
+
+fn method_label(method: &Method) -> &'static str {
+    METHODS.into_iter().find(|known| *known == method.as_str()).unwrap_or("other")
+}
+
+/// Counts the requests of an in-process client for the component that it belongs to.
+#[derive(Clone, Copy)]
+pub struct ClientMetrics(Option<Component>);
+
+impl ClientMetrics {
+    pub fn of(user: &UserInfo) -> Self {
+        Self(match user.name.as_str() {
+            "system:apiserver" => Some(Component::ApiServer),
+            "system:kube-scheduler" => Some(Component::Scheduler),
+            "system:cloud-controller-manager" => Some(Component::CloudControllerManager),
+            "system:kube-controller-manager" => Some(Component::ControllerManager),
+            name => {
+                name.starts_with("system:serviceaccount:kube-system:").then_some(Component::ControllerManager)
+            }
+        })
+    }
+
+    pub fn record(self, method: &Method, status: StatusCode, elapsed: Duration) {
+        if let Some(component) = self.0 {
+            component.record_request("in-process", method_label(method), Some(status.as_str()), elapsed);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! The file of `--tracing-config-file`.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use api_machinery::decode::{MAX_BYTES, yaml};
+use serde::Deserialize;
+
+/// The rate at which every request is sampled.
+pub(crate) const MILLION: u64 = 1_000_000;
+const VERSIONS: [&str; 3] =
+    ["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
+const DEFAULT_ENDPOINT: &str = "localhost:4317";
+
+/// A valid TracingConfiguration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TracingConfig {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) rate_per_million: u64,
+}
+
+/// The address of the collector.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    Tcp(String),
+    /// An abstract socket's path starts with NUL.
+    Unix(PathBuf),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct TracingConfiguration {
+    api_version: String,
+    kind: String,
+    endpoint: Option<String>,
+    sampling_rate_per_million: i64,
+}
+
+impl TracingConfig {
+    /// Reads a YAML or JSON file.
+    pub fn read(path: &Path) -> Result<TracingConfig, String> {
+        let mut bytes = Vec::new();
+        // The parser rejects a file that exceeds its limit.
+        let read = File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes));
+        read.map_err(|error| error.to_string())?;
+        Self::parse(&yaml::text(&bytes).map_err(|error| error.to_string())?)
+    }
+
+    fn parse(text: &str) -> Result<TracingConfig, String> {
+        let file: TracingConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
+        let (version, kind) = (file.api_version.as_str(), file.kind.as_str());
+        if !VERSIONS.contains(&version) || kind != "TracingConfiguration" {
+            let expected = VERSIONS[0];
+            return Err(format!(
+                "expected apiVersion {expected} and kind TracingConfiguration, found {version:?} and {kind:?}"
+            ));
+        }
+        let invalid = |field: &str, problem: &str| {
+            format!("line {}: {field}: {problem}", yaml::line_of(text, field).unwrap_or(1))
+        };
+        let rate = u64::try_from(file.sampling_rate_per_million).ok().filter(|rate| *rate <= MILLION);
+        let endpoint = endpoint(file.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT));
+        let forms = "must be the collector's gRPC address as HOST:PORT, dns:///HOST:PORT, unix:///PATH or unix-abstract:NAME";
+        Ok(TracingConfig {
+            endpoint: endpoint.ok_or_else(|| invalid("endpoint", forms))?,
+            rate_per_million: rate
+                .ok_or_else(|| invalid("samplingRatePerMillion", "must be between 0 and 1000000"))?,
+        })
+    }
+}
+
+/// Parses a gRPC target name.
+fn endpoint(target: &str) -> Option<Endpoint> {
+    let (scheme, rest) = target.split_once(':')?;
+    let path = rest.strip_prefix("//").unwrap_or(rest);
+    let address = match scheme {
+        "unix" => return (!path.is_empty()).then(|| Endpoint::Unix(path.into())),
+        "unix-abstract" => return (!path.is_empty()).then(|| Endpoint::Unix(format!("\0{path}").into())),
+        "dns" if rest.parse::<u16>().is_err() => rest.trim_start_matches('/'),
+        _ => target,
+    };
+    let (host, port) = address.rsplit_once(':')?;
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => {
+            !host.is_empty()
+                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        }
+    };
+    (is_host && port.parse::<u16>().is_ok_and(|port| port > 0)).then(|| Endpoint::Tcp(address.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(fields: &str) -> Result<TracingConfig, String> {
+        TracingConfig::parse(&format!(
+            "apiVersion: apiserver.config.k8s.io/v1beta1\nkind: TracingConfiguration\n{fields}"
+        ))
+    }
+
+    #[test]
+    fn endpoints_are_grpc_targets() {
+        let tcp = |address: &str| Endpoint::Tcp(address.to_owned());
+        assert_eq!(parse(""), Ok(TracingConfig { endpoint: tcp(DEFAULT_ENDPOINT), rate_per_million: 0 }));
+        for (target, expected) in [
+            ("[::1]:4317", tcp("[::1]:4317")),
+            ("dns:///otel.test:1", tcp("otel.test:1")),
+            ("unix:///run/otel", Endpoint::Unix("/run/otel".into())),
+            ("unix-abstract:otel", Endpoint::Unix("\0otel".into())),
+        ] {
+            assert_eq!(endpoint(target), Some(expected));
+        }
+    }
+
+    #[test]
+    fn errors_name_the_line_and_the_field() {
+        for field in [
+            "endpoint: http://otel.test:4317",
+            "endpoint: otel.test",
+            "endpoint: otel.test:70000",
+            "samplingRatePerMillion: -1",
+            "samplingRatePerMillion: 1000001",
+            "samplingRate: 1",
+        ] {
+            let (error, name) = (parse(field).expect_err(field), field.split(':').next().unwrap_or_default());
+            assert!(error.contains("line 3") && error.contains(name), "{field}: {error}");
+        }
+    }
+}

@@ -74,6 +74,10 @@ pub struct Config {
     pub explain: Option<Arc<dyn Explain>>,
     /// Records changes for `skiff history`.
     pub history: Option<Arc<dyn History>>,
+    /// The audit policy and its backends.
+    pub audit: Option<audit::AuditConfig>,
+    /// The sampling rate and the collector of traces.
+    pub tracing: Option<traces::TracingConfig>,
     /// Lets machines join with the server token.
     pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
@@ -148,6 +152,8 @@ impl Default for Config {
             proxy_client: None,
             explain: None,
             history: None,
+            audit: None,
+            tracing: None,
             join: None,
             authentication: Authentication::default(),
             authentication_updates: None,

@@ -3,8 +3,8 @@
 //!
 //! The modules form layers. Imports point from later layers to earlier ones, and a stage receives only the parts that it uses.
 //!
-//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, `history`, the
-//!    byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
+//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, `history`,
+//!    `telemetry`, the byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
 //! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
 //!    `foreign`, and `loopback`.
 //! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `reviews` and the plugins in
@@ -56,6 +56,7 @@ pub mod serve;
 mod server;
 mod storage;
 pub mod storage_keys;
+mod telemetry;
 pub mod tls;
 pub mod tokens;
 pub mod types;

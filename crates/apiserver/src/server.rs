@@ -38,6 +38,7 @@ use crate::registry::Registry;
 use crate::request::{FlowStage, RequestHandler};
 use crate::response::{LongListLimiter, Responder};
 use crate::storage::StorageBackend;
+use crate::telemetry::Telemetry;
 use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
 use crate::watch::Cache;
 use crate::webhooks::DynamicAdmission;
@@ -70,6 +71,10 @@ impl ApiServer {
         gate: impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate>,
     ) -> Result<Arc<ApiServer>, StartError> {
         let Dependencies { store, catalog, clock, entropy, kubelets } = dependencies;
+        let instance = SocketAddr::new(config.advertise_address, config.port).to_string();
+        let telemetry =
+            Telemetry::start(config.audit.as_ref(), config.tracing.as_ref(), &instance, &clock, &entropy);
+        let telemetry = telemetry.map_err(|error| StartError::Audit(format!("{error:#}")))?;
         let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
         let routes = Arc::new(Routes::new(config.egress, Some(config.service_cidr), cache.clone()));
         let kubelets = KubeletClient {
@@ -82,7 +87,7 @@ impl ApiServer {
         };
         let gate = gate(cache.clone());
         let registry = registry(&config, store, cache, gate, routes, clock, entropy);
-        let handler = Arc::new(handler(&config, Arc::new(registry), Arc::new(kubelets)));
+        let handler = Arc::new(handler(&config, telemetry, Arc::new(registry), Arc::new(kubelets)));
         let server = Arc::new(ApiServer { config, handler });
         server.start_controllers().await?;
         server.handler.lifecycle.set_ready(true);
@@ -168,6 +173,9 @@ impl ApiServer {
         self.end_watches();
         self.tasks().close();
         self.tasks().wait().await;
+        if let Some(telemetry) = &self.handler.telemetry {
+            telemetry.flush().await;
+        }
         if let Some(history) = &self.config.history {
             history.close().await;
         }
@@ -263,7 +271,12 @@ fn registry(
     }
 }
 
-fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient>) -> RequestHandler {
+fn handler(
+    config: &Config,
+    telemetry: Option<Telemetry>,
+    registry: Arc<Registry>,
+    kubelets: Arc<KubeletClient>,
+) -> RequestHandler {
     let Registry { backend, cache, admission, gate, clock, .. } = &*registry;
     let (routes, lifecycle) = (kubelets.routes.clone(), Arc::new(Lifecycle::default()));
     let aggregation = Arc::new(ApiServiceIndex::new(cache));
@@ -312,6 +325,7 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
         aggregation,
         backends,
         non_resource,
+        telemetry,
         registry,
         lifecycle,
     }

@@ -45,6 +45,7 @@ impl StorageBackend {
 
     /// Like [`StorageBackend::commit`], but tells which key conflicted.
     pub async fn attempt(&self, txn: Txn) -> Result<Outcome, ApiError> {
+        let _span = crate::telemetry::span("Store commit");
         let outcome = self.store.commit(txn).await;
         match &outcome {
             Ok(_) => self.writable.store(true, Ordering::Release),

@@ -122,6 +122,7 @@ impl RemoteApiService {
         headers.insert(HOST, host);
         backend.endpoint.tls.get_or_init(|| client.tls(&backend.endpoint, backend.insecure_skip_verify));
         let stream = webhook::connect(&client.routes, &backend.endpoint).await?;
+        let _span = crate::telemetry::client_span(&mut request);
         exchange(stream, request, timeout).await.map_err(|error: ExchangeError| error.to_string())
     }
 

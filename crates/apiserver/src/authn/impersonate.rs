@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{AUTHENTICATED, UNAUTHENTICATED, account_user};
 use crate::authz::{Authorizer, Verdict, forbidden};
+use crate::telemetry;
 use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const EXTRA: &str = "impersonate-extra-";
@@ -109,12 +110,17 @@ pub async fn apply(
     headers: &HeaderMap,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    let Some(asked) = Impersonation::of(headers)? else { return Ok(user) };
+    let Some(asked) = Impersonation::of(headers).transpose() else { return Ok(user) };
+    telemetry::impersonating(&user);
+    let asked = asked?;
     for right in asked.rights() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
             authorizer.explain(&user, &right).await?
         {
             tracing::warn!(user = user.name, impersonated = asked.user, "rejected impersonation");
+            let identity =
+                serde_json::json!({"username": asked.user, "uid": asked.uid, "groups": asked.groups});
+            telemetry::annotate("authentication.skiff.dev/denied-impersonation", &identity.to_string());
             return Err(forbidden(&user, &right, &reason));
         }
     }

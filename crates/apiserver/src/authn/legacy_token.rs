@@ -36,6 +36,11 @@ pub async fn check(
     if !same(&STANDARD.decode(held).unwrap_or_default(), token.as_bytes()) {
         return Ok(Err("Token does not match server's copy".to_owned()));
     }
+    let account = meta::annotation(&secret, "kubernetes.io/service-account.name").unwrap_or_default();
+    crate::telemetry::annotate(
+        "authentication.k8s.io/legacy-token",
+        &format!("system:serviceaccount:{namespace}:{account}"),
+    );
     if !is_noted(&secret, now) {
         authenticator.used.add(namespace, name);
     }

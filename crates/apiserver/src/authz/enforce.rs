@@ -4,6 +4,7 @@ use api_machinery::status::ApiError;
 use instrumentation::{API_SERVER, Counter, Histogram, exponential_buckets};
 use tokio::time::Instant;
 
+use crate::telemetry;
 use crate::types::{Decision, Gate, RequestInfo, UserInfo};
 
 static ATTEMPTS: Counter<1> = Counter::new(
@@ -22,7 +23,9 @@ static DURATION: Histogram<1> = Histogram::new(
 
 pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Result<(), ApiError> {
     let started = Instant::now();
-    let (result, outcome) = match gate.authorize(user, info).await {
+    let decision = gate.authorize(user, info).await;
+    telemetry::authorized(&decision);
+    let (result, outcome) = match decision {
         Ok(Decision::Allow) => ("allowed", Ok(())),
         Ok(Decision::Deny(reason)) => ("no-opinion", Err(forbidden(user, info, &reason))),
         Err(error) => ("error", Err(error)),

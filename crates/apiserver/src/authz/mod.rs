@@ -118,7 +118,10 @@ impl Authorizer {
     /// As upstream, a request that is not allowed while a webhook fails is an internal error.
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError> {
         match self.explain(user, info).await? {
-            Verdict::Allow(_) => Ok(Decision::Allow),
+            Verdict::Allow(reason) => {
+                crate::telemetry::allowed_because(reason);
+                Ok(Decision::Allow)
+            }
             Verdict::NoOpinion(reason) | Verdict::Deny(reason) => Ok(Decision::Deny(reason)),
             Verdict::Failed { error, .. } => Err(ApiError::internal(error)),
         }

@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::call::ResourceCall;
 use crate::memory::{self, Claim, Reservation, Tenant, Uploads, estimate};
+use crate::telemetry;
 use crate::types::RequestBody;
 
 /// The limit on warnings in one response.
@@ -110,6 +111,7 @@ pub fn object(
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
     warnings.extend(validation.judge(findings, kind, version)?);
+    telemetry::request_object(&value, &|object| default(resource, object));
     Ok(call.to_stored(value))
 }
 
@@ -156,14 +158,23 @@ pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError>
 
 /// An object of some other kind than the resource's, such as `DeleteOptions`.
 pub fn untyped(body: &Body) -> Result<Value, ApiError> {
-    if body.media == PROTOBUF {
-        let value = api_protobuf::any(&body.bytes)?;
-        return body.check_size(&value).map(|()| value);
-    }
-    let decoded = decode::decode(format(body)?, &body.bytes, None)?;
-    must_be_object(&decoded.value)?;
-    body.check_size(&decoded.value)?;
-    Ok(decoded.value)
+    let value = match body.media.as_str() {
+        PROTOBUF => api_protobuf::any(&body.bytes)?,
+        _ => decode::decode(format(body)?, &body.bytes, None)?.value,
+    };
+    must_be_object(&value)?;
+    body.check_size(&value)?;
+    telemetry::request_object(&value, &|_| {});
+    Ok(value)
+}
+
+/// Records a patch for the audit log. A malformed one is left out; the response has its error.
+pub fn audit_patch(body: &Body, format: Format) {
+    telemetry::audit(audit::Level::Request, |record| {
+        if let Ok(decoded) = decode::decode(format, &body.bytes, None) {
+            record.set_request_object(decoded.value);
+        }
+    });
 }
 
 /// A merge patch or strategic merge patch, in which `null` means something, and what is wrong with its fields.

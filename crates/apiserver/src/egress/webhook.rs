@@ -55,7 +55,7 @@ pub async fn post(
     let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
     let asking = async {
         let stream = connect(routes, endpoint).await.map_err(transport)?;
-        let request = Request::post(&endpoint.path_and_query)
+        let mut request = Request::post(&endpoint.path_and_query)
             .header(
                 HOST,
                 endpoint.url.trim_start_matches("https://").split(['/', '?']).next().unwrap_or_default(),
@@ -64,6 +64,7 @@ pub async fn post(
             .header(ACCEPT, "application/json, */*")
             .body(full(body))
             .map_err(|error| transport(error.to_string()))?;
+        let _span = crate::telemetry::client_span(&mut request);
         let exchanged = exchange::exchange(stream, request, timeout).await;
         let response = match exchanged {
             Ok(exchanged) => exchanged.response,

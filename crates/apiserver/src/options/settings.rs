@@ -108,6 +108,12 @@ pub struct ApiserverSettings {
     /// GROUP/VERSION=true|false; the served APIs are fixed, so a value that differs from them is refused
     #[arg(long, value_delimiter = ',')]
     pub runtime_config: Vec<String>,
+    /// TracingConfiguration file, with the OTLP collector and the sampling rate for traces of requests
+    #[arg(long)]
+    pub tracing_config_file: Option<PathBuf>,
+    /// The `--audit-*` flags.
+    #[command(flatten)]
+    pub audit: audit::AuditFlags,
     /// Encryption at rest.
     #[command(flatten)]
     pub encryption: encryption::EncryptionFlags,
@@ -150,6 +156,8 @@ impl ApiserverSettings {
             min_watch_seconds: self.min_request_timeout.into(),
             kubelet_address_types: self.kubelet_preferred_address_types.clone(),
             serving: self.serving()?,
+            audit: self.audit.config()?,
+            tracing: self.tracing_config_file.as_deref().map(read_tracing).transpose()?,
             encryption: self.encryption.load().map_err(anyhow::Error::msg)?,
             ..config
         })
@@ -265,6 +273,11 @@ fn check_runtime_config(entry: &str) -> Result<()> {
     Ok(())
 }
 
+fn read_tracing(path: &Path) -> Result<traces::TracingConfig> {
+    traces::TracingConfig::read(path)
+        .map_err(|error| anyhow!("--tracing-config-file: {}: {error}", path.display()))
+}
+
 pub(super) fn read_keys(flag: &str, path: &Path) -> Result<String> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))?;
@@ -301,7 +314,8 @@ mod tests {
             ("strict-transport-security-directives=forever", "is not max-age"),
             ("service-account-max-token-expiration=5m", "between 1h and"),
             ("service-account-jwks-uri=http://a", "https URL"),
-            ("audit-log-path=/a", "--audit-log-path is not supported: audit logging"),
+            ("audit-policy-file=/dev/null", "--audit-policy-file: /dev/null"),
+            ("tracing-config-file=/dev/null", "--tracing-config-file: /dev/null"),
         ] {
             let error = apply(arg).expect_err(arg);
             assert!(error.contains(message), "{arg}: {error}");

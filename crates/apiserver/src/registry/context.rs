@@ -63,6 +63,7 @@ impl QuotaLocks {
 /// The newest state in the store. Fails if it is unreadable.
 pub async fn current(backend: &StorageBackend, call: &ResourceCall) -> Result<Option<Cached>, ApiError> {
     let key = call.key();
+    let _span = crate::telemetry::span("Store get");
     let found = backend.store.get(&call.store_key()).await.map_err(store_error)?;
     let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision));
     found.map(|object| object.require_readable(&call.stored).map(|()| object)).transpose()

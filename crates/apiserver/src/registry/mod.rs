@@ -46,7 +46,10 @@ const MAX_COPIED_BYTES: usize = 64 << 10;
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
-        ("", "list") => list::list(registry, call).await,
+        ("", "list") => {
+            let _span = crate::telemetry::span("Store list");
+            list::list(registry, call).await
+        }
         ("", "watch") => list::watch(registry, call).await,
         ("", _) if call.query.flag("history") => Box::pin(changes::read(registry, call)).await,
         (subresource, _) => {
@@ -59,6 +62,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
 async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Answer, ApiError> {
     let asked = query::resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
     let mut freshness = Freshness::Newest;
+    let _span = crate::telemetry::span("Store get");
     let object = match (asked, registry.cache.resource(&call.stored)) {
         // Any state that is not older than the requested one will do, so the cache can serve it.
         (Some(revision), Some(cache)) => {

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use api_machinery::decode::Format;
 use api_machinery::field::{Errors, Path, go_value};
 use api_machinery::meta;
 use api_machinery::schema::SchemaRef;
@@ -45,6 +46,7 @@ pub async fn patch(
     body: &Body,
     warnings: &mut Vec<String>,
 ) -> Result<Answer, ApiError> {
+    decode::audit_patch(body, if body.media == apply::MEDIA { Format::Yaml } else { Format::Json });
     if body.media == apply::MEDIA {
         return apply::apply(registry, call, body, warnings).await;
     }

@@ -43,6 +43,7 @@ use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Answer, Registry};
 use crate::response::{self, Responder, encode, websocket};
+use crate::telemetry::{self, Telemetry};
 use crate::types::{
     ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, UntrustedCertificate, UserInfo,
 };
@@ -61,6 +62,8 @@ pub struct RequestHandler {
     pub registry: Arc<Registry>,
     pub responder: Responder,
     pub lifecycle: Arc<Lifecycle>,
+    /// `None` if auditing and tracing are off.
+    pub telemetry: Option<Telemetry>,
     pub max_body: usize,
     pub request_timeout: Duration,
 }
@@ -80,7 +83,13 @@ struct RequestState {
 impl RequestHandler {
     /// Serves a request. Every error becomes a `Status`.
     pub fn handle(self: &Arc<Self>, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
-        Box::pin(self.clone().respond(request))
+        let respond = |request: Request<RequestBody>| -> BoxFuture<'static, Response<Body>> {
+            Box::pin(self.clone().respond(request))
+        };
+        match &self.telemetry {
+            Some(telemetry) => telemetry.observe(request, &respond),
+            None => respond(request),
+        }
     }
 
     async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
@@ -102,6 +111,7 @@ impl RequestHandler {
             _ => Ok(response),
         });
         let mut response = served.unwrap_or_else(|error| {
+            telemetry::failed(&error);
             let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
             encode::warn(&mut response, &state.warnings);
             response
@@ -135,7 +145,9 @@ impl RequestHandler {
         };
         let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
         state.observation.parsed(&parsed.info);
-        let user = self.authenticate(&parts).await?;
+        let user = self.authenticate(&parts).await;
+        telemetry::authenticated(&parts, &parsed.info, user.as_ref().ok()).await?;
+        let user = user?;
         state.observation.authenticated(&user, &parsed.info);
         state.tenant = Tenant::of(&user);
         state.observation.metrics.classify(
@@ -223,7 +235,11 @@ impl RequestHandler {
                 Ok(answer) => {
                     Ok(response::send(&this.responder, &call, answer.with_warnings(warnings), permit).await?)
                 }
-                Err(error) => Err((error, warnings)),
+                Err(error) => {
+                    // The client may have disconnected.
+                    telemetry::failed(&error);
+                    Err((error, warnings))
+                }
             };
             Ok((outcome, in_webhooks))
         };
@@ -263,12 +279,14 @@ impl RequestHandler {
         &self,
         work: BoxFuture<'static, Result<T, ApiError>>,
     ) -> BoxFuture<'static, Result<T, ApiError>> {
-        let running = tokio::time::timeout(self.request_timeout, self.lifecycle.tasks.spawn(work));
+        let running =
+            tokio::time::timeout(self.request_timeout, self.lifecycle.tasks.spawn(telemetry::inherit(work)));
         Box::pin(async move {
             match running.await {
                 Ok(Ok(result)) => result,
                 Ok(Err(error)) => {
                     tracing::error!(%error, "a request failed unexpectedly");
+                    telemetry::audit(audit::Level::Metadata, audit::Record::set_panicked);
                     Err(ApiError::internal("the request failed unexpectedly"))
                 }
                 Err(_) => Err(ApiError::timeout("request did not complete within the allotted time", 1)),

@@ -14,6 +14,7 @@ use http_body_util::BodyExt;
 use tokio::time::Instant;
 
 use super::metrics::RequestMetrics;
+use crate::telemetry::{self, RequestScope};
 use crate::types::{Body, BoxError, RequestInfo, UserInfo};
 
 /// What is known about a request so far. It is dropped when the request ends, which includes a client that disconnects
@@ -26,6 +27,8 @@ pub struct Observation {
     pub status: Option<StatusCode>,
     /// The bytes of the response body that were handed to the transport.
     pub response_bytes: u64,
+    /// Keeps the audit record and the span open.
+    _scope: Option<Arc<RequestScope>>,
     pub metrics: RequestMetrics,
 }
 
@@ -41,6 +44,7 @@ impl Observation {
             target: parts.uri.clone(),
             status: None,
             response_bytes: 0,
+            _scope: telemetry::current(),
             metrics: RequestMetrics::new(&parts.method),
         }
     }

@@ -3,6 +3,7 @@
 //! Plain JSON is sent as stored, with the `resourceVersion` spliced in. Only other shapes and formats decode the
 //! object.
 
+mod audited;
 mod chunks;
 pub mod encode;
 mod error_limits;
@@ -72,17 +73,27 @@ pub async fn send(
                 Box::pin(waiting).await;
             }
             let shown = responder.converter.shown(call, vec![object]).await?;
+            audited::object(&responder.clock, call, &shown[0]);
             one(responder, call, &shown[0])?
         }
-        Content::Value(value) => value_response(&value, call.accept)?,
+        Content::Value(value) => {
+            audited::value(&value);
+            value_response(&value, call.accept)?
+        }
         Content::Json(bytes) => whole(bytes, Accept { format: Media::Json, ..call.accept }),
-        Content::List(page) => Box::pin(list::list(responder, call, page)).await?,
+        Content::List(page) => {
+            if crate::telemetry::wants(audit::Level::RequestResponse) {
+                Box::pin(audited::list(&responder.converter, &responder.clock, call, &page)).await?;
+            }
+            Box::pin(list::list(responder, call, page)).await?
+        }
         Content::Watch(plan) => watch(responder, call, *plan)?,
         Content::Whole(response) => match permit.take() {
             Some(permit) => response.map(|body| held(body, permit)),
             None => response,
         },
     };
+    audited::outcome(call, code);
     if code != StatusCode::OK {
         *response.status_mut() = code;
     }

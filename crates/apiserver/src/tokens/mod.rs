@@ -252,6 +252,10 @@ impl Tokens {
     pub fn sign(&self, mut claims: Claims) -> Result<String, TokenError> {
         claims.iss.clone_from(&self.issuers[0]);
         claims.jti = self.entropy.uuid();
+        crate::telemetry::annotate(
+            "authentication.kubernetes.io/issued-credential-id",
+            &format!("JTI={}", claims.jti),
+        );
         let keys = self.keys.get();
         let header = json!({"alg": keys.verifiers[0].algorithm, "kid": keys.verifiers[0].kid});
         let claims = serde_json::to_string(&claims).map_err(|_| TokenError::Signing)?;

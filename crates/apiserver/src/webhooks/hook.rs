@@ -16,6 +16,8 @@ use crate::references::{items, text};
 #[derive(Debug)]
 pub struct Hook {
     pub name: String,
+    /// The name of its webhook configuration.
+    pub configuration: String,
     pub matching: MatchCriteria,
     pub conditions: Conditions,
     /// `failurePolicy: Ignore`.
@@ -37,7 +39,7 @@ pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
     let mut hooks = Vec::new();
     for configuration in &configurations {
         for webhook in items(configuration, "webhooks") {
-            match Hook::of(webhook) {
+            match Hook::of(meta::name(configuration), webhook) {
                 Ok(hook) => hooks.push(hook),
                 Err(why) => {
                     let (configuration, webhook) = (meta::name(configuration), text(webhook, "/name"));
@@ -50,7 +52,7 @@ pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
 }
 
 impl Hook {
-    fn of(webhook: &Value) -> Result<Hook, String> {
+    fn of(configuration: &str, webhook: &Value) -> Result<Hook, String> {
         let seconds = webhook["timeoutSeconds"].as_u64().unwrap_or(10).clamp(1, 30);
         let endpoint = Endpoint::of(&webhook["clientConfig"], &format!("?timeout={seconds}s"))?;
         let mut errors = Errors::new();
@@ -62,6 +64,7 @@ impl Hook {
         }
         Ok(Hook {
             name: text(webhook, "/name").to_owned(),
+            configuration: configuration.to_owned(),
             matching: MatchCriteria::of(webhook).map_err(|error| error.to_string())?,
             conditions,
             ignores_failure: webhook["failurePolicy"] == "Ignore",

@@ -1,9 +1,9 @@
 //! Dynamic admission control: webhooks and CEL admission policies.
 //!
 //! Mutating webhooks are called in sequence, ordered by configuration name. Validating policies are then evaluated, and
-//! validating webhooks are called concurrently. With none configured, each step costs one comparison. There is no audit
-//! log yet, so audit annotations are traced.
+//! validating webhooks are called concurrently. With none configured, each step costs one comparison.
 
+mod annotations;
 mod bound;
 mod conditions;
 mod dynamic;
@@ -28,6 +28,7 @@ use futures::future::join_all;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
+use self::annotations::Invocation;
 use self::conditions::{AuthorizerChecks, Input};
 pub use self::dynamic::DynamicAdmission;
 use self::dynamic::{deadline, replace, warn};
@@ -37,6 +38,7 @@ use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
 use crate::metrics::{AdmissionStep, add_webhook_time};
+use crate::telemetry;
 use crate::types::Operation;
 
 enum CallOutcome {
@@ -57,6 +59,8 @@ pub struct Mutation<'a> {
     asked: BTreeSet<usize>,
     again: BTreeSet<usize>,
     output: Option<Value>,
+    /// 1 during reinvocation.
+    round: u8,
 }
 
 impl<'a> Mutation<'a> {
@@ -76,7 +80,7 @@ impl<'a> Mutation<'a> {
         }
         let policies = policies.map(Mutations::of);
         let (hooks, asked, again) = (hooks.unwrap_or_default(), BTreeSet::new(), BTreeSet::new());
-        Ok(Some(Mutation { dynamic, admission, policies, hooks, asked, again, output: None }))
+        Ok(Some(Mutation { dynamic, admission, policies, hooks, asked, again, output: None, round: 0 }))
     }
 
     /// Runs all policies and webhooks. Returns whether one changed the object.
@@ -107,6 +111,7 @@ impl<'a> Mutation<'a> {
         {
             policies.run(self.dynamic, self.admission, object, true).await?;
         }
+        self.round = 1;
         if object.as_deref() != self.output.as_ref() {
             self.again.append(&mut self.asked);
         }
@@ -136,17 +141,20 @@ impl<'a> Mutation<'a> {
             call_webhook(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
         record_call(self.admission.operation, hook, true, &asked, started);
         add_webhook_time(started);
+        let invocation = Invocation { hook, round: self.round, index };
         let changed = match asked {
             CallOutcome::Allowed(patch) => {
-                change(self.dynamic, hook, &subject, &form, &patch, object).await?
+                let changed = change(self.dynamic, hook, &subject, &form, &patch, object).await;
+                changed.inspect(|_| invocation.patched(&patch))
             }
-            CallOutcome::Denied(error) => return Err(error),
-            CallOutcome::Failed(why) => {
-                apply_failure_policy(hook, why)?;
-                deadline(self.admission)?;
-                false
-            }
+            CallOutcome::Denied(error) => Err(error),
+            CallOutcome::Failed(why) => apply_failure_policy(hook, why).and_then(|()| {
+                invocation.failed_open("mutation");
+                deadline(self.admission).map(|()| false)
+            }),
         };
+        invocation.mutated(matches!(changed, Ok(true)));
+        let changed = changed?;
         if changed {
             self.again.append(&mut self.asked);
         }
@@ -228,11 +236,14 @@ async fn validate_by_webhooks(
     for (_, said) in &answers {
         said.iter().for_each(|warning| warn(warnings, warning));
     }
-    for ((hook, _), (asked, _)) in matched.iter().zip(answers) {
+    for (index, ((hook, _), (asked, _))) in matched.iter().zip(answers).enumerate() {
         match asked {
             CallOutcome::Allowed(_) => {}
             CallOutcome::Denied(error) => return Err(error),
-            CallOutcome::Failed(why) => apply_failure_policy(hook, why)?,
+            CallOutcome::Failed(why) => {
+                apply_failure_policy(hook, why)?;
+                Invocation { hook, round: 0, index }.failed_open("validating");
+            }
         }
     }
     Ok(())
@@ -289,6 +300,11 @@ async fn call_webhook(
         Ok(body) => body,
         Err(error) => return CallOutcome::Failed(format!("could not create admission objects: {error}")),
     };
+    let span = telemetry::span(if mutating { "Call mutating webhook" } else { "Call validating webhook" });
+    if let Some(span) = &span {
+        span.set_text("configuration", &hook.configuration);
+        span.set_text("webhook", &hook.name);
+    }
     let timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
     let answer = match webhook::post(&dynamic.routes, &hook.endpoint, body, timeout).await {
         Ok(answer) => answer,
@@ -299,7 +315,7 @@ async fn call_webhook(
         Err(error) => return CallOutcome::Failed(error.to_string()),
     };
     for (key, value) in &answer.audit_annotations {
-        tracing::debug!(webhook = hook.name, key, value, "audit annotation");
+        annotations::provided(&hook.name, key, value);
     }
     answer.warnings.iter().for_each(|warning| warn(warnings, warning));
     match answer.verdict {

@@ -5,8 +5,9 @@
 
 use api_machinery::status::{ApiError, Cause, Reason};
 use cel::policy::FailedValidation;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::annotations::{PolicyAnnotations, validation_failure};
 use super::bound::{self, Action, Binding, BoundPolicy};
 use super::conditions::{self, AuthorizerChecks, Input};
 use super::dynamic::{DynamicAdmission, warn};
@@ -24,6 +25,7 @@ struct PolicyEvaluation<'a, 'b> {
     subject: &'a Subject<'b>,
     refusal: &'a mut Option<Denial>,
     warnings: &'a mut Vec<String>,
+    annotations: PolicyAnnotations,
 }
 
 /// Evaluates all matching policies.
@@ -36,9 +38,16 @@ pub async fn validate(
 ) -> Result<(), ApiError> {
     let mut refusal = None;
     for bound in policies {
-        let mut judgement =
-            PolicyEvaluation { dynamic, bound, subject, refusal: &mut refusal, warnings: &mut *warnings };
-        judgement.by_policy(object).await?;
+        let mut evaluation = PolicyEvaluation {
+            dynamic,
+            bound,
+            subject,
+            refusal: &mut refusal,
+            warnings: &mut *warnings,
+            annotations: PolicyAnnotations::default(),
+        };
+        evaluation.by_policy(object).await?;
+        evaluation.annotations.publish(&bound.name);
     }
     let Some(Denial { message, reason }) = refusal else { return Ok(()) };
     let forbidden = subject.forbidden(object, &message);
@@ -108,7 +117,7 @@ impl PolicyEvaluation<'_, '_> {
             }
         }
         for (key, value) in &findings.annotations {
-            tracing::debug!(policy = bound.name, key, value, "audit annotation");
+            self.annotations.add(key, value);
         }
         Ok(())
     }
@@ -125,16 +134,7 @@ impl PolicyEvaluation<'_, '_> {
                     );
                     warn(self.warnings, &text);
                 }
-                Action::Audit => {
-                    let actions: Vec<String> =
-                        binding.actions.iter().map(|action| format!("{action:?}")).collect();
-                    let value = json!([{
-                        "message": complaint.message, "policy": policy, "binding": binding.name,
-                        "expressionIndex": complaint.index, "validationActions": actions,
-                    }]);
-                    let key = "validation.policy.admission.k8s.io/validation_failure";
-                    tracing::debug!(key, %value, "audit annotation");
-                }
+                Action::Audit => validation_failure(policy, binding, complaint),
             }
         }
     }

@@ -94,7 +94,7 @@ fn control_plane_args_take_effect() {
 fn wrong_flags_stop_the_start(cluster: &Cluster) {
     let server = cluster.server_arguments();
     for (line, expected) in [
-        (format!("{server} --kube-apiserver-arg audit-log-path=/a"), "audit logging is not implemented"),
+        (format!("{server} --kube-apiserver-arg audit-policy-file=/none"), "--audit-policy-file: /none"),
         (format!("{server} --kube-apiserver-arg secure-port=1"), "use --https-listen-port"),
         ("kube-scheduler -v=2 --feature-gates=MemoryQoS=true".to_owned(), "MemoryQoS=true is not supported"),
     ] {

@@ -53,11 +53,19 @@ impl PodSecuritySettings {
         lists(self.exemptions.runtime_classes.as_deref(), text(pod, "/spec/runtimeClassName"))
     }
 
-    /// Whether a request about a pod or pod template is exempt.
+    /// Whether a request about a pod or pod template is exempt. The reason becomes an audit annotation.
     pub(super) fn exempts(&self, request: &AdmissionRequest<'_>, pod: &Value) -> bool {
-        self.exempts_namespace(&request.info.namespace)
-            || lists(self.exemptions.usernames.as_deref(), &request.user.name)
-            || self.exempts_runtime(pod)
+        let reason = if self.exempts_namespace(&request.info.namespace) {
+            "namespace"
+        } else if lists(self.exemptions.usernames.as_deref(), &request.user.name) {
+            "user"
+        } else if self.exempts_runtime(pod) {
+            "runtimeClass"
+        } else {
+            return false;
+        };
+        crate::telemetry::annotate("pod-security.kubernetes.io/exempt", reason);
+        true
     }
 }
 

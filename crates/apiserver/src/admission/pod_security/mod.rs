@@ -1,7 +1,7 @@
 //! PodSecurity: enforces the Pod Security Standards that namespace labels select.
 //!
 //! Violations of the `enforce` level are rejected and those of `warn` produce warnings, also for workload templates.
-//! Tightening a namespace warns about its existing pods. Audit violations are traced.
+//! Tightening a namespace warns about its existing pods. Violations of `audit` become audit annotations.
 
 mod baseline;
 pub mod configuration;
@@ -21,6 +21,7 @@ use self::levels::{Level, Policy, Standard};
 use self::violation::Violation;
 use super::{forbidden, is};
 use crate::references::{items, spec, text};
+use crate::telemetry;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 /// Pod subresources that cannot affect the checks.
@@ -67,7 +68,7 @@ pub async fn check(
     let template = place.and_then(|(_, _, pointer)| meta::at(object, pointer));
     match template.filter(|template| template.is_object() && request.info.subresource.is_empty()) {
         Some(template) if !settings.exempts(request, template) => {
-            Ok(told(&policy(lookup, settings, request).await?, request, template))
+            Ok(warn_and_audit(&policy(lookup, settings, request).await?, template))
         }
         _ => Ok(Vec::new()),
     }
@@ -82,28 +83,37 @@ async fn policy(
     let namespace = lookup.get("", "namespaces", "", name).await?;
     let namespace =
         namespace.ok_or_else(|| ApiError::internal(format_args!("failed to lookup namespace {name}")))?;
-    Ok(Policy::of(&namespace, &settings.defaults).0)
+    let (policy, errors) = Policy::of(&namespace, &settings.defaults);
+    if !errors.is_empty() {
+        let errors = api_machinery::field::aggregate(&errors.into_vec());
+        telemetry::annotate("pod-security.kubernetes.io/error", &format!("Failed to parse policy: {errors}"));
+    }
+    Ok(policy)
 }
 
 fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<Vec<String>, ApiError> {
-    let violations = violations(&policy.enforce, pod);
+    if telemetry::wants_annotations() {
+        telemetry::annotate("pod-security.kubernetes.io/enforce-policy", &policy.enforce.to_string());
+    }
+    let (violations, warnings) = (violations(&policy.enforce, pod), warn_and_audit(policy, pod));
     if violations.is_empty() {
-        return Ok(told(policy, request, pod));
+        return Ok(warnings);
     }
     let details = violation::details(&violations);
     Err(forbidden(request, format_args!("violates PodSecurity \"{}\": {details}", policy.enforce)))
 }
 
 /// Evaluates the `warn` and `audit` levels.
-fn told(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Vec<String> {
+fn warn_and_audit(policy: &Policy, pod: &Value) -> Vec<String> {
     let would = |standard: &Standard| {
         let violations = violations(standard, pod);
         let details = violation::details(&violations);
         (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{standard}\": {details}"))
     };
-    if let Some(audit) = would(&policy.audit) {
-        let (namespace, plural) = (&request.info.namespace, &request.resource.plural);
-        tracing::debug!(%namespace, %plural, name = super::name(request), audit, "pod security");
+    if telemetry::wants_annotations()
+        && let Some(violations) = would(&policy.audit)
+    {
+        telemetry::annotate("pod-security.kubernetes.io/audit-violations", &violations);
     }
     would(&policy.warn).into_iter().collect()
 }

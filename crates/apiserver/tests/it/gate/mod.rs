@@ -1,6 +1,7 @@
 //! The server behind the production gate: certificates, tokens, RBAC, node authorization and admission.
 
 mod aggregation;
+mod audit;
 mod fairness;
 mod chains;
 mod grants;

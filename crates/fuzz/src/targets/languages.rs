@@ -26,6 +26,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
+use traces::TraceContext;
 
 fn text(input: &[u8]) -> Option<&str> {
     std::str::from_utf8(input).ok()
@@ -242,4 +243,11 @@ pub fn dns_queries(input: &[u8]) -> String {
         answer::server_failure(input);
         said
     })
+}
+
+/// A `traceparent` header. What is accepted reads back unchanged.
+pub fn trace_contexts(input: &[u8]) -> String {
+    let Some(context) = text(input).and_then(TraceContext::parse) else { return "invalid".to_owned() };
+    assert_eq!(TraceContext::parse(&context.to_string()), Some(context));
+    context.to_string()
 }

@@ -47,6 +47,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "spdy_frames", run: streams::spdy_frames },
     Target { name: "strategic_merge_patches", run: values::strategic_merge_patches },
     Target { name: "tokens", run: languages::tokens },
+    Target { name: "trace_contexts", run: languages::trace_contexts },
     Target { name: "websocket_frames", run: streams::websocket_frames },
     Target { name: "yaml", run: values::yaml },
 ];

@@ -4,6 +4,7 @@
 mod adopted;
 mod api;
 mod applications;
+mod audit;
 mod bootstrap;
 mod checks;
 mod clients;

@@ -48,7 +48,8 @@ pub fn start_stock(cluster: &Cluster) {
     start_stock_with(cluster, "");
 }
 
-fn start_stock_with(cluster: &Cluster, more_flags: &str) {
+/// Like [`start_stock`], with further flags.
+pub fn start_stock_with(cluster: &Cluster, more_flags: &str) {
     let (pki, state, flags) = (cluster.kubeconfig(), cluster.state().display(), flags(cluster));
     let pki = pki.parent().map(Path::display).expect("a folder");
     cluster.inside(&format!(

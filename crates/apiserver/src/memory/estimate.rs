@@ -12,7 +12,7 @@ const LIST_BYTES: usize = 128;
 /// Each further field or item, with spare capacity.
 const MEMBER_BYTES: usize = 96;
 /// The most that one byte of JSON can become.
-const MAX_JSON_GROWTH: usize = OBJECT_BYTES / 4;
+const MAX_JSON_GROWTH: usize = (OBJECT_BYTES + MEMBER_BYTES) / 3 + 2;
 /// Above this, it is worth finding out which punctuation is inside strings.
 const MAX_ROUGH_OVERHEAD: usize = 1 << 20;
 /// What a byte of protobuf becomes in a message of many small fields.
@@ -66,7 +66,10 @@ pub fn value(value: &Value) -> usize {
             OBJECT_BYTES + members(fields.len()) + inner
         }
         Value::Array(items) if !items.is_empty() => {
-            LIST_BYTES + members(items.len()) + items.iter().map(self::value).sum::<usize>()
+            let is_unset =
+                |item: &Value| item.is_null() || item.as_object().is_some_and(|fields| fields.is_empty());
+            let item = |item: &Value| if is_unset(item) { OBJECT_BYTES } else { self::value(item) };
+            LIST_BYTES + members(items.len()) + items.iter().map(item).sum::<usize>()
         }
         Value::String(text) => text.len(),
         _ => 0,
@@ -93,6 +96,8 @@ fn structure(bytes: &[u8]) -> usize {
             b'\\' if in_string => escaped = true,
             b'"' => in_string = !in_string,
             _ if in_string => {}
+            // An empty or null item of a list gets defaults.
+            b'{' | b'n' if !bytes[..at].ends_with(b":") => total += OBJECT_BYTES,
             b'{' if bytes.get(at + 1) != Some(&b'}') => total += OBJECT_BYTES,
             b'[' if bytes.get(at + 1) != Some(&b']') => total += LIST_BYTES,
             b',' => total += MEMBER_BYTES,

@@ -8,6 +8,7 @@ pub mod estimate;
 mod outbox;
 mod pool;
 mod quota;
+mod resident;
 mod tenant;
 mod upload;
 
@@ -19,6 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub use self::outbox::{ConnectionAccount, Outbox};
 use self::pool::FairPool;
 pub use self::quota::{Claim, Quota};
+use self::resident::ResidentGuard;
 pub use self::tenant::Tenant;
 pub use self::upload::Uploads;
 
@@ -26,6 +28,9 @@ pub use self::upload::Uploads;
 const MIN_MEMORY_LIMIT: usize = 256 << 20;
 /// Requests up to this estimate have a pool of their own, so they never wait behind large ones.
 const MAX_SMALL_REQUEST_BYTES: usize = 4 << 20;
+
+/// An update may add this much whatever the memory, so that a Lease can change hands and a finalizer can be replaced.
+const MAX_UNGUARDED_GROWTH: usize = 512;
 
 /// Working memory of one request, released on drop.
 #[derive(Debug, Default)]
@@ -36,6 +41,7 @@ pub struct MemoryBudgets {
     limit: usize,
     small: FairPool,
     large: FairPool,
+    resident: ResidentGuard,
     /// Held while an object that is very large as a value is decoded for a response.
     decoding: Mutex<()>,
     /// Request bodies as they were sent.
@@ -54,6 +60,7 @@ impl MemoryBudgets {
             limit,
             small: FairPool::new(limit / 16),
             large: FairPool::new(limit / 5),
+            resident: ResidentGuard::new(limit / 4 * 3),
             decoding: Mutex::default(),
             uploads: Uploads::new(limit / 16),
             streams: Quota::new(limit / 8, limit / 16),
@@ -101,11 +108,18 @@ impl MemoryBudgets {
             .then(|| self.decoding.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Refuses to store an object that later requests could not decode. `old` is empty for a new object.
-    pub fn check_stored(&self, new: &[u8], old: &[u8]) -> Result<(), ApiError> {
+    /// Refuses to store an object that later requests could not decode, or that the process has no memory to keep. `old`
+    /// is empty for a new object. The status of an existing one can always be written.
+    pub fn check_stored(&self, new: &[u8], old: &[u8], is_status: bool) -> Result<(), ApiError> {
         let limit = self.max_decoded_bytes();
         if estimate::exceeds(new, limit) && estimate::json(new) > estimate::json(old) {
             return Err(too_many_values(limit));
+        }
+        let growth = new.len().saturating_sub(old.len());
+        let is_guarded = old.is_empty() || (growth > MAX_UNGUARDED_GROWTH && !is_status);
+        if is_guarded && !self.resident.admits(growth) {
+            let message = "the server is close to its memory limit: try again later, delete objects, or raise the limit";
+            return Err(ApiError::too_many_requests(message, 1));
         }
         Ok(())
     }

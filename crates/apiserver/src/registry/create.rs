@@ -248,7 +248,7 @@ async fn create_named(
         }
         let bytes = storage::encode_with(&*registry.converter.storable(call, &attempt).await?, owners)?;
         storable::check_limits(&bytes, &[])?;
-        registry.memory.check_stored(&bytes, &[])?;
+        registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop(attempt);
         if let Some(taken) = registry.backend.store.get(&store_key).await.map_err(storage::store_error)? {

@@ -303,7 +303,7 @@ impl Change<'_> {
         let store_key = call.store_key();
         let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
         storable::check_limits(&bytes, &stored.bytes)?;
-        registry.memory.check_stored(&bytes, &stored.bytes)?;
+        registry.memory.check_stored(&bytes, &stored.bytes, *self.lens == Lens::Status)?;
         // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes;
         let is_unchanged = !owners.changed && is_same(&new, old) && current;

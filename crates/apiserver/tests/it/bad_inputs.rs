@@ -20,7 +20,7 @@ use crate::scenario::Transport;
 use crate::tls::{Client, Secured, Version};
 
 #[global_allocator]
-static HEAP: PeakAlloc = PeakAlloc;
+pub static HEAP: PeakAlloc = PeakAlloc;
 
 const MIB: usize = 1 << 20;
 const LIMIT: usize = 3 * MIB;

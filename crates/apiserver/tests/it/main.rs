@@ -11,6 +11,7 @@ mod fixture;
 mod gate;
 mod kubelets;
 mod lists;
+mod memory;
 mod quotas;
 mod scenario;
 mod secret_errors;

@@ -98,7 +98,8 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
         key: call.store_key(),
         not_before: visible_since(registry, call).await?,
         below_revision,
-        is_confidential: (group, plural) == ("", "secrets"),
+        is_confidential: (group, plural) == ("", "secrets")
+            || registry.backend.store.is_encrypted(&call.store_key()),
     };
     let _memory = registry.memory.reserve(Tenant::of(&call.user), READ_BYTES).await?;
     history.read(query).await.map(Answer::json)

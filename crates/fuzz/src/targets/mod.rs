@@ -32,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "dns_queries", run: languages::dns_queries },
     Target { name: "field_selectors", run: languages::field_selectors },
     Target { name: "grpc_authorities", run: streams::grpc_authorities },
+    Target { name: "history_files", run: streams::history_files },
     Target { name: "json", run: values::json },
     Target { name: "json_patches", run: values::json_patches },
     Target { name: "kubeconfigs", run: languages::kubeconfigs },

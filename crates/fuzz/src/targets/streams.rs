@@ -84,3 +84,10 @@ pub fn dbus_messages(input: &[u8]) -> String {
         }
     }
 }
+
+/// A file of `skiff history`, which may be torn or damaged.
+pub fn history_files(input: &[u8]) -> String {
+    let content = history::record::parse(input);
+    assert!(content.records.iter().map(|record| 32 + record.key.len()).sum::<usize>() <= input.len());
+    format!("{} records, damaged: {}", content.records.len(), content.is_damaged)
+}

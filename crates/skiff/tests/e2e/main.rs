@@ -18,6 +18,7 @@ mod dra;
 mod driver;
 mod etcd;
 mod failures;
+mod history;
 mod home_server;
 mod images;
 mod internet;

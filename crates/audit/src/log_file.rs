@@ -46,8 +46,9 @@ impl LogFile {
             return stdout.write_all(lines).and_then(|()| stdout.flush()).map(|()| false);
         };
         let (settings, held) = (&self.settings, file.metadata()?);
-        // `/dev/stdout` may lead to a regular file, but is not ours to rename.
-        if !held.is_file() || settings.path.starts_with("/dev/stdout") || settings.path.starts_with("/proc") {
+        // A link such as `/dev/stdout` may lead to a regular file, but must not be renamed.
+        let is_system = settings.path.starts_with("/dev") || settings.path.starts_with("/proc");
+        if !held.is_file() || (is_system && settings.path.is_symlink()) {
             return file.write_all(lines).map(|()| false);
         }
         // Another program, such as logrotate, may have moved or deleted it.

@@ -12,6 +12,7 @@ mod gate;
 mod kubelets;
 mod lists;
 mod memory;
+mod metrics;
 mod quotas;
 mod scenario;
 mod secret_errors;

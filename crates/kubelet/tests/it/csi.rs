@@ -4,6 +4,7 @@
 use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use grpc::{Service, Status};
 use host::mount::{LinuxMounts, Mounts};
@@ -15,6 +16,7 @@ use tokio::task::JoinSet;
 use crate::machine::{Machine, is_ready, within};
 use crate::pods::{FOREVER, shell};
 use crate::sandbox::{block_on, data_dir, isolated};
+use crate::server::{Authority, get};
 
 const DRIVER: &str = "folders.example.com";
 
@@ -77,10 +79,22 @@ impl Driver {
         Ok(done)
     }
 
+    /// Figures that no file system has, for the published volume `v1`.
+    fn usage(&self, request: &NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
+        if request.volume_id != "v1" || !self.real(&request.volume_path).join("words").exists() {
+            return Err(Status::not_found("no such volume"));
+        }
+        let bytes = VolumeUsage { available: 600, total: 1000, used: 300, unit: UNIT_BYTES };
+        let inodes = VolumeUsage { available: 7, total: 10, used: 3, unit: UNIT_INODES };
+        Ok(NodeGetVolumeStatsResponse { usage: vec![inodes, bytes] })
+    }
+
     /// Starts serving, and creates the registration socket.
     fn start(&self) -> JoinSet<()> {
         let can = NodeGetCapabilitiesResponse {
-            capabilities: vec![NodeServiceCapability { rpc: Some(Rpc { r#type: STAGE_UNSTAGE_VOLUME }) }],
+            capabilities: [STAGE_UNSTAGE_VOLUME, GET_VOLUME_STATS]
+                .map(|r#type| NodeServiceCapability { rpc: Some(Rpc { r#type }) })
+                .into(),
         };
         let node = NodeGetInfoResponse {
             node_id: "folder-1".to_owned(),
@@ -90,7 +104,9 @@ impl Driver {
             }),
         };
         let (stage, publish, unpublish, unstage) = (self.clone(), self.clone(), self.clone(), self.clone());
+        let stats = self.clone();
         let service = Service::default()
+            .unary("/csi.v1.Node/NodeGetVolumeStats", move |request| ready(stats.usage(&request)))
             .unary("/csi.v1.Node/NodeGetCapabilities", move |Empty {}| ready(Ok(can.clone())))
             .unary("/csi.v1.Node/NodeGetInfo", move |Empty {}| ready(Ok(node.clone())))
             .unary("/csi.v1.Node/NodeStageVolume", move |request| ready(stage.stage(&request)))
@@ -138,8 +154,10 @@ impl Driver {
 }
 
 /// A node with the driver, one of its volumes and a PVC.
-async fn begin(data: &Path) -> (Machine, Driver, JoinSet<()>) {
+async fn begin(data: &Path, authority: &Authority) -> (Machine, Driver, JoinSet<()>) {
     let mut machine = Machine::new(data);
+    machine.config.server = Some((([127, 0, 0, 1], 10250).into(), authority.server()));
+    machine.config.timing.volume_stats = Duration::ZERO;
     machine.start();
     let driver = Driver { agent: data.join("agent"), store: data.join("store"), calls: Arc::default() };
     let registry = driver.agent.join("plugins_registry");
@@ -166,6 +184,23 @@ async fn begin(data: &Path) -> (Machine, Driver, JoinSet<()>) {
     (machine, driver, serving)
 }
 
+/// Two pods share the PVC, which has one series of each metric.
+async fn the_driver_reports_usage(authority: &Authority) {
+    let page = loop {
+        let (_, page) = get(authority, "/metrics").await;
+        if page.contains("persistentvolumeclaim=") {
+            break page;
+        }
+    };
+    let labels = "{namespace=\"default\",persistentvolumeclaim=\"claim\"}";
+    let found = page.lines().filter_map(|line| line.strip_prefix("kubelet_volume_stats_"));
+    let found: Vec<_> = found.map(|line| line.replace(labels, "")).collect();
+    let expected =
+        "available_bytes 600, capacity_bytes 1000, inodes 10, inodes_free 7, used_bytes 300, inodes_used 3";
+    assert_eq!(found.join(", "), expected);
+    assert!(page.contains(&format!("/csi:{DRIVER}\",state=\"actual_state_of_world\"}} 2\n")), "{page}");
+}
+
 fn reader(volume: &Value) -> Value {
     let mut container = shell(&format!("cat /v/words >/dev/termination-log || exit 3; {FOREVER}"));
     container["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
@@ -177,7 +212,8 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
     isolated("csi::a_driver_publishes_volumes_and_unpublishes_unused_ones", || {
         block_on(async {
             let (_guard, data) = data_dir();
-            let (mut machine, driver, mut serving) = begin(&data).await;
+            let authority = Authority::new();
+            let (mut machine, driver, mut serving) = begin(&data, &authority).await;
             let node = machine.api.get("csinodes/node-1").expect("there");
             assert_eq!(node["spec"]["drivers"][0]["allocatable"]["count"], 7, "{node:#}");
             assert_eq!(node["metadata"]["ownerReferences"][0]["kind"], "Node");
@@ -207,6 +243,7 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
                     .then_some(())
             };
             within(machine.api.until("nodes/node-1", "the volume in use", in_use), "the volume in use").await;
+            within(the_driver_reports_usage(&authority), "volume metrics").await;
 
             // A restarted kubelet knows the volumes, and calls the driver once it is back.
             machine.stop().await;

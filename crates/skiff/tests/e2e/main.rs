@@ -34,6 +34,7 @@ mod load_balancers;
 mod machine;
 mod managed_etcd;
 mod mixed;
+mod monitoring;
 mod neighbour;
 mod network_policy;
 mod node_args;

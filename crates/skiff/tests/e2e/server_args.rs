@@ -122,7 +122,7 @@ fn listeners_follow_their_flags(cluster: &Cluster) {
     until(60, "the scheduler serves public metrics", is_leader);
     assert!(curl("https://127.0.0.1:10259/healthz").expect("a response").contains(" 401"));
     assert!(curl("--tls-max 1.2 https://127.0.0.1:10259/metrics").expect_err("too old").contains("alert"));
-    curl("https://127.0.0.1:10257/healthz").expect_err("no serving flag is set");
+    assert!(curl("https://127.0.0.1:10257/metrics").expect("open by default").contains(" 401"));
 }
 
 fn admission_and_tokens_follow_their_flags(cluster: &Cluster) {

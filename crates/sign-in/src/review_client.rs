@@ -21,6 +21,8 @@ const BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const STALL_TIME: Duration = Duration::from_secs(5);
 /// The concurrent calls to a stalled webhook. Others fail at once, so that they do not occupy the server.
 const MAX_PROBES: usize = 4;
+/// The different reviews that may be running or waiting for a connection.
+const MAX_PENDING: usize = 1024;
 
 /// Why a review has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,7 @@ pub enum ReviewError {
     /// The response is not a review. The text does not quote it.
     Malformed(String),
     Stalled,
+    Overloaded,
 }
 
 impl std::fmt::Display for ReviewError {
@@ -37,6 +40,7 @@ impl std::fmt::Display for ReviewError {
             ReviewError::Call(error) => write!(formatter, "{error}"),
             ReviewError::Malformed(why) => write!(formatter, "invalid response from the webhook: {why}"),
             ReviewError::Stalled => formatter.write_str("the webhook is not responding"),
+            ReviewError::Overloaded => formatter.write_str("too many calls to the webhook are pending"),
         }
     }
 }
@@ -77,19 +81,22 @@ impl ReviewClient {
 
     /// The status for `spec`. Concurrent callers with the same `key` share one call.
     pub async fn review(&self, key: Digest, spec: &Value) -> Outcome {
-        let shared = self.shared_call(key);
+        let shared = self.shared_call(key).ok_or(ReviewError::Overloaded)?;
         shared.get_or_init(|| self.call(spec)).await.clone()
     }
 
-    fn shared_call(&self, key: Digest) -> Arc<OnceCell<Outcome>> {
+    fn shared_call(&self, key: Digest) -> Option<Arc<OnceCell<Outcome>>> {
         let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(call) = in_flight.get(&key).and_then(Weak::upgrade).filter(|call| !call.initialized()) {
-            return call;
+            return Some(call);
         }
         in_flight.retain(|_, call| call.strong_count() > 0);
+        if in_flight.len() >= MAX_PENDING {
+            return None;
+        }
         let call = Arc::new(OnceCell::new());
         in_flight.insert(key, Arc::downgrade(&call));
-        call
+        Some(call)
     }
 
     async fn call(&self, spec: &Value) -> Outcome {

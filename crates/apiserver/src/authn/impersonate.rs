@@ -30,7 +30,8 @@ impl Impersonation {
         let mut parts = 0;
         for (name, value) in headers {
             let Some(part) = name.as_str().strip_prefix("impersonate-") else { continue };
-            let text = value.to_str().map_err(|_| ApiError::bad_request(format!("{name} is not text")))?;
+            let text = str::from_utf8(value.as_bytes())
+                .map_err(|_| ApiError::bad_request(format!("{name} is not text")))?;
             let text = text.to_owned();
             parts += 1;
             match part {
@@ -137,7 +138,7 @@ mod tests {
     fn asked(pairs: &[(&'static str, &'static str)]) -> Result<Option<Impersonation>, ApiError> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
-            headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
+            headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).expect("a header"));
         }
         Impersonation::of(&headers)
     }
@@ -179,6 +180,8 @@ mod tests {
         assert!(account.into_user().groups.contains(&"system:serviceaccounts:ns".to_owned()));
         let nobody = asked(&[("impersonate-user", ANONYMOUS)]).expect("well formed").expect("something");
         assert_eq!(nobody.into_user().groups, [UNAUTHENTICATED]);
+        let accented = asked(&[("impersonate-user", "oidc:zoë")]).expect("UTF-8").expect("something");
+        assert_eq!(accented.user, "oidc:zoë");
         assert_eq!(asked(&[]).expect("well formed"), None);
         assert_eq!(asked(&[("impersonate-group", "system:masters")]).map_err(|error| error.code()), Err(400));
     }

@@ -163,7 +163,8 @@ fn compile(
             None => Arc::new(Provider::new(location)?),
         };
         let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-        let (hash, audiences) = (format!("sha256:{hex}"), issuer.audiences.clone());
+        let (hash, mut audiences) = (format!("sha256:{hex}"), issuer.audiences.clone());
+        audiences.sort();
         issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });
     }
     Ok(issuers)

@@ -24,19 +24,21 @@ ISSUER = f"https://127.0.0.1:{PROVIDER}"
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384"]
 REVIEWS = {"TokenReview": "authentication", "SelfSubjectReview": "authentication"}
 ADMIN = "static-admin-secret"
-processes = []
+processes = {}
 received = []
 
 
 def start(name, *command):
     with open(WORK / f"{name}.log", "ab") as log:
-        processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
-    return processes[-1]
+        processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    return processes[name]
 
 
 def until(what, done):
     deadline = time.monotonic() + 120
     while time.monotonic() < deadline:
+        for name, process in processes.items():
+            assert process.poll() in (None, -signal.SIGKILL), (WORK / f"{name}.log").read_text()[-2000:]
         try:
             if done():
                 return
@@ -192,9 +194,10 @@ def start_both(kubeconfig):
         "authorizers": [{"type": "Webhook", "name": "hook", "webhook": webhook}, {"type": "RBAC", "name": "rbac"}],
     }
     tokens = f'{ADMIN},admin,0,system:masters\nstatic-secret,bo,1,"dev,qa"\n'
+    subprocess.run(["openssl", "pkey", "-in", PKI / "sa.key", "-pubout", "-out", WORK / "sa.pub"], check=True)
     flags = f"""--advertise-address=192.0.2.1 --tls-cert-file={PKI}/apiserver.crt
         --tls-private-key-file={PKI}/apiserver.key --client-ca-file={PKI}/ca.crt --service-account-issuer=https://cluster
-        --service-account-signing-key-file={PKI}/sa.key --service-account-key-file={PKI}/sa.key
+        --service-account-signing-key-file={PKI}/sa.key --service-account-key-file={WORK}/sa.pub
         --kubelet-client-certificate={PKI}/kubelet-client.crt --kubelet-client-key={PKI}/kubelet-client.key
         --token-auth-file={write("tokens.csv", tokens)} --authentication-token-webhook-config-file={kubeconfig}
         --authentication-config={write("authentication", authentication("oidc:"))}
@@ -329,5 +332,5 @@ WORK.mkdir(exist_ok=True)
 try:
     main()
 finally:
-    for child in processes:
+    for child in processes.values():
         child.kill()

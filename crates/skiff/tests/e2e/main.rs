@@ -18,6 +18,7 @@ mod dra;
 mod driver;
 mod etcd;
 mod failures;
+mod fairness;
 mod history;
 mod home_server;
 mod images;

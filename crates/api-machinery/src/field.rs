@@ -156,6 +156,11 @@ impl FieldError {
         FieldError { kind, field: path.to_string(), value: value.map(shown), detail: detail.into() }
     }
 
+    /// Whether this stands for errors that were not collected.
+    pub fn is_omission(&self) -> bool {
+        self.kind == ErrorKind::TooMany && self.field.is_empty() && self.value.is_none()
+    }
+
     /// The message without the field, as `details.causes[].message` has it.
     pub fn body(&self) -> String {
         let mut text = self.kind.as_str().to_owned();
@@ -233,9 +238,13 @@ pub fn is_printable(letter: char) -> bool {
     !letter.is_whitespace() && !format!("a{letter}").escape_debug().any(|escaped| escaped == '{')
 }
 
-/// A list of field errors, in the order found.
+/// Errors are collected until they take this much memory. A small body can have a million.
+const MAX_COLLECTED_BYTES: usize = 1 << 20;
+
+/// A list of field errors, in the order found, and the memory that they take. A list that is cut short ends with an
+/// error of the kind `TooMany` without a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Errors(Vec<FieldError>);
+pub struct Errors(Vec<FieldError>, usize);
 
 impl Errors {
     /// None yet.
@@ -245,6 +254,15 @@ impl Errors {
 
     /// Adds an error.
     pub fn push(&mut self, error: FieldError) {
+        if self.1 > MAX_COLLECTED_BYTES {
+            if self.0.last().is_none_or(|last| !last.is_omission()) {
+                let detail = "further errors are not reported";
+                self.0.push(FieldError::new(ErrorKind::TooMany, &Path::root(), None, detail));
+            }
+            return;
+        }
+        let value = error.value.as_ref().map_or(0, String::len);
+        self.1 += size_of::<FieldError>() + error.field.len() + value + error.detail.len();
         self.0.push(error);
     }
 
@@ -330,7 +348,7 @@ impl Errors {
 
 impl Extend<FieldError> for Errors {
     fn extend<T: IntoIterator<Item = FieldError>>(&mut self, errors: T) {
-        self.0.extend(errors);
+        errors.into_iter().for_each(|error| self.push(error));
     }
 }
 

@@ -84,9 +84,9 @@ class Client:
         if result == "ok" and verb != "delete":
             self.seen[key] = (int(found["data"]["value"]), found["metadata"]["resourceVersion"])
             value = self.seen[key][0] if verb in ("get", "list") else value
-        record = dict(key=key, verb=verb, value=value, expected=expected, result=result, called=called, returned=returned)
+        record = {"key": key, "verb": verb, "value": value, "expected": expected, "result": result}
         with printing:
-            print(json.dumps(record), flush=True)
+            print(json.dumps(record | {"called": called, "returned": returned}), flush=True)
         return result
 
     def run(self):

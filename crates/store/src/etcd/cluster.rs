@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use retry::Backoff;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -45,6 +46,8 @@ pub(crate) struct Cluster {
     preferred: AtomicUsize,
     /// When each member became unresponsive.
     silent: Mutex<Vec<Option<Instant>>>,
+    /// Notified when a member becomes unresponsive.
+    became_silent: Notify,
     /// The cluster ID of the first response; 0 before it.
     id: AtomicU64,
     /// The newest revision in any response.
@@ -73,6 +76,7 @@ impl Cluster {
             silent: Mutex::new(vec![None; members.len()]),
             members,
             preferred: AtomicUsize::new(0),
+            became_silent: Notify::new(),
             id: AtomicU64::new(0),
             revision: AtomicU64::new(0),
             latency: AtomicU64::new(0),
@@ -102,11 +106,28 @@ impl Cluster {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         silent[at] = (!heard).then_some(now);
+        if !heard {
+            self.became_silent.notify_waiters();
+        }
         // Otherwise another call has already switched.
         if self.preferred.load(Ordering::Relaxed) == at {
             let others = (1..self.members.len()).map(|step| (at + step) % self.members.len());
             let since = |other: &usize| silent[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD);
             self.preferred.store(others.min_by_key(since).unwrap_or(at), Ordering::Relaxed);
+        }
+    }
+
+    /// Resolves once calls have left this member because it does not respond. That is sooner than its connection times out.
+    pub(crate) async fn abandoned(&self, member: &Member) {
+        loop {
+            self.became_silent.notified().await;
+            tokio::time::sleep(OVERDUE_AFTER.1).await;
+            let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+            if self.preferred().address != member.address
+                && self.position(member).is_some_and(|at| silent[at].is_some())
+            {
+                return;
+            }
         }
     }
 

@@ -64,7 +64,12 @@ impl ResumingWatch {
                 self.connect().await;
                 continue;
             };
-            let answer = match stream.message().await {
+            let received = tokio::select! {
+                biased;
+                received = stream.message() => received,
+                () = self.inner.cluster.abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
+            };
+            let answer = match received {
                 Ok(Some(answer)) => answer,
                 Ok(None) => {
                     self.lost("the member closed the watch").await;

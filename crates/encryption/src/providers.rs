@@ -81,6 +81,11 @@ impl Providers {
         [(group, resource), (group, "*"), ("*", "*")].into_iter().find_map(find).map(|(_, chain)| chain)
     }
 
+    /// The key that each plugin encrypts with.
+    pub fn key_ids(&self) -> Vec<Option<String>> {
+        self.plugins.iter().map(|plugin| plugin.key_id()).collect()
+    }
+
     /// Why plugins are unhealthy, if any are.
     pub fn health(&self) -> Result<(), String> {
         let failure = |plugin: &Arc<Plugin>| Some(format!("{:?}: {}", plugin.config.name, plugin.failure()?));

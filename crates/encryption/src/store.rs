@@ -121,6 +121,9 @@ impl EncryptedStore {
         while shared.probe(&providers).await.is_err() && Instant::now() < deadline {
             backoff.wait().await;
         }
+        if !providers.is_empty() {
+            shared.refresh_data_keys(&providers).await;
+        }
         let has_health_check = !providers.plugins.is_empty() || file.as_ref().is_some_and(|file| file.reload);
         let mut maintenance = JoinSet::new();
         if let Some(file) = file.filter(|_| has_health_check) {
@@ -229,9 +232,12 @@ impl Shared {
                 reload_error = reloaded.err();
             }
             let providers = self.providers();
-            let before = healthy_plugins(&providers);
+            let (before, key_ids) = (healthy_plugins(&providers), providers.key_ids());
             if let Err(error) = self.probe(&providers).await {
                 tracing::debug!(error, "KMS plugins are unhealthy");
+            }
+            if has_changed || providers.key_ids() != key_ids {
+                self.refresh_data_keys(&providers).await;
             }
             if has_changed || healthy_plugins(&providers) > before || self.undecrypted().is_empty() {
                 backoff.reset();
@@ -262,6 +268,28 @@ impl Shared {
         tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
         metrics::reload(true);
         Ok(true)
+    }
+
+    /// Encrypts stale data keys again. They are not objects, so users cannot rewrite them before they remove an old key.
+    async fn refresh_data_keys(&self, providers: &Providers) {
+        let refresh = async {
+            for Item { key, value, mod_revision } in
+                self.store.list(DATA_KEYS_PREFIX, ListOptions::default()).await?.items
+            {
+                if let Some(chain) = self.chain(providers, &key)
+                    && let Ok((value, true)) = self.decrypt(providers, &key, &value).await
+                {
+                    let value = chain.encrypt(&key, &value, &self.random).map_err(StoreError::Encryption)?;
+                    let txn =
+                        Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key, value);
+                    self.store.commit(txn).await?;
+                }
+            }
+            Ok::<(), StoreError>(())
+        };
+        if let Err(error) = refresh.await {
+            tracing::warn!(%error, "failed to encrypt the key of the history again; keep the old key until a restart");
+        }
     }
 
     /// Stores the values again that were unreadable and now decrypt.

@@ -145,6 +145,19 @@ async fn the_most_specific_rule_applies_and_only_to_objects() {
     assert!(unreadable::reason(&value(&store, "/registry/secrets/default/b").await).is_some());
 }
 
+#[tokio::test]
+async fn a_data_key_follows_the_key_of_secrets() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (path, raw, random) = (directory.path(), raw_store(directory.path()), store::system_random());
+    let (old, new) = (key("aescbc", "old", 32), key("aesgcm", "new", 32));
+    let mut keys = Vec::new();
+    for providers in [old.clone(), format!("{new}, {old}"), new] {
+        let store = open(&raw, path, &rule("secrets", &providers)).await;
+        keys.push(store::DataKey::load(&store, "history", &random).await.expect(&providers));
+    }
+    assert_eq!(keys[2].open("", &keys[0].seal("", b"text").expect("sealed")), Some(b"text".to_vec()));
+}
+
 /// A plugin that "encrypts" by reversing the bytes.
 fn start_plugin(directory: &Path) -> JoinSet<()> {
     let reversed = |bytes: Vec<u8>| bytes.into_iter().rev().collect::<Vec<u8>>();

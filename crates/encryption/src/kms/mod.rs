@@ -96,6 +96,11 @@ impl Plugin {
         self.state().failure.clone()
     }
 
+    /// The key of new values.
+    pub fn key_id(&self) -> Option<String> {
+        self.state().writer.as_ref().map(|writer| writer.encrypted.key_id.clone())
+    }
+
     /// Checks the plugin unless it was healthy within `interval`, and follows a change of its key.
     pub async fn probe(&self, interval: Duration, random: &Random) {
         if self.failure().is_none() && self.state().probed.is_some_and(|probed| probed.elapsed() < interval) {

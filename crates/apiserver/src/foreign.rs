@@ -1,7 +1,7 @@
 //! Reads objects that a stock kube-apiserver wrote to etcd, in protobuf or in JSON with another field order.
 //!
 //! They are translated on read and stored in our format on their next write; the stock server reads both. Values that
-//! it encrypted at rest are not supported.
+//! it encrypted at rest must be decrypted first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,8 +53,7 @@ impl Foreign {
             return identified(key, value);
         }
         if value.starts_with(ENCRYPTED) {
-            let why =
-                "it is encrypted at rest; rewrite it without encryption through the stock API server first";
+            let why = "it is encrypted at rest; set --encryption-provider-config";
             return Err(why.to_owned());
         }
         // Only the group of a custom resource puts a dot into an unknown prefix.

@@ -39,6 +39,16 @@ pub fn sign_in(input: &[u8]) -> String {
     text(input).map_or(NO_TEXT.to_owned(), |text| format!("{} formats", ::sign_in::authn::parse_all(text)))
 }
 
+/// EncryptionConfigurations and key files.
+pub fn key_files(input: &[u8]) -> String {
+    let Some(text) = text(input) else { return NO_TEXT.to_owned() };
+    let file = pki::KeyFile::parse(text);
+    if let Ok(file) = &file {
+        assert_eq!(pki::KeyFile::parse(&file.to_text()).map(|again| again.stage), Ok(file.stage));
+    }
+    format!("{} {}", encryption::Configuration::parse(input).is_ok(), file.is_ok())
+}
+
 /// Label selectors in both forms: what is printed reads back.
 pub fn label_selectors(input: &[u8]) -> String {
     let Some(text) = text(input) else { return NO_TEXT.to_owned() };

@@ -35,6 +35,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "history_files", run: streams::history_files },
     Target { name: "json", run: values::json },
     Target { name: "json_patches", run: values::json_patches },
+    Target { name: "key_files", run: languages::key_files },
     Target { name: "kubeconfigs", run: languages::kubeconfigs },
     Target { name: "label_selectors", run: languages::label_selectors },
     Target { name: "managed_fields", run: values::managed_fields },

@@ -25,7 +25,7 @@ pub fn is_there() -> bool {
 }
 
 /// Both servers get the same certificates and ranges. Neither has controllers.
-fn flags(cluster: &Cluster) -> String {
+pub fn flags(cluster: &Cluster) -> String {
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
     format!(

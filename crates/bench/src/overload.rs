@@ -156,10 +156,10 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
     let (duration, kubeconfig, shutdown) =
         (Duration::from_secs(flags.seconds), flags.kubeconfig.clone(), shutdown.clone());
     // On a thread of their own, so that the tenant's client does not delay them.
-    let renewals = tokio::task::spawn_blocking(move || {
+    let renewals = tokio::task::spawn_blocking(move || -> Result<(Vec<Duration>, usize)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let renewing = shutdown.run_until_cancelled(renew_leases(&kubeconfig, duration));
-        runtime.block_on(Box::pin(renewing) as BoxFuture<'_, _>).context("interrupted")?
+        runtime.block_on(Box::pin(renewing)).context("interrupted")?
     });
     let flood = Flood::run(load, &clients, capacity * f64::from(flags.factor), duration).await;
     let (mut latencies, failed) = renewals.await??;

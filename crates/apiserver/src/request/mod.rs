@@ -94,7 +94,7 @@ impl RequestHandler {
 
     async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let head = parts.method == http::Method::HEAD;
+        let (head, is_safe) = (parts.method == http::Method::HEAD, parts.method.is_safe());
         let accept = parts.headers.get(ACCEPT).cloned();
         let mut state = RequestState {
             observation: Observation::received(&parts),
@@ -105,9 +105,7 @@ impl RequestHandler {
         };
         let account = parts.extensions.get::<Arc<ConnectionAccount>>().cloned();
         let served = self.serve(parts, body, &mut state).await.and_then(|response| match &account {
-            Some(account) if method.is_safe() => {
-                account.admit(state.tenant, response.body()).map(|()| response)
-            }
+            Some(account) if is_safe => account.admit(state.tenant, response.body()).map(|()| response),
             _ => Ok(response),
         });
         let mut response = served.unwrap_or_else(|error| {

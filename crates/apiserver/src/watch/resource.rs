@@ -176,10 +176,10 @@ impl ResourceCache {
 
     /// The number of objects, and the average size in bytes of the first and last few.
     pub fn count_and_typical_size(&self) -> (usize, usize) {
-        let objects = &self.lock().objects;
-        let sample = objects.iter().take(4).chain(objects.iter().rev().take(4));
+        let inner = self.lock();
+        let sample = inner.objects.iter().take(4).chain(inner.objects.iter().rev().take(4));
         let bytes: usize = sample.map(|entry| entry.0.bytes.len()).sum();
-        (objects.len(), bytes / (2 * objects.len().clamp(1, 4)))
+        (inner.objects.len(), bytes / (2 * inner.objects.len().clamp(1, 4)))
     }
 
     /// The revision of the newest change.

@@ -34,7 +34,7 @@ pub fn complete(call: &ResourceCall, new: &mut Value, old: Option<&Value>) -> Re
     let mut errors = defects(new);
     if let Some(old) = old.filter(|_| !errors.is_empty()) {
         let known = defects(old);
-        errors.retain(|error| !known.iter().any(|known| known.field == error.field));
+        errors.retain(|error| error.is_omission() || !known.iter().any(|known| known.field == error.field));
     }
     if errors.is_empty() {
         return Ok(());

@@ -299,8 +299,7 @@ impl Change<'_> {
             registry.admission.check(&admission, Some(&mut new), warnings).await?;
             charge = quota::charge(registry, call, &admission, &new).await?;
         }
-        let key = call.key();
-        let store_key = call.store_key();
+        let (key, store_key) = (call.key(), call.store_key());
         let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
         storable::check_limits(&bytes, &stored.bytes)?;
         registry.memory.check_stored(&bytes, &stored.bytes, *self.lens == Lens::Status)?;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
+use api_machinery::field::{Errors, FieldError, Path};
 use api_machinery::names::NameRule;
 use api_machinery::resource::{MetadataValidation, Rules};
 use api_machinery::status::ApiError;
@@ -135,9 +135,8 @@ fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Val
 fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldError>) -> Vec<FieldError> {
     if !errors.is_empty() {
         let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect();
-        // An error without a field may stand for those that were too many to collect, which may be new.
-        let is_omission = |error: &FieldError| error.kind == ErrorKind::TooMany && error.field.is_empty();
-        errors.retain(|error| is_omission(error) || !known.contains(&error.to_string()));
+        // Errors that were too many to collect may be new ones.
+        errors.retain(|error| error.is_omission() || !known.contains(&error.to_string()));
     }
     errors
 }

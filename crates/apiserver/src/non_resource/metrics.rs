@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use instrumentation::{API_SERVER, Component, Kind, Page, write_build_info};
 
 use super::health::{self, HealthChecks};
 use crate::aggregation::local::{GROUP, PLURAL};
 use crate::body;
-use crate::types::Body;
+use crate::types::{Body, BoxError};
 use crate::watch::{Cache, Selection};
 
 /// Serves `/metrics`. The page has megabytes, so it is written as the client reads it.
@@ -20,7 +22,11 @@ pub fn serve(cache: &Cache, version: &str) -> Response<Body> {
     page.family("skiff_store_revision", Kind::Gauge, help).add(&[], cache.revision() as f64, None);
     write_object_counts(cache, &mut page);
     write_api_services(cache, &mut page);
-    respond(body::streamed(API_SERVER.chunks().chain([page]).map(|page| Bytes::from(page.text()))))
+    let frames = API_SERVER
+        .chunks()
+        .chain([page])
+        .map(|page| Ok::<_, BoxError>(Frame::data(Bytes::from(page.text()))));
+    respond(StreamBody::new(futures::stream::iter(frames)).boxed_unsync())
 }
 
 /// Serves `/metrics/slis`. It runs the checks, so that the results are current even if nothing else probes the server.

@@ -27,7 +27,7 @@ use crate::call::Call;
 use crate::call::query::Query;
 use crate::limits::{self, FlowControl, Limits, UserLimit};
 use crate::response::encode;
-use crate::types::{ANONYMOUS, Body, BoxError, InProcessUser, Permit, RequestInfo, UserInfo};
+use crate::types::{ANONYMOUS, Body, BoxError, InProcessUser, PeerAddress, Permit, RequestInfo, UserInfo};
 use crate::watch::Cache;
 
 /// The path of the debug tables, up to their name.
@@ -184,6 +184,12 @@ impl FlowStage {
             state.seats = Some(waiting.await?);
         }
         Ok(Permit::free())
+    }
+
+    /// Counts a request that authenticates by its body as a slow upload of its source address.
+    pub fn enter_unauthenticated(&self, parts: &Parts) -> Result<Permit, ApiError> {
+        let source = parts.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_string());
+        self.slow_uploads.acquire(&UserInfo { name: source.unwrap_or_default(), ..UserInfo::default() })
     }
 
     /// Takes seats if some are free, and otherwise returns the future that waits for them.

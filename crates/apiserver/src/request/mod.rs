@@ -134,6 +134,7 @@ impl RequestHandler {
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
         if let Some(handler) = self.join.as_deref().filter(|_| parts.uri.path().starts_with(JOIN_PATH)) {
+            let _permit = self.flow.enter_unauthenticated(&parts)?;
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
                 .await;
         }

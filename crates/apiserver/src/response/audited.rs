@@ -64,7 +64,16 @@ pub async fn list(
     let objects = converter.shown(call, page.objects.clone()).await?;
     telemetry::audit(Level::RequestResponse, |record| {
         let (head, items) = (table::without_items(clock, call, page), table::items(clock, call));
-        record.set_response_list(&head, items.field, &mut objects.iter().map(|object| items.value(object)));
+        // As upstream, the items of a built-in list do not repeat their type.
+        let is_untyped = call.custom.is_none() && call.accept.transform == Transform::None;
+        let mut values = objects.iter().map(|object| {
+            let mut value = items.value(object);
+            if let Some(fields) = value.as_object_mut().filter(|_| is_untyped) {
+                fields.retain(|key, _| key != "kind" && key != "apiVersion");
+            }
+            value
+        });
+        record.set_response_list(&head, items.field, &mut values);
     });
     Ok(())
 }

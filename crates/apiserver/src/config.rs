@@ -11,6 +11,7 @@ use api_machinery::range::Range;
 use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
 use crate::computed::Explain;
+use crate::dump::DumpSource;
 use crate::egress::Mode;
 use crate::history::History;
 use crate::join::JoinHandler;
@@ -78,6 +79,8 @@ pub struct Config {
     pub audit: Option<audit::AuditConfig>,
     /// The sampling rate and the collector of traces.
     pub tracing: Option<traces::TracingConfig>,
+    /// Streams the store for snapshots.
+    pub dump: Option<Arc<dyn DumpSource>>,
     /// Lets machines join with the server token.
     pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
@@ -154,6 +157,7 @@ impl Default for Config {
             history: None,
             audit: None,
             tracing: None,
+            dump: None,
             join: None,
             authentication: Authentication::default(),
             authentication_updates: None,

@@ -31,6 +31,7 @@ mod crd;
 mod decode;
 mod discovery;
 mod dns_service;
+pub mod dump;
 pub mod egress;
 mod endpoint;
 mod error;

@@ -288,6 +288,7 @@ fn handler(
         lifecycle: lifecycle.clone(),
     });
     let non_resource = NonResourceHandler {
+        dump: config.dump.clone(),
         cache: cache.clone(),
         aggregation: aggregation.clone(),
         gate: gate.clone(),

@@ -85,6 +85,9 @@ pub fn store_error(error: StoreError) -> ApiError {
             let text = format!("Internal error occurred: nothing was stored: {error}");
             ApiError::new(Reason::InternalError, text).with_code(507)
         }
+        StoreError::QuotaExceeded(_) => {
+            ApiError::new(Reason::InternalError, format!("nothing was stored: {error}")).with_code(507)
+        }
         StoreError::Compacted { .. } => {
             ApiError::expired("The resourceVersion for the provided list is too old.")
         }

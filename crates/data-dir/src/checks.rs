@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN};
+use crate::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN, RESTORE_MARKER};
 
 /// Where a cluster's objects are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,9 +57,20 @@ pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()
     if !missing.is_empty() {
         bail!(
             "missing or empty: {}, but {evidence}. New keys would lock out clients or leave Secrets unreadable. Restore \
-             the files from a backup or copy them from another server of the cluster; for a new cluster, use an empty \
+             the files from a backup (`skiff snapshot restore`) or copy them from another server of the cluster; for a new cluster, use an empty \
              --data-dir and an empty store",
             missing.join(", ")
+        );
+    }
+    Ok(())
+}
+
+/// Refuses a directory that a restore has only partly written: nodes would terminate the pods that are missing.
+pub fn refuse_interrupted_restore(data_dir: &Path) -> Result<()> {
+    if exists(&data_dir.join(RESTORE_MARKER))? {
+        bail!(
+            "a restore into {} is running or was interrupted; run `skiff snapshot restore` again",
+            data_dir.display()
         );
     }
     Ok(())
@@ -100,10 +111,13 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
         _ if !was_used => return Ok(()),
         // A move from the embedded store to etcd, which leaves the old store in place.
         StoreKind::Etcd if !used_etcd && has_embedded_store(data_dir)? => return Ok(()),
-        StoreKind::Etcd => "this etcd is empty. Check its endpoints, or restore it from a backup".to_owned(),
+        StoreKind::Etcd => {
+            "this etcd is empty. Check its endpoints, or restore it from a backup (`skiff snapshot restore`)"
+                .to_owned()
+        }
         StoreKind::Embedded if used_etcd => "its store is an etcd. Pass the etcd endpoints again".to_owned(),
         StoreKind::Embedded => format!(
-            "its store {} is missing or empty. Mount it, or restore it from a backup",
+            "its store {} is missing or empty. Mount it, or restore it from a backup (`skiff snapshot restore`)",
             data_dir.join(EMBEDDED_STORE).display()
         ),
     };

@@ -182,6 +182,7 @@ impl DatastoreFlags {
         }
         let checked = CheckedDatastore { flags: self, data_dir, kind, tls: self.tls()? };
         let Some(directory) = data_dir else { return Ok(checked) };
+        checks::refuse_interrupted_restore(directory)?;
         let keys = [keys, &[ENCRYPTION_KEYS]].concat();
         let mut exists = checks::has_embedded_store(directory)?;
         if exists {

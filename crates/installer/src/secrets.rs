@@ -4,7 +4,8 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use settings::command_line::CommandLine;
 
 use crate::service::{BINARY, UNITS, systemctl, systemd_runs, unit_name};
 
@@ -24,6 +25,26 @@ pub fn move_token(root: &Path, role: &str, command: &[String], token: &str) -> R
     let mut command = command.to_vec();
     command.splice(place, ["--token-file".to_owned(), format!("/{}", token_file(role))]);
     Ok(command)
+}
+
+/// Refuses S3 secrets that would be written into the unit, or that the service would not get from its environment.
+pub fn refuse_s3_secrets(line: &CommandLine, uses_s3: bool) -> Result<()> {
+    for (flag, variable) in
+        [("etcd-s3-secret-key", "AWS_SECRET_ACCESS_KEY"), ("etcd-s3-session-token", "AWS_SESSION_TOKEN")]
+    {
+        let is_inherited = line.variables.contains_key(std::ffi::OsStr::new(variable));
+        let is_unused = is_inherited && (!uses_s3 || line.words().iter().any(is_credentials_file));
+        ensure!(
+            line.given(flag).is_none() || is_unused,
+            "--{flag} and {variable} cannot be installed, since every user can read a unit; set the S3 credentials in \
+             config.yaml (mode 0600), or use --etcd-s3-credentials-file"
+        );
+    }
+    Ok(())
+}
+
+fn is_credentials_file(word: &std::ffi::OsString) -> bool {
+    word.to_string_lossy().starts_with("--etcd-s3-credentials-file")
 }
 
 /// The words that give the token, in any of the flag's spellings, and the token.

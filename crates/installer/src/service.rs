@@ -33,6 +33,8 @@ pub struct Service {
     pub server: Option<String>,
     /// The join token, unless it is in a file.
     pub token: Option<String>,
+    /// What a snapshot needs, if it is a server.
+    pub installation: Option<backup::Installation>,
     /// The command line with absolute paths.
     pub line: CommandLine,
 }

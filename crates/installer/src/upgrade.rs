@@ -1,4 +1,4 @@
-//! `skiff upgrade`: replaces the installed binary, then restarts the server and the agent. Containers and packet rules
+//! `skiff upgrade`: takes a snapshot, replaces the installed binary, then restarts the server and the agent. Containers and packet rules
 //! are not touched, so the node is not drained. If the new version does not become ready, the old one is restored.
 //!
 //! Upgrades one machine. The caller upgrades the servers first, then the agents.
@@ -33,6 +33,9 @@ pub struct UpgradeFlags {
     /// Seconds to wait for readiness before rolling back
     #[arg(long, default_value_t = 120)]
     pub timeout: u64,
+    /// Do not take a snapshot before upgrading a server
+    #[arg(long)]
+    pub no_snapshot: bool,
 }
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
@@ -60,6 +63,12 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
     let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
     machine.check(&to).await?;
+    if let Some(installation) = machine.installation.clone().filter(|_| !flags.no_snapshot) {
+        installation
+            .save_before_upgrade()
+            .await
+            .context("nothing was upgraded; --no-snapshot skips the snapshot")?;
+    }
     crate::secrets::migrate_unit(Path::new("/")).await?;
     replace(&machine, &installed, &new, &from, &to).await?;
     println!("upgraded {} from {from} to {to}", unit_name(role));
@@ -113,6 +122,7 @@ struct InstalledService {
     data_dir: PathBuf,
     /// The server that an agent has joined.
     joined: Option<String>,
+    installation: Option<backup::Installation>,
     limit: Duration,
 }
 
@@ -131,12 +141,12 @@ impl InstalledService {
         let (pid, running) = running.with_context(|| format!("{unit} is not running; start it first"))?;
         let origin =
             Origin::of_process(pid).with_context(|| format!("cannot read the environment of {unit}"))?;
-        let Service { node, data_dir, server, .. } = parse(&running[1..], &origin)
+        let Service { node, data_dir, server, installation, .. } = parse(&running[1..], &origin)
             .with_context(|| format!("cannot parse the command line of {unit}"))?;
         if role == "agent" && server.is_none() {
             bail!("the agent was started without --server; upgrade the server that runs it");
         }
-        Ok(InstalledService { role, node, data_dir, joined: server, limit })
+        Ok(InstalledService { role, node, data_dir, joined: server, installation, limit })
     }
 
     async fn check(&self, new: &str) -> Result<()> {

@@ -9,6 +9,7 @@ use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use component::options::BaseContext;
 use data_dir::lock::RoleLock;
+use datastore::DatastoreFlags;
 use store::EtcdMember;
 
 use crate::files::{Files, Record};
@@ -47,6 +48,15 @@ enum EtcdCommand {
 
 fn connect(files: &Files, record: &Record) -> Result<Membership> {
     Ok(Membership::new(&client_url(record.address), files.client_tls(record.address)?)?)
+}
+
+/// The settings that reach this data directory's member, if it has one.
+pub fn datastore(data_dir: &Path) -> Result<Option<DatastoreFlags>> {
+    let files = Files::new(data_dir);
+    Ok(files
+        .record()?
+        .filter(|record| record.phase == Phase::Member)
+        .map(|record| files.datastore(record.address)))
 }
 
 /// Runs the subcommand.

@@ -17,13 +17,15 @@ const IMPLICIT_FILES: [&str; 2] = ["/etc/skiff", "/etc/resolv.conf"];
 /// Flags that name a directory of configuration files. Other directories hold state.
 const CONFIG_DIRECTORY_KEYS: [&str; 1] = ["config-dir"];
 /// Variables that only a server uses.
-const SERVER_VARIABLES: [&str; 9] = [
+const SERVER_VARIABLES: [&str; 11] = [
     "SKIFF_CLUSTER_INIT",
     "SKIFF_CONFIG_FILE",
     "SKIFF_CONTROL_PLANE_ENDPOINT",
     "SKIFF_KUBECONFIG",
     "SKIFF_LOAD_BALANCER_POOL",
     "SKIFF_LOG",
+    "SKIFF_SNAPSHOT_PASSPHRASE_FILE",
+    "SKIFF_STORE_QUOTA",
     "SKIFF_TOKEN",
     "SKIFF_TOKEN_FILE",
     "SKIFF_URL",

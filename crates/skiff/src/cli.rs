@@ -110,6 +110,11 @@ pub enum Command {
     SecretsEncrypt(rotation::command::SecretsEncryptFlags),
     /// List and remove the etcd members of a cluster with several servers
     Etcd(managed_etcd::command::EtcdFlags),
+    /// Save, list, verify and restore snapshots of the cluster
+    #[command(visible_alias = "etcd-snapshot")]
+    Snapshot(Box<backup::command::SnapshotFlags>),
+    /// Repair the embedded store
+    Store(backup::repair::StoreFlags),
     /// Create and manage multi-node clusters on this machine
     Cluster(ClusterFlags),
     /// Run only the API server
@@ -157,12 +162,13 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
         origin,
     )?;
     let flags = Flags::try_parse_from(line.words());
-    let (role, has_node, node, join) =
-        match flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command {
-            Command::Server(flags) => ("server", !flags.disable_agent, flags.node, Default::default()),
-            Command::Agent(flags) => ("agent", true, flags.node, flags.join),
-            _ => bail!("only `server` and `agent` can be installed"),
-        };
+    let command = flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command;
+    let installation = if let Command::Server(flags) = &command { Some(flags.installation()?) } else { None };
+    let (role, has_node, node, join) = match command {
+        Command::Server(flags) => ("server", !flags.disable_agent, flags.node, Default::default()),
+        Command::Agent(flags) => ("agent", true, flags.node, flags.join),
+        _ => bail!("only `server` and `agent` can be installed"),
+    };
     let name = has_node.then(|| node.name()).transpose()?;
     let mut token = line.given("token").map(str::to_owned);
     if role == "server"
@@ -171,7 +177,15 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     {
         tracing::warn!("ignoring SKIFF_TOKEN, which is not a server token");
     }
-    Ok(Service { role, node: name, data_dir: node.data_dir.clone(), server: join.server, token, line })
+    Ok(Service {
+        role,
+        node: name,
+        data_dir: node.data_dir.clone(),
+        server: join.server,
+        token,
+        installation,
+        line,
+    })
 }
 
 #[cfg(test)]

@@ -55,10 +55,27 @@ pub struct ServerFlags {
     pub datastore: DatastoreFlags,
     #[command(flatten)]
     pub history: history::options::HistoryFlags,
+    /// Size of all objects at which new data is refused, such as 2Gi; defaults to a quarter of the memory limit
+    #[arg(long, env = backup::quota::VARIABLE, value_parser = backup::quota::parse, value_name = "SIZE")]
+    pub store_quota: Option<u64>,
+    #[command(flatten)]
+    pub snapshots: backup::ScheduleFlags,
     #[command(flatten)]
     pub ha: managed_etcd::HaFlags,
     #[command(flatten)]
     pub node: Recorded<NodeFlags>,
+}
+
+impl ServerFlags {
+    /// What a snapshot of this server needs.
+    pub fn installation(&self) -> Result<backup::Installation> {
+        Ok(backup::Installation::new(
+            &self.node.data_dir,
+            self.node.name()?,
+            &self.datastore,
+            &self.snapshots,
+        ))
+    }
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {

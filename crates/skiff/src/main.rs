@@ -85,6 +85,8 @@ fn run(command: Command) -> Result<()> {
             Command::Etcd(flags) => managed_etcd::command::run(flags).await,
             Command::Certificate(flags) => rotation::command::certificate(flags).await,
             Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
+            Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
+            Command::Store(flags) => backup::repair::run(flags, shutdown).await,
             Command::Token(flags) => join::token_command::run(flags).await,
             Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
             Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,

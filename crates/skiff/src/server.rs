@@ -55,6 +55,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
     let addons = addons_config(&flags)?;
+    let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
@@ -95,6 +96,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
     components.spawn(addons::run(Context { client, ..context.clone() }, addons));
+    components.spawn(snapshots.run(&datastore, shutdown.clone()));
     if plan.local_storage {
         components.spawn(local_storage::run(own.clone(), shutdown.clone()));
     }
@@ -124,6 +126,7 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
 /// Validates the flags as a start does.
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     flags.ha.check()?;
+    backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
     flags.datastore.clone().set_prefix(ServerConfig::of(flags)?.config.etcd_prefix.as_deref())?;
     addons_config(flags).map(drop)
 }
@@ -149,6 +152,7 @@ struct ServerConfig {
     local_storage: bool,
     /// The lifetime of certificates issued for CSRs.
     signing: SignedDuration,
+    store_quota: Option<u64>,
     clock: Clock,
     entropy: Entropy,
 }
@@ -220,6 +224,7 @@ impl ServerConfig {
             service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
             signing: flags.cluster_signing_duration.try_into().context("--cluster-signing-duration")?,
+            store_quota: flags.store_quota,
             clock: Clock::system(),
             entropy: Entropy::from_os(),
         })
@@ -263,14 +268,19 @@ impl ServerConfig {
         certificates: &ServerCertificates,
         datastore: &Datastore,
     ) -> Result<Arc<ApiServer>> {
+        let store = backup::quota::LimitedStore::new(
+            datastore,
+            datastore.api_store(&flags.datastore, &self.config, true).await?,
+        );
         let dependencies = Dependencies {
-            store: datastore.api_store(&flags.datastore, &self.config, true).await?,
+            store: store.store(),
             catalog: Catalog::built_in(),
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
             kubelets: certificates.kubelets.clone(),
         };
         let mut config = self.config.clone();
+        config.dump = Some(Arc::new(backup::StoreDump::new(datastore)));
         config.explain = Some(Arc::new(Explainer));
         config.memory_limit = host::memory::limit();
         certificates.configure(&mut config);
@@ -279,7 +289,9 @@ impl ServerConfig {
             self.clock.clone(),
             self.entropy.clone(),
         )?;
-        Ok(ApiServer::start(config, dependencies, gate).await?)
+        let server = ApiServer::start(config, dependencies, gate).await?;
+        store.enforce(self.store_quota, Some(&self.directory)).await?;
+        Ok(server)
     }
 
     /// Starts the scheduler and the controllers. Only servers that share an etcd need leader election.

@@ -8,9 +8,17 @@ use crate::revision::Revision;
 
 /// The prefixes of a cluster's keys. An etcd may hold other programs' keys too.
 pub const PREFIXES: [&str; 2] = ["/registry/", "/skiff/"];
-/// Keys below `/skiff/` that describe one particular etcd, not the cluster in it.
-const BOOKKEEPING: [&str; 6] =
-    ["cluster", "encryption", "fence", "membership-lock", "outcome", "revision-offset"];
+/// Keys below `/skiff/` that describe one particular etcd or set of servers, not the cluster.
+const BOOKKEEPING: [&str; 8] = [
+    "cluster",
+    "cluster-ca",
+    "encryption",
+    "fence",
+    "membership-lock",
+    "outcome",
+    "revision-offset",
+    "rotation",
+];
 
 /// Whether a key holds data of the cluster.
 pub fn is_cluster_key(key: &str) -> bool {

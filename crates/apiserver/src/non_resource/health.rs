@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use instrumentation::Component;
+use store::Space;
 
 use crate::call::Call;
 use crate::lifecycle::Lifecycle;
@@ -88,6 +89,11 @@ async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
     if let Some(plugins) = health.backend.store.encryption_health().filter(|_| endpoint != "livez") {
         checks.push(Check { name: "kms-providers", failure: plugins.err() });
     }
+    // Not part of readiness: a server must stay in service for the deletes that free space.
+    if endpoint == "healthz" {
+        let failure = if let Space::Exhausted(why) = health.backend.store.space() { Some(why) } else { None };
+        checks.push(Check { name: "storage-space", failure });
+    }
     if endpoint == "readyz" {
         let lag = if store.is_none() { cache_lag(health).await } else { None };
         checks.push(Check { name: "etcd-readiness", failure: store });
@@ -148,6 +154,11 @@ pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Res
     let unreadable = health.cache.unreadable_count();
     if unreadable > 0 {
         text.push_str(&format!("warn: unreadable stored objects: {unreadable}; the server log names them\n"));
+    }
+    match health.backend.store.space() {
+        Space::Ample => {}
+        Space::Low(why) => text.push_str(&format!("warn: the store is nearly full: {why}\n")),
+        Space::Exhausted(why) => text.push_str(&format!("warn: the store is full: {why}\n")),
     }
     text.push_str(&format!("{endpoint} check passed\n"));
     encode::text(StatusCode::OK, text)

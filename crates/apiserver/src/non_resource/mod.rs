@@ -21,6 +21,7 @@ use crate::call::Call;
 use crate::call::negotiate::{self, Accept};
 use crate::catalog::Catalog;
 use crate::discovery::TaggedDocument;
+use crate::dump::{self, DumpSource};
 use crate::response::encode;
 use crate::types::{Body, Gate};
 use crate::watch::Cache;
@@ -33,6 +34,7 @@ pub struct NonResourceHandler {
     pub aggregation: Arc<ApiServiceIndex>,
     /// Publishes the keys of service account tokens.
     pub gate: Arc<dyn Gate>,
+    pub dump: Option<Arc<dyn DumpSource>>,
     pub health: HealthChecks,
     pub openapi: OpenApi,
     /// The address and port at which clients reach this server.
@@ -59,6 +61,7 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
         ["healthz" | "livez" | "readyz", ..] => Ok(health::serve(&handler.health, call, &segments).await),
         ["metrics"] => Ok(metrics::serve(&handler.cache, &handler.openapi.git_version)),
         ["metrics", "slis"] => Ok(metrics::serve_slis(&handler.health).await),
+        ["v1-skiff", "store"] => dump::serve(handler.dump.as_deref(), &call.user),
         [".well-known", "openid-configuration"] => plain(call, &handler.gate.openid_configuration()),
         ["openid", "v1", "jwks"] => {
             let mut response = plain(call, &handler.gate.jwks())?;

@@ -107,6 +107,9 @@ pub async fn write(
     if call.resource.storage == Storage::Review {
         return Box::pin(review::review(registry, call, body, warnings)).await;
     }
+    if let store::Space::Low(why) = registry.backend.store.space() {
+        warnings.push(format!("the store is nearly full: {why}"));
+    }
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("binding", "create") => binding::bind(registry, call, body, warnings).await,
         ("eviction", "create") => Box::pin(eviction::evict(registry, call, body, warnings)).await,

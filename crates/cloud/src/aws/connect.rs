@@ -75,7 +75,12 @@ impl Connector {
             .map_err(TrustError::Tls)?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { tls: Some(TlsConnector::from(Arc::new(config))), ..Self::plain() })
+        Ok(Self::with_tls(config))
+    }
+
+    /// Uses this TLS configuration.
+    pub fn with_tls(config: ClientConfig) -> Self {
+        Self { tls: Some(TlsConnector::from(Arc::new(config))), ..Self::plain() }
     }
 }
 

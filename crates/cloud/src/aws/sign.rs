@@ -1,6 +1,6 @@
-//! AWS Signature Version 4, for query API requests with all parameters in the body.
+//! AWS Signature Version 4.
 //!
-//! Signed query strings, chunked bodies and session token refresh are not supported.
+//! Presigned URLs, chunked bodies and session token refresh are not supported.
 
 use std::fmt::Write;
 
@@ -40,7 +40,7 @@ pub fn amz_date(now: Timestamp) -> String {
 }
 
 /// The `authorization` header of a request. `headers` are those to sign, lower case and sorted by name; the host and
-/// `x-amz-date` must be among them.
+/// `x-amz-date` must be among them. A query after `path` must be encoded and sorted by name.
 pub fn authorization(
     credentials: &Credentials,
     scope: &Scope<'_>,
@@ -51,7 +51,8 @@ pub fn authorization(
 ) -> String {
     let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
     let signed = names.join(";");
-    let mut canonical = format!("{method}\n{path}\n\n");
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let mut canonical = format!("{method}\n{path}\n{query}\n");
     for (name, value) in headers {
         canonical.push_str(&format!("{name}:{}\n", value.trim()));
     }

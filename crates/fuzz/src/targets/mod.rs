@@ -46,6 +46,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "quantities", run: languages::quantities },
     Target { name: "requests", run: server::requests },
     Target { name: "sign_in", run: languages::sign_in },
+    Target { name: "snapshots", run: snapshots },
     Target { name: "spdy_frames", run: streams::spdy_frames },
     Target { name: "strategic_merge_patches", run: values::strategic_merge_patches },
     Target { name: "tokens", run: languages::tokens },
@@ -53,3 +54,8 @@ pub const TARGETS: &[Target] = &[
     Target { name: "websocket_frames", run: streams::websocket_frames },
     Target { name: "yaml", run: values::yaml },
 ];
+
+/// A snapshot file. Without a passphrase, since its key derivation is slow on purpose.
+fn snapshots(mut input: &[u8]) -> String {
+    format!("{:?}", backup::archive::verify(&mut input, None).map_err(|error| error.to_string()))
+}

@@ -20,8 +20,8 @@ use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
 use crate::supervised;
 
 /// Commands that act on an installation, and the settings that they take from its files.
-const COMPANIONS: [&str; 7] =
-    ["certificate", "etcd", "history", "secrets-encrypt", "token", "uninstall", "why"];
+const COMPANIONS: [&str; 8] =
+    ["certificate", "etcd", "history", "secrets-encrypt", "store", "token", "uninstall", "why"];
 const COMPANION_KEYS: [&str; 3] = ["cgroup-root", "cluster-cidr", "data-dir"];
 /// Commands without a configuration file that pass paths to other processes.
 const STANDALONE: [&str; 1] = ["kubelet"];

@@ -41,8 +41,12 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let (ca, store_flags) = (config.authentication.client_ca.clone(), datastore_flags(&flags));
     let datastore = store_flags.open(flags.data_dir.as_deref(), &ca).await?;
+    let store = backup::quota::LimitedStore::new(
+        &datastore,
+        datastore.api_store(&store_flags, &config, flags.data_dir.is_some()).await?,
+    );
     let dependencies = Dependencies {
-        store: datastore.api_store(&store_flags, &config, flags.data_dir.is_some()).await?,
+        store: store.store(),
         catalog: Catalog::built_in(),
         clock: clock.clone(),
         entropy: entropy.clone(),
@@ -51,6 +55,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let gate = GateConfig { clock, entropy, tokens, limits: flags.settings.limits() };
     let gate = gate::gate_with(gate, methods, admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
+    store.enforce(backup::quota::from_environment()?, flags.data_dir.as_deref()).await?;
     tracing::info!(%address, "the API server is ready");
     tokio::select! {
         () = apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown) => {}

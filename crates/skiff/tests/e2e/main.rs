@@ -57,6 +57,7 @@ mod services;
 mod settings;
 mod shared_network;
 mod sign_in;
+mod snapshots;
 mod stock_flags;
 mod storage;
 mod streams;

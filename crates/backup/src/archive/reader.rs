@@ -1,0 +1,224 @@
+//! Reads a snapshot file, holding its key files and one chunk in memory. The file is not trusted.
+
+use std::io::Read;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use bytes::Bytes;
+use ring::digest;
+
+use super::format::{self, Cipher, Contents, Header};
+use crate::key_files::{self, KeyFiles};
+
+/// LZ4 cannot compress more than this.
+const MAX_RATIO: usize = 256;
+/// Far above any real revision, and far enough below `i64::MAX` to add to it.
+const MAX_REVISION: u64 = 1 << 60;
+
+fn damaged(what: &str) -> anyhow::Error {
+    anyhow!("the snapshot is damaged: {what}")
+}
+
+/// The input, and the checksum of what was read.
+struct Input<'a> {
+    source: Box<dyn Read + 'a>,
+    checksum: digest::Context,
+}
+
+impl<'a> Input<'a> {
+    /// Reads the header. Also returns its bytes.
+    fn open(source: Box<dyn Read + 'a>) -> Result<(Input<'a>, Header, Vec<u8>)> {
+        let mut input = Input { source, checksum: digest::Context::new(&digest::SHA256) };
+        ensure!(
+            input.bytes(format::MAGIC.len())? == format::MAGIC,
+            "this is not a Skiff snapshot, or it is damaged"
+        );
+        let number = input.number()?;
+        ensure!(
+            number == format::FORMAT,
+            "the snapshot has format {number}, and this version reads format {}; it is newer, or damaged",
+            format::FORMAT
+        );
+        let json = input.sized(format::MAX_HEADER_BYTES)?;
+        let header = serde_json::from_slice::<Header>(&json).ok().filter(|header| {
+            header.iterations <= format::MAX_ITERATIONS
+                && header.revision <= MAX_REVISION
+                && header.files <= key_files::MAX_FILES
+        });
+        Ok((input, header.ok_or_else(|| damaged("its header is invalid"))?, json))
+    }
+
+    fn bytes(&mut self, length: usize) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.source
+            .by_ref()
+            .take(length as u64)
+            .read_to_end(&mut bytes)
+            .context("cannot read the snapshot")?;
+        ensure!(bytes.len() == length, damaged("it is truncated"));
+        self.checksum.update(&bytes);
+        Ok(bytes)
+    }
+
+    fn number(&mut self) -> Result<u32> {
+        Ok(u32::from_le_bytes(self.bytes(4)?.as_slice().try_into()?))
+    }
+
+    fn sized(&mut self, limit: usize) -> Result<Vec<u8>> {
+        let length = self.number()? as usize;
+        ensure!(length <= limit, damaged("a length is out of range"));
+        self.bytes(length)
+    }
+
+    /// The next chunk. After the last, checks the checksum and the end of the file, and returns `None`.
+    fn chunk(&mut self) -> Result<Option<Vec<u8>>> {
+        let chunk = self.sized(format::MAX_CHUNK_BYTES)?;
+        if !chunk.is_empty() {
+            return Ok(Some(chunk));
+        }
+        let expected = self.checksum.clone().finish();
+        ensure!(
+            self.bytes(digest::SHA256_OUTPUT_LEN)? == expected.as_ref(),
+            damaged("its checksum does not match")
+        );
+        let more = self.source.read(&mut [0]).context("cannot read the snapshot")?;
+        ensure!(more == 0, damaged("bytes follow its end"));
+        Ok(None)
+    }
+
+    /// Skips to the end, and checks the checksum.
+    fn finish(&mut self) -> Result<()> {
+        while self.chunk()?.is_some() {}
+        Ok(())
+    }
+}
+
+/// Reads only the header, which is not verified.
+pub(crate) fn read_header(source: impl Read) -> Result<Header> {
+    Input::open(Box::new(source)).map(|(_, header, _)| header)
+}
+
+/// Reads a whole snapshot. Without its passphrase only the checksum of an encrypted one is checked, and there are no
+/// contents.
+pub fn verify(source: &mut dyn Read, passphrase: Option<&[u8]>) -> Result<(Header, Option<Contents>)> {
+    let (mut input, header, json) = Input::open(Box::new(source))?;
+    if header.is_encrypted() && passphrase.is_none() {
+        return input.finish().map(|()| (header, None));
+    }
+    let mut reader = Reader::after_header(input, header, &json, passphrase)?;
+    while reader.next_entry()?.is_some() {}
+    key_files::require_complete(&reader.files)?;
+    Ok((reader.header, Some(reader.contents)))
+}
+
+/// The records of the chunks.
+struct Records<'a> {
+    input: Input<'a>,
+    cipher: Option<Cipher>,
+    rest: Bytes,
+}
+
+impl Records<'_> {
+    /// A tag, a name and a value.
+    fn next(&mut self) -> Result<(u8, String, Bytes)> {
+        if self.rest.is_empty() {
+            self.rest = self.chunk()?.into();
+        }
+        let tag = self.take(1)?[0];
+        let name = String::from_utf8(self.sized()?.into()).map_err(|_| damaged("a name is not UTF-8"))?;
+        Ok((tag, name, self.sized()?))
+    }
+
+    fn chunk(&mut self) -> Result<Vec<u8>> {
+        let mut chunk = self.input.chunk()?.ok_or_else(|| damaged("it has no end record"))?;
+        if let Some(cipher) = &mut self.cipher {
+            let Some(opened) = cipher.open(chunk) else {
+                self.input.finish()?;
+                bail!("the passphrase is wrong, or the snapshot was altered");
+            };
+            chunk = opened;
+        }
+        let size = chunk.first_chunk().map_or(usize::MAX, |size| u32::from_le_bytes(*size) as usize);
+        ensure!(
+            size <= format::MAX_CHUNK_BYTES.min(chunk.len() * MAX_RATIO),
+            damaged("a length is out of range")
+        );
+        lz4_flex::block::decompress_size_prepended(&chunk).map_err(|_| damaged("a chunk does not decompress"))
+    }
+
+    fn sized(&mut self) -> Result<Bytes> {
+        let length = u32::from_le_bytes(self.take(4)?[..].try_into()?);
+        self.take(length as usize)
+    }
+
+    fn take(&mut self, length: usize) -> Result<Bytes> {
+        ensure!(length <= self.rest.len(), damaged("a record ends too early"));
+        Ok(self.rest.split_to(length))
+    }
+}
+
+/// A snapshot that is being read. Nothing in it is verified until the last entry has been read.
+pub(crate) struct Reader<'a> {
+    pub(crate) header: Header,
+    /// Their names are safe to write below `DATA_DIR/server`.
+    pub(crate) files: KeyFiles,
+    contents: Contents,
+    records: Records<'a>,
+    values: Cipher,
+    has_ended: bool,
+}
+
+impl<'a> Reader<'a> {
+    /// Reads the header and the files.
+    pub(crate) fn open(source: Box<dyn Read + 'a>, passphrase: Option<&[u8]>) -> Result<Reader<'a>> {
+        let (input, header, json) = Input::open(source)?;
+        Reader::after_header(input, header, &json, passphrase)
+    }
+
+    fn after_header(
+        input: Input<'a>,
+        header: Header,
+        json: &[u8],
+        passphrase: Option<&[u8]>,
+    ) -> Result<Reader<'a>> {
+        let cipher = match passphrase {
+            _ if !header.is_encrypted() => None,
+            Some(passphrase) => Some(Cipher::for_chunks(json, header.iterations, passphrase)?),
+            None => bail!("the snapshot is encrypted; pass --passphrase-file"),
+        };
+        let (mut records, mut files, mut bytes) =
+            (Records { input, cipher, rest: Bytes::new() }, KeyFiles::new(), 0);
+        for _ in 0..header.files {
+            let (tag, name, contents) = records.next()?;
+            ensure!(tag == format::FILE, damaged("a file is missing"));
+            key_files::check_name(&name, &files).map_err(|error| damaged(&error.to_string()))?;
+            bytes += contents.len() as u64;
+            ensure!(bytes <= key_files::MAX_BYTES, damaged("its files are too large"));
+            files.insert(name, contents.to_vec());
+        }
+        let values = Cipher::for_values(json, &files)?;
+        Ok(Reader { header, files, contents: Contents::default(), records, values, has_ended: false })
+    }
+
+    /// The next key of the store with its value. `None` once the whole snapshot has been verified.
+    pub(crate) fn next_entry(&mut self) -> Result<Option<(Arc<str>, Bytes)>> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let (tag, key, value) = self.records.next()?;
+        let value = match tag {
+            format::ENTRY => value,
+            format::SEALED_ENTRY => {
+                self.values.open(value.into()).ok_or_else(|| damaged("a Secret does not decrypt"))?.into()
+            }
+            format::END if self.records.rest.is_empty() && self.records.input.chunk()?.is_none() => {
+                self.has_ended = true;
+                return Ok(None);
+            }
+            _ => return Err(damaged("it has an unexpected record")),
+        };
+        ensure!(store::scan::is_cluster_key(&key), damaged("it has a key outside the cluster's prefixes"));
+        self.contents.count(&value);
+        Ok(Some((key.into(), value)))
+    }
+}

@@ -1,0 +1,150 @@
+//! The flags of snapshots, with k3s's names. `skiff server` and `skiff snapshot` share most, so both read them from
+//! config.yaml.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use api_machinery::cron::Schedule;
+use api_machinery::duration::parse_setting;
+use clap::{ArgAction, Args, ValueEnum};
+
+use crate::support::read_limited;
+
+const DEFAULT_DIRECTORY: &str = "server/snapshots";
+const MAX_PASSPHRASE_BYTES: u64 = 4 << 10;
+
+/// The flags of scheduled snapshots.
+#[derive(Args, Clone, Debug)]
+pub struct ScheduleFlags {
+    /// Do not take scheduled snapshots
+    #[arg(long)]
+    pub(crate) etcd_disable_snapshots: bool,
+    /// When to take snapshots: a cron schedule in UTC, or such as "@every 6h"
+    #[arg(long, default_value = "0 */12 * * *", value_parser = parse_schedule, value_name = "SCHEDULE")]
+    pub(crate) etcd_snapshot_schedule_cron: Schedule,
+    /// First part of the names of scheduled snapshots
+    #[arg(long, default_value = "etcd-snapshot", value_parser = parse_name, value_name = "NAME")]
+    pub(crate) etcd_snapshot_name: String,
+    #[command(flatten)]
+    pub(crate) storage: StorageFlags,
+}
+
+/// Where and how snapshots are kept.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StorageFlags {
+    /// Directory of snapshots; defaults to DATA_DIR/server/snapshots
+    #[arg(long, value_name = "DIRECTORY")]
+    etcd_snapshot_dir: Option<PathBuf>,
+    /// Number of snapshots to keep for each name and node; 0 keeps all
+    #[arg(long, default_value_t = 5, value_name = "COUNT")]
+    pub(crate) etcd_snapshot_retention: usize,
+    /// File with the passphrase that encrypts snapshots
+    #[arg(long, env = "SKIFF_SNAPSHOT_PASSPHRASE_FILE", value_name = "FILE")]
+    etcd_snapshot_passphrase_file: Option<PathBuf>,
+    /// Snapshots are always compressed
+    #[arg(long, hide = true)]
+    etcd_snapshot_compress: bool,
+    #[command(flatten)]
+    pub(crate) s3: S3Flags,
+}
+
+/// The S3 bucket of snapshots.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct S3Flags {
+    /// Also keep snapshots in S3
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_name = "BOOL")]
+    pub(crate) etcd_s3: bool,
+    /// S3 bucket, which must exist
+    #[arg(long, value_name = "BUCKET")]
+    pub(crate) etcd_s3_bucket: Option<String>,
+    /// Key prefix in the S3 bucket
+    #[arg(long, value_name = "PREFIX")]
+    pub(crate) etcd_s3_folder: Option<String>,
+    /// S3 server, as HOST[:PORT] or a URL
+    #[arg(long, default_value = "s3.amazonaws.com", value_name = "ENDPOINT")]
+    pub(crate) etcd_s3_endpoint: String,
+    /// CA file for verifying the S3 server; defaults to the system's CAs
+    #[arg(long, value_name = "FILE")]
+    pub(crate) etcd_s3_endpoint_ca: Option<PathBuf>,
+    /// Do not verify the S3 server's certificate
+    #[arg(long)]
+    pub(crate) etcd_s3_skip_ssl_verify: bool,
+    /// Connect to S3 without TLS
+    #[arg(long)]
+    pub(crate) etcd_s3_insecure: bool,
+    /// S3 region
+    #[arg(long, default_value = "us-east-1", value_name = "REGION")]
+    pub(crate) etcd_s3_region: String,
+    /// Whether the bucket is part of the host name or of the path; auto chooses dns only for AWS
+    #[arg(long, value_enum, default_value = "auto", value_name = "TYPE")]
+    pub(crate) etcd_s3_bucket_lookup_type: BucketLookup,
+    /// S3 access key ID
+    #[arg(long, env = "AWS_ACCESS_KEY_ID", hide_env_values = true, value_name = "KEY")]
+    pub(crate) etcd_s3_access_key: Option<String>,
+    /// S3 secret access key; other users can see a command line, so prefer config.yaml or the environment
+    #[arg(long, env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true, value_name = "SECRET")]
+    pub(crate) etcd_s3_secret_key: Option<String>,
+    /// S3 session token of temporary credentials
+    #[arg(long, env = "AWS_SESSION_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    pub(crate) etcd_s3_session_token: Option<String>,
+    /// AWS credentials file, whose default profile is read for each snapshot; takes precedence over the keys
+    #[arg(long, value_name = "FILE")]
+    pub(crate) etcd_s3_credentials_file: Option<PathBuf>,
+    /// Number of snapshots to keep in S3; defaults to --etcd-snapshot-retention
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) etcd_s3_retention: Option<usize>,
+    /// Timeout of one S3 request, which carries at most 8 MiB
+    #[arg(long, default_value = "5m", value_parser = parse_setting, value_name = "DURATION")]
+    pub(crate) etcd_s3_timeout: Duration,
+}
+
+/// Where the bucket's name goes in a URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum BucketLookup {
+    Auto,
+    Dns,
+    Path,
+}
+
+fn parse_schedule(text: &str) -> Result<Schedule, String> {
+    let schedule = Schedule::parse(text)?;
+    let start = jiff::Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC);
+    if schedule.next(&start).is_some() { Ok(schedule) } else { Err("this schedule never fires".to_owned()) }
+}
+
+/// Parses the name of a snapshot, or its first part.
+pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+    if text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+        && text.len() <= 240
+        && text.chars().all(is_allowed)
+    {
+        return Ok(text.to_owned());
+    }
+    Err("must start with a letter or digit, and have at most 240 letters, digits, '-', '_' and '.'"
+        .to_owned())
+}
+
+impl StorageFlags {
+    /// The same flags with an absolute directory.
+    pub(crate) fn absolute(self) -> Result<StorageFlags> {
+        let directory = self.etcd_snapshot_dir.as_deref().map(std::path::absolute).transpose();
+        Ok(StorageFlags { etcd_snapshot_dir: directory.context("--etcd-snapshot-dir")?, ..self })
+    }
+
+    /// The directory of snapshots.
+    pub(crate) fn directory(&self, data_dir: &Path) -> PathBuf {
+        self.etcd_snapshot_dir.clone().unwrap_or_else(|| data_dir.join(DEFAULT_DIRECTORY))
+    }
+
+    /// The passphrase, without the line break at the end of its file.
+    pub(crate) fn passphrase(&self) -> Result<Option<Vec<u8>>> {
+        let Some(path) = &self.etcd_snapshot_passphrase_file else { return Ok(None) };
+        let mut passphrase =
+            read_limited(path, MAX_PASSPHRASE_BYTES).context("--etcd-snapshot-passphrase-file")?;
+        while passphrase.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
+        ensure!(!passphrase.is_empty(), "--etcd-snapshot-passphrase-file: {} is empty", path.display());
+        Ok(Some(passphrase))
+    }
+}

@@ -1,0 +1,96 @@
+//! The files of `DATA_DIR/server` that a snapshot holds: keys, certificates, tokens, settings and manifests.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use crate::support::{names, read_limited};
+
+/// Contents by path below `DATA_DIR/server`.
+pub(crate) type KeyFiles = BTreeMap<String, Vec<u8>>;
+
+/// The keys that encrypt Secrets at rest.
+pub(crate) const STORE_KEYS: &str = "cred/encryption.keys";
+/// The files without which the data is of no use.
+pub(crate) const REQUIRED: [&str; 3] = ["tls/ca.pem", "tls/service-account.key", STORE_KEYS];
+/// The user's directory, from which a restore removes nothing.
+pub(crate) const MANIFESTS: &str = "manifests";
+pub(crate) const MAX_FILES: usize = 4096;
+/// The most bytes of all files, and of one.
+pub(crate) const MAX_BYTES: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 32 << 20;
+const MAX_DEPTH: usize = 16;
+
+const SINGLE_FILES: [&str; 3] = ["cluster-settings.json", "node-token", "token"];
+const DIRECTORIES: [&str; 3] = ["tls", "cred", MANIFESTS];
+/// A symlink to a kubeconfig elsewhere on this machine.
+const EXCLUDED: &str = "cred/kubeconfig-mode";
+
+/// Refuses a name that is not one of a key file, or that collides with one of `files`.
+pub(crate) fn check_name(name: &str, files: &KeyFiles) -> Result<()> {
+    let is_known = match name.split_once('/') {
+        Some((directory, _)) => DIRECTORIES.contains(&directory) && name != EXCLUDED,
+        None => SINGLE_FILES.contains(&name),
+    };
+    let is_plain = |part: &str| !["", ".", ".."].contains(&part) && part.len() <= 250 && !part.contains('\0');
+    let is_below = |one: &str, other: &str| one.strip_prefix(other).is_some_and(|rest| rest.starts_with('/'));
+    let collides = files.keys().any(|other| other == name || is_below(name, other) || is_below(other, name));
+    ensure!(
+        is_known && name.split('/').all(is_plain) && name.split('/').count() <= MAX_DEPTH && !collides,
+        "the file name {:?} is not allowed",
+        name.chars().take(200).collect::<String>()
+    );
+    Ok(())
+}
+
+/// Refuses files among which a required one is missing.
+pub(crate) fn require_complete(files: &KeyFiles) -> Result<()> {
+    for name in REQUIRED {
+        ensure!(
+            files.get(name).is_some_and(|contents| !contents.is_empty()),
+            "server/{name} is missing or empty"
+        );
+    }
+    Ok(())
+}
+
+/// Reads the files that exist. Symlinks are followed. A manifest that cannot be included is skipped with a warning.
+pub(crate) fn collect(server: &Path) -> Result<KeyFiles> {
+    let mut files = KeyFiles::new();
+    for name in SINGLE_FILES.into_iter().chain(DIRECTORIES) {
+        add(server, name, &mut files)?;
+    }
+    Ok(files)
+}
+
+fn add(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+    let path = server.join(name);
+    let added = if path.is_dir() && name.split('/').count() < MAX_DEPTH {
+        // Hidden entries are temporary files, or the likes of `.git`.
+        let entries = names(&path).map(|all| all.into_iter().filter(|entry| !entry.starts_with('.')));
+        entries.and_then(|mut entries| {
+            entries.try_for_each(|entry| add(server, &format!("{name}/{entry}"), files))
+        })
+    } else if path.is_file() && name != EXCLUDED {
+        add_file(&path, name, files)
+    } else {
+        Ok(())
+    };
+    match added {
+        // Also a file that was renamed since the listing.
+        Err(error) if name.starts_with(MANIFESTS) || !path.exists() => {
+            tracing::warn!("leaving out {}: {error:#}", path.display());
+            Ok(())
+        }
+        added => added,
+    }
+}
+
+fn add_file(path: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+    check_name(name, files)?;
+    ensure!(files.len() < MAX_FILES, "a snapshot holds at most {MAX_FILES} files");
+    let left = MAX_BYTES - files.values().map(|contents| contents.len() as u64).sum::<u64>();
+    files.insert(name.to_owned(), read_limited(path, left.min(MAX_FILE_BYTES))?);
+    Ok(())
+}

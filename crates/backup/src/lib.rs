@@ -1,0 +1,22 @@
+//! Backups and recovery: `skiff snapshot`, scheduled snapshots, `skiff store repair`, and the store's quota.
+//!
+//! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
+//! which is kept in a `directory` and in `s3`; `restore` reads it back. All of these block, and run on a thread of their own.
+
+pub mod archive;
+pub mod command;
+mod directory;
+mod flags;
+mod key_files;
+pub mod quota;
+pub mod repair;
+mod restore;
+mod s3;
+mod save;
+mod server;
+mod source;
+mod support;
+
+pub use flags::ScheduleFlags;
+pub use save::Installation;
+pub use server::{Scheduler, StoreDump};

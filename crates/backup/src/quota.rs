@@ -1,0 +1,124 @@
+//! Sizes the store's limits for this machine, and applies them to either store.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, anyhow};
+use api_machinery::quantity::Quantity;
+use data_dir::layout::EMBEDDED_STORE;
+use datastore::Datastore;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use store::quota::QuotaStore;
+use store::{EmbeddedStore, Limits, Store};
+
+/// The variable that sets the quota.
+pub const VARIABLE: &str = "SKIFF_STORE_QUOTA";
+/// A new cluster needs about half of this.
+const MIN_QUOTA: u64 = 1 << 20;
+/// The largest default, which is also the most that etcd recommends.
+const MAX_DEFAULT_QUOTA: u64 = 8 << 30;
+/// Enough for about 8,000 single deletes.
+const RESERVE_BYTES: u64 = 4 << 20;
+
+/// Parses `--store-quota`.
+pub fn parse(text: &str) -> Result<u64, String> {
+    let bytes = Quantity::parse(text).ok().and_then(|quantity| u64::try_from(quantity.units()).ok());
+    bytes
+        .filter(|bytes| *bytes >= MIN_QUOTA)
+        .ok_or_else(|| "must be a size of at least 1Mi, such as 2Gi".to_owned())
+}
+
+/// The quota of [`VARIABLE`], for a command that has no flag for it.
+pub fn from_environment() -> Result<Option<u64>> {
+    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
+    text.map(|text| parse(&text.to_string_lossy()).map_err(|why| anyhow!("{VARIABLE}: {why}"))).transpose()
+}
+
+/// Whether a stored object has a deletion timestamp.
+fn is_terminating(value: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        deletion_timestamp: Option<IgnoredAny>,
+    }
+    serde_json::from_slice::<Object>(value).is_ok_and(|object| object.metadata.deletion_timestamp.is_some())
+}
+
+/// A store whose limits can be enforced.
+pub enum LimitedStore {
+    /// It enforces them itself.
+    Embedded(Arc<EmbeddedStore>, Arc<dyn Store>),
+    /// A wrapper does.
+    Shared(Arc<QuotaStore>),
+}
+
+impl LimitedStore {
+    /// Wraps `store`, which is the API server's view of `datastore`.
+    pub fn new(datastore: &Datastore, store: Arc<dyn Store>) -> LimitedStore {
+        match datastore {
+            Datastore::Embedded(embedded) => LimitedStore::Embedded(embedded.clone(), store),
+            Datastore::Etcd(_) => LimitedStore::Shared(Arc::new(QuotaStore::new(store, is_terminating))),
+        }
+    }
+
+    /// The store for the API server.
+    pub fn store(&self) -> Arc<dyn Store> {
+        match self {
+            LimitedStore::Embedded(_, store) => store.clone(),
+            LimitedStore::Shared(store) => store.clone(),
+        }
+    }
+
+    /// Enforces the limits. Call it after the API server has started, which must work in a store that exceeds them.
+    pub async fn enforce(&self, quota: Option<u64>, data_dir: Option<&Path>) -> Result<()> {
+        let memory = host::memory::limit();
+        let quota_bytes = quota.unwrap_or((memory / 4).clamp(MIN_QUOTA, MAX_DEFAULT_QUOTA));
+        if quota_bytes > memory / 2 {
+            tracing::warn!(
+                "--store-quota is more than half of the memory limit; the server may run out of memory"
+            );
+        }
+        tracing::info!(quota_bytes, "enforcing the store's quota");
+        let store = match self {
+            LimitedStore::Embedded(store, _) => store,
+            LimitedStore::Shared(store) => {
+                store.enforce(quota_bytes);
+                return Ok(());
+            }
+        };
+        let directory = data_dir.map(|data_dir| data_dir.join(EMBEDDED_STORE));
+        let available = Arc::new(move || {
+            // Some file systems report no size.
+            let disk = host::system::disk(directory.as_deref()?).ok().filter(|disk| disk.total > 0)?;
+            Some(disk.available + disk.reserved)
+        });
+        let (history_bytes, reserve_bytes) = (memory / 8, RESERVE_BYTES);
+        Ok(store
+            .set_limits(Limits { quota_bytes, history_bytes, reserve_bytes, available, is_terminating })
+            .await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_metadata_marks_an_object_as_terminating() {
+        assert!(is_terminating(br#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"},"kind":"Pod"}"#));
+        assert!(!is_terminating(
+            br#"{"metadata":{"labels":{"deletionTimestamp":"a"}},"data":{"deletionTimestamp":"a"}}"#
+        ));
+    }
+
+    #[test]
+    fn a_quota_is_a_quantity() {
+        assert_eq!(["2Gi", "1048576", "500M"].map(parse), [Ok(2 << 30), Ok(1 << 20), Ok(500_000_000)]);
+        assert!(["", "0", "-1Gi", "500m", "2GB"].map(parse).iter().all(Result::is_err));
+    }
+}

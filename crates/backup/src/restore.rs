@@ -1,0 +1,212 @@
+//! Restores a snapshot into a data directory, and into the embedded store or an empty etcd.
+//!
+//! Nothing changes until the whole file is verified and the target is known to be free. From the first change to the last, a
+//! marker keeps servers from starting, and the restore can be repeated. What it replaces is kept.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Seek as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::clock::Clock;
+use data_dir::checks::{self, StoreKind};
+use data_dir::layout::{CA, EMBEDDED_STORE, MARKER, RESTORE_MARKER};
+use data_dir::lock::RoleLock;
+use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
+
+use crate::archive::{self, Reader};
+use crate::key_files::{self, KeyFiles, MANIFESTS};
+use crate::save::Installation;
+use crate::support::{
+    as_store_error, create_directory, dated_path, names, next_epoch, say, sync_directory, wait,
+};
+
+/// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
+const STATE_DIRECTORIES: [&str; 4] = ["db", "etcd", "history", "rotation"];
+/// Files in them that hold no state.
+const STATELESS: [&str; 3] = ["LOCK", "RESERVE", "lost+found"];
+const REPLACED: &str = "replaced";
+const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Restores the snapshot in `file`.
+pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Result<()> {
+    let (data_dir, clock) = (&target.data_dir, Clock::system());
+    let passphrase = target.storage.passphrase()?;
+    let (header, contents) = archive::verify(file, passphrase.as_deref()).context("nothing was changed")?;
+    if passphrase.is_some() && !header.is_encrypted() {
+        tracing::warn!("this snapshot is not encrypted, so the passphrase does not prove who wrote it");
+    }
+    file.rewind().context("cannot read the snapshot a second time")?;
+    let mut reader = Reader::open(Box::new(file), passphrase.as_deref())?;
+
+    let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
+    let server = data_dir.join("server");
+    let (existing, is_resumed) = (key_files::collect(&server)?, data_dir.join(RESTORE_MARKER).exists());
+    ensure!(
+        force || is_resumed || !is_occupied(data_dir, &existing, &reader.files)?,
+        "{} already holds a cluster; nothing was changed. --force replaces it, and keeps its files in {}",
+        data_dir.display(),
+        server.join("replaced-TIME").display()
+    );
+    let etcd = empty_etcd(target, is_resumed)?;
+    let old_store =
+        Some(data_dir.join(EMBEDDED_STORE)).filter(|path| path.is_dir()).map(FileDisk::new).transpose()?;
+    // An older version's server holds only this lock.
+    let _store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
+        Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
+        Err(LockError::Io(error)) => return Err(error).context("cannot lock the store"),
+        Ok(lock) => lock,
+    };
+    let known = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
+    let revision = next_epoch(header.revision.max(known.unwrap_or(0)), &clock);
+
+    lock.create()?;
+    pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
+    let aside = dated_path(&server, REPLACED, &clock);
+    let had_member = server.join("etcd/member.json").exists() || reader.files.contains_key("tls/etcd/ca.pem");
+    let is_embedded = etcd.is_none();
+    replace(data_dir, &aside, &existing, &mut reader, etcd, revision).context(
+        "the restore is incomplete, and no server starts on this data directory until it is run again",
+    )?;
+    fs::remove_file(data_dir.join(RESTORE_MARKER)).context("cannot remove the restore's marker")?;
+    sync_directory(&server)?;
+
+    let contents = contents.unwrap_or_default();
+    contents.warn();
+    say(&format!(
+        "restored {} keys of revision {} as revision {revision}",
+        contents.entries, header.revision
+    ));
+    if aside.exists() {
+        say(&format!("the previous files are in {}", aside.display()));
+    }
+    say("start the server with the flags that it had, at the address that its nodes use");
+    if had_member && is_embedded {
+        say(
+            "for managed etcd, start it with --cluster-init and without --server, then join the other servers anew",
+        );
+    }
+    Ok(())
+}
+
+/// Whether a restore would replace anything.
+fn is_occupied(data_dir: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Result<bool> {
+    let is_replaced = |(name, contents): (&String, &Vec<u8>)| match restored.get(name) {
+        Some(new) => new != contents,
+        None => !name.starts_with(MANIFESTS),
+    };
+    Ok(existing.iter().any(is_replaced)
+        || checks::has_embedded_store(data_dir)?
+        || [MARKER, "server/etcd/member.json", "server/etcd/data"]
+            .iter()
+            .any(|path| data_dir.join(path).exists()))
+}
+
+/// The options of the etcd to restore into, if the flags name one. It is never overwritten: a server that still uses it would
+/// see all objects deleted, and its nodes would stop their pods.
+fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOptions>> {
+    if target.datastore.datastore_endpoint.is_empty() {
+        return Ok(None);
+    }
+    component::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
+        .context("--datastore-endpoint")?;
+    let options = EtcdOptions { patience: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
+    let owner = wait(EtcdStore::owner(&options))
+        .context("cannot use the etcd of --datastore-endpoint; nothing was changed")?;
+    ensure!(
+        owner.is_none() || is_resumed,
+        "the etcd of --datastore-endpoint already holds a cluster, and is never overwritten; nothing was changed. Use an \
+         empty etcd, or stop all servers and delete the cluster's keys with etcdctl"
+    );
+    Ok(Some(options))
+}
+
+fn replace(
+    data_dir: &Path,
+    aside: &Path,
+    existing: &KeyFiles,
+    reader: &mut Reader<'_>,
+    etcd: Option<EtcdOptions>,
+    revision: Revision,
+) -> Result<()> {
+    let server = data_dir.join("server");
+    wait(managed_etcd::command::uninstall(data_dir, false))
+        .context("cannot stop this server's etcd member")?;
+    replace_key_files(&server, aside, existing, &reader.files)?;
+    for name in STATE_DIRECTORIES {
+        move_contents(&server.join(name), aside, name)?;
+    }
+    let encryption = datastore::encryption(data_dir)?;
+    let mut entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
+    let kind = if let Some(options) = etcd {
+        let identity = datastore::identity(&fs::read_to_string(data_dir.join(CA))?)?;
+        let store = wait(EtcdStore::open(EtcdOptions { identity, encryption, ..options }))?;
+        wait(store::offset::begin_restore(&store)).context("cannot restore into this etcd")?;
+        wait(store::offset::finish_restore(&store, &mut entries, revision))?;
+        StoreKind::Etcd
+    } else {
+        store::files::create(
+            &FileDisk::new(data_dir.join(EMBEDDED_STORE))?,
+            &encryption,
+            revision,
+            &mut entries,
+        )?;
+        StoreKind::Embedded
+    };
+    checks::record_store(data_dir, kind);
+    ensure!(checks::recorded_store(data_dir)? == Some(kind), "cannot write {MARKER}");
+    Ok(())
+}
+
+/// Copies all existing files aside, so that the old store keeps its keys, and then installs the snapshot's.
+fn replace_key_files(server: &Path, aside: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Result<()> {
+    let write = |path: PathBuf, contents: &[u8]| {
+        create_directory(path.parent().unwrap_or(server))?;
+        anyhow::Ok(pki::write_private(&path, contents)?)
+    };
+    for (name, contents) in existing {
+        write(aside.join(name), contents)?;
+    }
+    for name in existing.keys().filter(|name| !restored.contains_key(*name) && !name.starts_with(MANIFESTS)) {
+        let path = server.join(name);
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        sync_directory(path.parent().unwrap_or(server))?;
+    }
+    for (name, contents) in restored.iter().filter(|(name, contents)| existing.get(*name) != Some(*contents))
+    {
+        write(server.join(name), contents)?;
+    }
+    Ok(())
+}
+
+/// Moves the contents of a directory to `aside/name`. The directory stays, since it may be a mount point or a symlink; on
+/// another file system they move to a subdirectory of it.
+fn move_contents(directory: &Path, aside: &Path, name: &str) -> Result<()> {
+    let mut target = aside.join(name);
+    // The user may keep snapshots there, as k3s does.
+    let is_state = |entry: &String| match name {
+        "db" => directory.join(entry).is_file(),
+        _ => !entry.starts_with(REPLACED),
+    };
+    for entry in
+        names(directory)?.into_iter().filter(|entry| is_state(entry) && !STATELESS.contains(&entry.as_str()))
+    {
+        create_directory(&target)?;
+        let mut moved = fs::rename(directory.join(&entry), target.join(&entry));
+        if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
+            target = directory.join(aside.file_name().unwrap_or_default());
+            create_directory(&target)?;
+            say(&format!("the previous files of {} are in {}", directory.display(), target.display()));
+            moved = fs::rename(directory.join(&entry), target.join(&entry));
+        }
+        moved.with_context(|| {
+            format!("cannot move {} to {}", directory.join(&entry).display(), target.display())
+        })?;
+    }
+    if target.exists() {
+        sync_directory(&target)?;
+        sync_directory(directory)?;
+    }
+    Ok(())
+}

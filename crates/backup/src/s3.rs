@@ -1,0 +1,368 @@
+//! A client for the S3 bucket of snapshots. Files move in parts, so memory holds one part.
+//!
+//! It contacts only the configured endpoint: it follows no redirect, and asks no metadata service for credentials.
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api_machinery::clock::Clock;
+use bytes::Bytes;
+use cloud::aws::connect::Connector;
+use cloud::aws::sign::{self, Credentials, Scope};
+use cloud::aws::xml;
+use http::{Method, Request, Response, StatusCode, Uri, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use retry::Backoff;
+
+use crate::flags::{BucketLookup, S3Flags, parse_name};
+use crate::support::{read_limited, wait};
+
+/// The size of a part. S3 needs at least 5 MiB, and allows 10,000 parts.
+const PART_BYTES: usize = 8 << 20;
+const MAX_PARTS: usize = 10_000;
+/// The most pages of a listing, of 1,000 objects each.
+const MAX_PAGES: usize = 100;
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
+const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
+const AWS_ENDPOINT: &str = "s3.amazonaws.com";
+const SYSTEM_CAS: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
+/// The characters that are escaped in a query, and in a path.
+const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PATH: &AsciiSet = &QUERY.remove(b'/');
+
+/// An object in the bucket's folder.
+pub(crate) struct Object {
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) modified: String,
+}
+
+/// A folder of a bucket.
+pub(crate) struct Bucket {
+    client: Client<Connector, Full<Bytes>>,
+    scheme: &'static str,
+    host: String,
+    /// The path of the bucket, without a trailing slash.
+    root: String,
+    /// Empty, or with a trailing slash.
+    folder: String,
+    bucket: String,
+    region: String,
+    credentials: Credentials,
+    timeout: Duration,
+}
+
+impl Bucket {
+    /// Validates the flags and reads the credentials. `None` without `--etcd-s3`. Sends nothing.
+    pub(crate) fn new(flags: &S3Flags) -> Result<Option<Bucket>> {
+        if !flags.etcd_s3 {
+            return Ok(None);
+        }
+        let bucket = flags.etcd_s3_bucket.as_deref().context("--etcd-s3 requires --etcd-s3-bucket")?;
+        let bucket = parse_name(bucket).map_err(|why| anyhow!("--etcd-s3-bucket: {why}"))?;
+        let region = parse_name(&flags.etcd_s3_region).map_err(|why| anyhow!("--etcd-s3-region: {why}"))?;
+        let folder =
+            flags.etcd_s3_folder.as_deref().unwrap_or_default().split('/').filter(|part| !part.is_empty());
+        ensure!(
+            folder.clone().all(|part| part != "." && part != ".."),
+            "--etcd-s3-folder: must not contain . or .."
+        );
+        ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
+        let (scheme, mut host) = endpoint(flags)?;
+        if host == AWS_ENDPOINT {
+            host = format!("s3.{region}.amazonaws.com");
+        }
+        let is_in_host = match flags.etcd_s3_bucket_lookup_type {
+            BucketLookup::Auto => host.ends_with(".amazonaws.com") && !bucket.contains('.'),
+            lookup => lookup == BucketLookup::Dns,
+        };
+        let connector = match &flags.etcd_s3_endpoint_ca {
+            _ if scheme == "http" => Connector::plain(),
+            _ if flags.etcd_s3_skip_ssl_verify => Connector::with_tls(component::connect::any_certificate()?),
+            Some(path) => Connector::trusting(path).context("--etcd-s3-endpoint-ca")?,
+            None => {
+                let system = SYSTEM_CAS.map(Path::new).into_iter().find(|path| path.exists());
+                Connector::trusting(
+                    system.context("this system has no CA bundle; pass --etcd-s3-endpoint-ca")?,
+                )?
+            }
+        };
+        Ok(Some(Bucket {
+            client: Client::builder(TokioExecutor::new()).timer(TokioTimer::new()).build(connector),
+            scheme,
+            host: if is_in_host { format!("{bucket}.{host}") } else { host },
+            root: if is_in_host { String::new() } else { format!("/{bucket}") },
+            folder: folder.map(|part| format!("{part}/")).collect(),
+            credentials: credentials(flags)?,
+            timeout: flags.etcd_s3_timeout,
+            bucket,
+            region,
+        }))
+    }
+
+    /// The `s3://` URL of an object.
+    pub(crate) fn location(&self, name: &str) -> String {
+        format!("s3://{}/{}{name}", self.bucket, self.folder)
+    }
+
+    /// The objects in the folder.
+    pub(crate) fn list(&self) -> Result<Vec<Object>> {
+        let (mut objects, mut token) = (Vec::new(), String::new());
+        for _ in 0..MAX_PAGES {
+            let query = [
+                ("continuation-token", &*token),
+                ("delimiter", "/"),
+                ("list-type", "2"),
+                ("prefix", &self.folder),
+            ];
+            let query: Vec<_> = query.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+            let text = body_text(&self.send(Method::GET, "", &query, "", Bytes::new())?);
+            let document = xml::parse(&text)?;
+            let page = document.root_element();
+            ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
+            for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
+                let name = xml::text(entry, &["Key"]).strip_prefix(&self.folder).unwrap_or_default();
+                let (size, modified) =
+                    (xml::text(entry, &["Size"]).parse().unwrap_or(0), xml::text(entry, &["LastModified"]));
+                objects.extend(parse_name(name).map(|name| Object {
+                    name,
+                    size,
+                    modified: modified.to_owned(),
+                }));
+            }
+            token = xml::text(page, &["NextContinuationToken"]).to_owned();
+            if token.is_empty() {
+                return Ok(objects);
+            }
+        }
+        bail!("{} has more than {MAX_PAGES} pages of objects", self.location(""))
+    }
+
+    pub(crate) fn delete(&self, name: &str) -> Result<()> {
+        self.send(Method::DELETE, name, &[], "", Bytes::new()).map(drop)
+    }
+
+    /// Uploads a file. The object appears only when it is complete.
+    pub(crate) fn upload(&self, name: &str, path: &Path) -> Result<()> {
+        let mut file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+        if file.metadata()?.len() <= PART_BYTES as u64 {
+            return self.send(Method::PUT, name, &[], "", read_part(&mut file)?).map(drop);
+        }
+        let text = body_text(&self.send(Method::POST, name, &[("uploads", "")], "", Bytes::new())?);
+        let id = xml::text(xml::parse(&text)?.root_element(), &["UploadId"]).to_owned();
+        ensure!(!id.is_empty(), "{} returned no upload ID", self.host);
+        let uploaded = self.upload_parts(name, &id, &mut file);
+        if uploaded.is_err()
+            && let Err(error) = self.send(Method::DELETE, name, &[("uploadId", &id)], "", Bytes::new())
+        {
+            tracing::warn!("failed to abort an upload, so its parts stay in the bucket: {error:#}");
+        }
+        uploaded
+    }
+
+    fn upload_parts(&self, name: &str, id: &str, file: &mut File) -> Result<()> {
+        let mut parts = String::new();
+        for number in 1.. {
+            let part = read_part(file)?;
+            if part.is_empty() {
+                break;
+            }
+            let query = [("partNumber", &*number.to_string()), ("uploadId", id)];
+            let response = self.send(Method::PUT, name, &query, "", part)?;
+            let tag = header_text(&response, header::ETAG).replace('&', "&amp;").replace('<', "&lt;");
+            parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
+        }
+        let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
+        let response = self.send(Method::POST, name, &[("uploadId", id)], "", body.into())?;
+        // This request can fail after its status was sent.
+        error_of(&response).map_or(Ok(()), |error| Err(anyhow!("{}: {error}", self.location(name))))
+    }
+
+    /// Appends an object to a file.
+    pub(crate) fn download(&self, name: &str, file: &mut File) -> Result<()> {
+        for start in (0..MAX_PARTS as u64).map(|part| part * PART_BYTES as u64) {
+            let end = start + PART_BYTES as u64;
+            let response =
+                self.send(Method::GET, name, &[], &format!("bytes={start}-{}", end - 1), Bytes::new())?;
+            file.write_all(response.body()).context("cannot write the download")?;
+            let total =
+                header_text(&response, header::CONTENT_RANGE).rsplit('/').next().map(str::parse::<u64>);
+            if !matches!(total, Some(Ok(total)) if total > end) {
+                return Ok(());
+            }
+        }
+        bail!("{} is too large", self.location(name))
+    }
+
+    /// Sends a request about an object, or about the bucket if `name` is empty. `query` is sorted by name.
+    fn send(
+        &self,
+        method: Method,
+        name: &str,
+        query: &[(&str, &str)],
+        range: &str,
+        body: Bytes,
+    ) -> Result<Response<Bytes>> {
+        let key = if name.is_empty() { String::new() } else { format!("{}{name}", self.folder) };
+        let mut target = format!("{}/{}", self.root, utf8_percent_encode(&key, PATH));
+        for (index, (name, value)) in query.iter().enumerate() {
+            target += &format!(
+                "{}{name}={}",
+                if index == 0 { '?' } else { '&' },
+                utf8_percent_encode(value, QUERY)
+            );
+        }
+        let (mut backoff, mut attempts) = (RETRY_BACKOFF, 1);
+        loop {
+            let (error, is_transient) =
+                match wait(self.attempt(self.request(&method, &target, range, &body)?)) {
+                    Ok(response) if response.status().is_success() => return Ok(response),
+                    Ok(response) => {
+                        let status = response.status();
+                        let error = anyhow!(
+                            "{status}{}",
+                            error_of(&response).map(|text| format!(": {text}")).unwrap_or_default()
+                        );
+                        (error, status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
+                    }
+                    Err(error) => (error, true),
+                };
+            if !is_transient || attempts == MAX_ATTEMPTS {
+                return Err(error.context(format!("{method} {} at {}", self.location(name), self.host)));
+            }
+            attempts += 1;
+            wait(async { tokio::time::sleep(backoff.next_delay()).await });
+        }
+    }
+
+    fn request(
+        &self,
+        method: &Method,
+        target: &str,
+        range: &str,
+        body: &Bytes,
+    ) -> Result<Request<Full<Bytes>>> {
+        let date = sign::amz_date(Clock::system().now());
+        let hash = sign::hexadecimal(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
+        let token = self.credentials.session_token.as_deref().unwrap_or_default();
+        let mut headers = vec![
+            ("host", &*self.host),
+            ("range", range),
+            ("x-amz-content-sha256", &hash),
+            ("x-amz-date", &date),
+            ("x-amz-security-token", token),
+        ];
+        headers.retain(|(_, value)| !value.is_empty());
+        let scope = Scope { region: &self.region, service: "s3" };
+        let signature =
+            sign::authorization(&self.credentials, &scope, (method.as_str(), target), &headers, body, &date);
+        let mut request =
+            Request::builder().method(method).uri(format!("{}://{}{target}", self.scheme, self.host));
+        if [Method::PUT, Method::POST].contains(method) {
+            request = request.header(header::CONTENT_LENGTH, body.len());
+        }
+        for (name, value) in headers.into_iter().chain([("authorization", &*signature)]) {
+            request = request.header(name, value);
+        }
+        request.body(Full::new(body.clone())).context("invalid S3 settings")
+    }
+
+    async fn attempt(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        let exchange = async {
+            let (head, body) = self.client.request(request).await?.into_parts();
+            let body = Limited::new(body, PART_BYTES).collect().await.map_err(|error| anyhow!(error))?;
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        let done = tokio::time::timeout(self.timeout, exchange).await;
+        done.unwrap_or_else(|_| Err(anyhow!("no response within {:?}", self.timeout)))
+    }
+}
+
+fn read_part(file: &mut File) -> Result<Bytes> {
+    let mut part = Vec::with_capacity(PART_BYTES);
+    file.take(PART_BYTES as u64).read_to_end(&mut part).context("cannot read the snapshot")?;
+    Ok(part.into())
+}
+
+fn body_text(response: &Response<Bytes>) -> String {
+    String::from_utf8_lossy(response.body()).into_owned()
+}
+
+fn header_text(response: &Response<Bytes>, name: header::HeaderName) -> &str {
+    response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+/// The code and message of an error document.
+fn error_of(response: &Response<Bytes>) -> Option<String> {
+    let text = body_text(response);
+    let document = xml::parse(text.trim_start()).ok()?;
+    let error = document.descendants().find(|node| node.has_tag_name("Error"))?;
+    Some(
+        format!("{}: {}", xml::text(error, &["Code"]), xml::text(error, &["Message"]))
+            .chars()
+            .take(500)
+            .collect(),
+    )
+}
+
+/// The scheme, and the host with its port.
+fn endpoint(flags: &S3Flags) -> Result<(&'static str, String)> {
+    let uri = flags
+        .etcd_s3_endpoint
+        .parse::<Uri>()
+        .ok()
+        .filter(|uri| ["", "/"].contains(&uri.path()) && uri.query().is_none());
+    let host = uri.as_ref().and_then(Uri::authority).filter(|host| !host.as_str().contains('@'));
+    let host =
+        host.context("--etcd-s3-endpoint: must be HOST[:PORT], or a URL without a path and credentials")?;
+    let scheme = match (uri.as_ref().and_then(Uri::scheme_str), flags.etcd_s3_insecure) {
+        (None | Some("https"), false) => "https",
+        (None, true) | (Some("http"), _) => "http",
+        _ => bail!("--etcd-s3-endpoint: the scheme must be http, or https without --etcd-s3-insecure"),
+    };
+    Ok((scheme, host.to_string()))
+}
+
+fn credentials(flags: &S3Flags) -> Result<Credentials> {
+    let mut values = [&flags.etcd_s3_access_key, &flags.etcd_s3_secret_key, &flags.etcd_s3_session_token]
+        .map(Clone::clone);
+    if let Some(path) = &flags.etcd_s3_credentials_file {
+        let text = read_limited(path, MAX_CREDENTIALS_BYTES).context("--etcd-s3-credentials-file")?;
+        let text = String::from_utf8_lossy(&text);
+        let profile = text
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .map(str::trim)
+            .skip_while(|line| *line != "[default]")
+            .skip(1);
+        let settings =
+            profile.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
+        values = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"].map(|name| {
+            settings
+                .clone()
+                .find(|(key, _)| key.trim().eq_ignore_ascii_case(name))
+                .map(|(_, value)| value.trim().to_owned())
+        });
+    }
+    match (values.map(|value| value.filter(|value| !value.is_empty())), &flags.etcd_s3_credentials_file) {
+        ([Some(access_key), Some(secret_key), session_token], _) => {
+            Ok(Credentials { access_key, secret_key, session_token })
+        }
+        (_, Some(path)) => bail!(
+            "--etcd-s3-credentials-file: {} has no [default] profile with aws_access_key_id and aws_secret_access_key",
+            path.display()
+        ),
+        (_, None) => bail!(
+            "--etcd-s3 requires --etcd-s3-access-key and --etcd-s3-secret-key (or AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY), or --etcd-s3-credentials-file; instance roles are not supported"
+        ),
+    }
+}

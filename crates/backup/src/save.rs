@@ -1,0 +1,202 @@
+//! Takes a snapshot of an installation, uploads it, and applies the retention.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::clock::Clock;
+use data_dir::checks::{self, StoreKind};
+use datastore::DatastoreFlags;
+
+use crate::archive::{Contents, Header, Writer};
+use crate::directory::{self, Series};
+use crate::flags::{ScheduleFlags, StorageFlags};
+use crate::key_files;
+use crate::s3::Bucket;
+use crate::source::Source;
+use crate::support::{say, unblock};
+
+/// The first part of the names of the snapshots that `skiff upgrade` takes.
+const UPGRADE_NAME: &str = "pre-upgrade";
+
+/// Opens a source. The text names it in an error.
+pub(crate) type Opener<'a> = (&'static str, &'a dyn Fn() -> Result<Source>);
+
+/// A server's data directory and settings.
+#[derive(Clone, Debug)]
+pub struct Installation {
+    pub(crate) data_dir: PathBuf,
+    pub(crate) node: String,
+    pub(crate) datastore: DatastoreFlags,
+    pub(crate) storage: StorageFlags,
+}
+
+/// A snapshot that was written.
+pub(crate) struct Saved {
+    pub(crate) path: PathBuf,
+    pub(crate) name: String,
+    /// Its revision, entries and size, for messages.
+    pub(crate) summary: String,
+}
+
+impl Installation {
+    /// The installation of a server with these flags.
+    pub fn new(
+        data_dir: &Path,
+        node: String,
+        datastore: &DatastoreFlags,
+        flags: &ScheduleFlags,
+    ) -> Installation {
+        Installation {
+            data_dir: data_dir.to_owned(),
+            node,
+            datastore: datastore.clone(),
+            storage: flags.storage.clone(),
+        }
+    }
+
+    /// Whether snapshots go to S3.
+    pub fn uses_s3(&self) -> bool {
+        self.storage.s3.etcd_s3
+    }
+
+    /// Takes a snapshot before an upgrade. The server may be of any version.
+    pub async fn save_before_upgrade(self) -> Result<()> {
+        unblock(Box::new(move || {
+            let saved = self.save_from_outside(&self.next_path(UPGRADE_NAME))?;
+            say(&format!("saved {} ({})", saved.path.display(), saved.summary));
+            if let Err(error) = self.upload_and_prune(UPGRADE_NAME, &saved) {
+                tracing::warn!("{error:#}");
+            }
+            Ok(())
+        }))
+        .await
+    }
+
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.storage.directory(&self.data_dir)
+    }
+
+    /// The path for a new snapshot whose name begins with `name`.
+    pub(crate) fn next_path(&self, name: &str) -> PathBuf {
+        Series::new(name, &self.node).next_path(&self.directory(), Clock::system().now().as_second())
+    }
+
+    /// Takes a snapshot from another process than the server's. The server's memory may be intact when its files are not,
+    /// and it knows its etcd when this process does not.
+    pub(crate) fn save_from_outside(&self, path: &Path) -> Result<Saved> {
+        let data_dir = &self.data_dir;
+        let is_embedded = match checks::recorded_store(data_dir)? {
+            Some(kind) => kind == StoreKind::Embedded,
+            None => self.datastore.datastore_endpoint.is_empty() && checks::has_embedded_store(data_dir)?,
+        };
+        let server: Opener<'_> = ("from the running server", &|| Source::server(data_dir));
+        let files: Opener<'_> = ("from the store's files", &|| Source::files(data_dir));
+        let etcd: Opener<'_> = ("from etcd", &|| Source::etcd(data_dir, &self.datastore));
+        self.save(path, &if is_embedded { [files, server] } else { [server, etcd] })
+    }
+
+    /// Writes a snapshot from the first source that works.
+    pub(crate) fn save(&self, path: &Path, sources: &[Opener<'_>]) -> Result<Saved> {
+        checks::refuse_interrupted_restore(&self.data_dir)?;
+        ensure!(path.symlink_metadata().is_err(), "{} exists already", path.display());
+        let files = key_files::collect(&self.data_dir.join("server"))?;
+        key_files::require_complete(&files)
+            .with_context(|| format!("{} is not the data directory of a server", self.data_dir.display()))?;
+        let (passphrase, mut failures) = (self.storage.passphrase()?, Vec::new());
+        for (origin, open) in sources {
+            let (mut revision, mut contents, mut has_begun) = (0, Contents::default(), false);
+            let written = directory::create(path, &mut |file| {
+                has_begun = true;
+                let source = open()?;
+                revision = source.revision();
+                let header = Header::new(revision, &self.node, &Clock::system());
+                let mut writer = Writer::begin(file, &header, &files, passphrase.as_deref())?;
+                source.copy_to(&mut writer)?;
+                contents = writer.finish()?;
+                Ok(())
+            });
+            match written {
+                Err(error) if has_begun => failures.push(format!("{origin}: {error:#}")),
+                written => {
+                    let summary =
+                        format!("revision {revision}, {} keys, {} bytes", contents.entries, written?);
+                    failures.iter().for_each(|failure| {
+                        tracing::warn!("took the snapshot {origin}, after failing {failure}")
+                    });
+                    contents.warn();
+                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                    return Ok(Saved { path: path.to_owned(), name, summary });
+                }
+            }
+        }
+        bail!("cannot take a snapshot {}", failures.join("; nor "))
+    }
+
+    /// Uploads a snapshot, if there is a bucket. Returns its location there.
+    pub(crate) fn upload(&self, saved: &Saved) -> Result<Option<String>> {
+        let Some(bucket) = Bucket::new(&self.storage.s3)? else { return Ok(None) };
+        let failed = || format!("{} was saved, but not uploaded", saved.path.display());
+        bucket.upload(&saved.name, &saved.path).with_context(failed)?;
+        Ok(Some(bucket.location(&saved.name)))
+    }
+
+    /// Uploads a snapshot and removes the old ones of its name. A failed upload removes nothing from S3.
+    pub(crate) fn upload_and_prune(&self, name: &str, saved: &Saved) -> Result<()> {
+        let mut removed = |location: String| tracing::info!(location, "removed an old snapshot");
+        self.prune_directory(name, &saved.name, &mut removed)?;
+        if let Some(location) = self.upload(saved)? {
+            tracing::info!(location, "uploaded a snapshot");
+        }
+        self.prune_bucket(name, &saved.name, &mut removed)
+    }
+
+    /// Applies the retention to this node's files of a name. `latest` is kept.
+    pub(crate) fn prune_directory(
+        &self,
+        name: &str,
+        latest: &str,
+        removed: &mut dyn FnMut(String),
+    ) -> Result<()> {
+        let (directory, retention) = (self.directory(), self.storage.etcd_snapshot_retention);
+        for name in Series::new(name, &self.node).expired(directory::list(&directory)?, retention, latest) {
+            let path = directory.join(name);
+            std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+            removed(path.display().to_string());
+        }
+        Ok(())
+    }
+
+    /// The same in S3.
+    pub(crate) fn prune_bucket(
+        &self,
+        name: &str,
+        latest: &str,
+        removed: &mut dyn FnMut(String),
+    ) -> Result<()> {
+        let Some(bucket) = Bucket::new(&self.storage.s3)? else { return Ok(()) };
+        let retention = self.storage.s3.etcd_s3_retention.unwrap_or(self.storage.etcd_snapshot_retention);
+        let names = bucket.list()?.into_iter().map(|object| object.name).collect();
+        for name in Series::new(name, &self.node).expired(names, retention, latest) {
+            bucket.delete(&name)?;
+            removed(bucket.location(&name));
+        }
+        Ok(())
+    }
+
+    /// Validates the settings for saving, and warns about those that do not do what they may seem to.
+    pub(crate) fn check(&self) -> Result<()> {
+        let (passphrase, bucket) = (self.storage.passphrase()?, Bucket::new(&self.storage.s3)?);
+        match bucket {
+            Some(bucket) if passphrase.is_none() => tracing::warn!(
+                "snapshots are not encrypted: anyone who can read {} can read all Secrets and act as the cluster's \
+                 administrator; set --etcd-snapshot-passphrase-file",
+                bucket.location("")
+            ),
+            None if self.storage.s3.etcd_s3_bucket.is_some() => {
+                tracing::warn!("--etcd-s3-bucket has no effect without --etcd-s3")
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

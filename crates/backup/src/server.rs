@@ -1,0 +1,165 @@
+//! The server's part: scheduled snapshots, and the stream of its store for `skiff snapshot save`.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use api_machinery::clock::Clock;
+use api_machinery::cron::Schedule;
+use apiserver::dump::DumpSource;
+use bytes::Bytes;
+use datastore::Datastore;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::archive::{Header, Writer};
+use crate::directory::{self, Series};
+use crate::flags::ScheduleFlags;
+use crate::key_files::KeyFiles;
+use crate::save::{Installation, Opener};
+use crate::source::{OpenStore, Source};
+use crate::support::{unblock, wait};
+
+/// The longest sleep, since clocks are set and machines are suspended.
+const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
+/// The delay after a failed snapshot, unless the next one is due earlier.
+const RETRY_DELAY: Duration = Duration::from_mins(10);
+/// The most streams at once, and how long one may stall.
+const MAX_DUMPS: usize = 2;
+const DUMP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Takes the scheduled snapshots of one server.
+pub struct Scheduler {
+    installation: Installation,
+    /// `None` if they are disabled.
+    schedule: Option<Schedule>,
+    name: String,
+}
+
+impl Scheduler {
+    /// Validates the settings of a server. Writes and sends nothing.
+    pub fn new(installation: Installation, flags: &ScheduleFlags) -> Result<Scheduler> {
+        data_dir::checks::refuse_interrupted_restore(&installation.data_dir)?;
+        let schedule = (!flags.etcd_disable_snapshots).then(|| flags.etcd_snapshot_schedule_cron.clone());
+        if schedule.is_some() {
+            installation.check()?;
+        }
+        Ok(Scheduler { installation, schedule, name: flags.etcd_snapshot_name.clone() })
+    }
+
+    /// Runs until shutdown.
+    pub fn run(
+        self,
+        datastore: &Datastore,
+        shutdown: CancellationToken,
+    ) -> impl Future<Output = Result<()>> + use<> {
+        let store = OpenStore::new(datastore);
+        async move {
+            shutdown.run_until_cancelled(self.follow_schedule(store)).await;
+            shutdown.cancelled().await;
+            Ok(())
+        }
+    }
+
+    async fn follow_schedule(&self, store: OpenStore) {
+        let Some(schedule) = &self.schedule else { return };
+        let clock = Clock::system();
+        // A snapshot that was due while the server was down is taken at once.
+        let (mut last, mut retry_at) = (self.newest().unwrap_or_else(|| clock.now()), None);
+        loop {
+            last = last.min(clock.now());
+            let Some(due) = schedule.next(&last.to_zoned(TimeZone::UTC)).map(|due| due.timestamp()) else {
+                return;
+            };
+            let left = Duration::try_from(clock.now().duration_until(due.min(retry_at.unwrap_or(due))));
+            if let Some(left) = left.ok().filter(|left| !left.is_zero()) {
+                tokio::time::sleep(left.min(CLOCK_INTERVAL)).await;
+                continue;
+            }
+            let (installation, name, store) = (self.installation.clone(), self.name.clone(), store.clone());
+            let taken = unblock(Box::new(move || take(&installation, &name, &store))).await;
+            last = clock.now();
+            retry_at = taken.err().and_then(|error| {
+                tracing::error!(error = format!("{error:#}"), "failed to take a scheduled snapshot");
+                last.checked_add(RETRY_DELAY).ok()
+            });
+        }
+    }
+
+    /// The time of the newest scheduled snapshot.
+    fn newest(&self) -> Option<Timestamp> {
+        let series = Series::new(&self.name, &self.installation.node);
+        let names = directory::list(&self.installation.directory()).ok()?;
+        Timestamp::from_second(names.iter().filter_map(|name| series.time(name)).max()?).ok()
+    }
+}
+
+fn take(installation: &Installation, name: &str, store: &OpenStore) -> Result<()> {
+    // The second attempt covers a compaction during the first.
+    let source: Opener<'_> = ("from the store", &|| Source::store(store));
+    let saved = installation.save(&installation.next_path(name), &[source, source])?;
+    tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
+    // Not retried: each retry would push an older snapshot out of the directory.
+    if let Err(error) = installation.upload_and_prune(name, &saved) {
+        tracing::error!(error = format!("{error:#}"), "failed to upload a snapshot or to remove old ones");
+    }
+    Ok(())
+}
+
+/// Streams the store's entries as a snapshot without files. The cluster's keys never leave the server this way.
+pub struct StoreDump {
+    store: OpenStore,
+    slots: Arc<Semaphore>,
+}
+
+impl StoreDump {
+    /// The source of streams of this store.
+    pub fn new(datastore: &Datastore) -> StoreDump {
+        StoreDump { store: OpenStore::new(datastore), slots: Arc::new(Semaphore::new(MAX_DUMPS)) }
+    }
+}
+
+impl std::fmt::Debug for StoreDump {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("StoreDump")
+    }
+}
+
+impl DumpSource for StoreDump {
+    fn start(&self) -> Option<mpsc::Receiver<Bytes>> {
+        let slot = self.slots.clone().try_acquire_owned().ok()?;
+        let (store, (sender, receiver)) = (self.store.clone(), mpsc::channel(4));
+        // The thread ends with the receiver, which the response owns.
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = dump(&store, &mut ChannelWriter(sender)) {
+                tracing::warn!(error = format!("{error:#}"), "failed to send the store for a snapshot");
+            }
+            drop(slot);
+        });
+        Some(receiver)
+    }
+}
+
+fn dump(store: &OpenStore, out: &mut dyn Write) -> Result<()> {
+    let source = Source::store(store)?;
+    let header = Header::new(source.revision(), "", &Clock::system());
+    let mut writer = Writer::begin(out, &header, &KeyFiles::new(), None)?;
+    source.copy_to(&mut writer)?;
+    writer.finish().map(drop)
+}
+
+struct ChannelWriter(mpsc::Sender<Bytes>);
+
+impl Write for ChannelWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = wait(self.0.send_timeout(Bytes::copy_from_slice(bytes), DUMP_TIMEOUT));
+        sent.map(|()| bytes.len()).map_err(|_| io::Error::other("the client has stopped reading"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Where a snapshot's entries come from: a store, the files of the embedded store, or a running server.
+
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use apiserver::dump::DUMP_PATH;
+use bytes::Bytes;
+use data_dir::checks;
+use data_dir::layout::{ADMIN_KUBECONFIG, CA, EMBEDDED_STORE};
+use datastore::{Datastore, DatastoreFlags};
+use http_body_util::BodyExt as _;
+use store::files::StoreFiles;
+use store::scan::{Scan, is_cluster_key};
+use store::{FileDisk, Revision, Store};
+
+use crate::archive::{Reader, Writer};
+use crate::support::{as_store_error, wait};
+
+/// The keys of one page from etcd. An object may have megabytes.
+const ETCD_PAGE_KEYS: usize = 32;
+/// How long a server may send nothing.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An open store and its page size.
+#[derive(Clone)]
+pub(crate) struct OpenStore(Arc<dyn Store>, usize);
+
+impl OpenStore {
+    pub(crate) fn new(datastore: &Datastore) -> OpenStore {
+        // A list of the embedded store shares its values, and no compaction can interrupt it.
+        OpenStore(datastore.store(), if datastore.is_shared() { ETCD_PAGE_KEYS } else { 0 })
+    }
+}
+
+/// The entries of a cluster at one revision.
+pub(crate) enum Source {
+    Store(OpenStore, Revision),
+    Files(Box<StoreFiles>),
+    Server(Box<Reader<'static>>),
+}
+
+impl Source {
+    pub(crate) fn store(store: &OpenStore) -> Result<Source> {
+        Ok(Source::Store(store.clone(), wait(store.0.newest_revision())?))
+    }
+
+    /// Reads the embedded store's files, whether or not a server runs.
+    pub(crate) fn files(data_dir: &Path) -> Result<Source> {
+        ensure!(checks::has_embedded_store(data_dir)?, "{} has no embedded store", data_dir.display());
+        let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;
+        Ok(Source::Files(Box::new(StoreFiles::open(&disk, &datastore::encryption(data_dir)?)?)))
+    }
+
+    /// Connects to the etcd of the flags, or to this server's member.
+    pub(crate) fn etcd(data_dir: &Path, flags: &DatastoreFlags) -> Result<Source> {
+        let flags = managed_etcd::command::datastore(data_dir)?.unwrap_or_else(|| flags.clone());
+        ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
+        let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
+        Source::store(&OpenStore::new(&wait(flags.open(Some(data_dir), &ca))?))
+    }
+
+    /// Requests the entries from the server of this data directory.
+    pub(crate) fn server(data_dir: &Path) -> Result<Source> {
+        let client = component::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
+        let request = http::Request::get(DUMP_PATH).body(kube::client::Body::empty())?;
+        let response = wait(async { tokio::time::timeout(SERVER_TIMEOUT, client.send(request)).await });
+        let response = response.context("no response")??;
+        match response.status().as_u16() {
+            200 => {}
+            404 => bail!("it is an older version, or does not run as `skiff server`"),
+            _ => bail!("it responded with {}", response.status()),
+        }
+        let body = BodyReader { body: response.into_body(), rest: Bytes::new(), _client: client };
+        Ok(Source::Server(Box::new(Reader::open(Box::new(body), None)?)))
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        match self {
+            Source::Store(_, revision) => *revision,
+            Source::Files(files) => files.revision(),
+            Source::Server(reader) => reader.header.revision,
+        }
+    }
+
+    /// Writes all entries.
+    pub(crate) fn copy_to(self, writer: &mut Writer<'_>) -> Result<()> {
+        match self {
+            Source::Store(OpenStore(store, page_keys), revision) => {
+                let mut scan = Scan::new(&*store, revision, page_keys);
+                while let Some(items) = wait(scan.next_page())? {
+                    items.into_iter().try_for_each(|item| writer.entry(&item.key, &item.value))?;
+                }
+            }
+            Source::Files(files) => files.for_each(&mut |key, value| {
+                if is_cluster_key(key) { writer.entry(key, value).map_err(as_store_error) } else { Ok(()) }
+            })?,
+            Source::Server(mut reader) => {
+                while let Some((key, value)) =
+                    reader.next_entry().context("the server's response broke off; see its log")?
+                {
+                    writer.entry(&key, &value)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a response body from a blocking thread.
+struct BodyReader {
+    body: kube::client::Body,
+    rest: Bytes,
+    _client: kube::Client,
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let frame = wait(async { tokio::time::timeout(SERVER_TIMEOUT, self.body.frame()).await })?;
+            let Some(frame) = frame else { return Ok(0) };
+            self.rest = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        }
+        let length = buffer.len().min(self.rest.len());
+        buffer[..length].copy_from_slice(&self.rest.split_to(length));
+        Ok(length)
+    }
+}

@@ -68,7 +68,8 @@ impl Scheduler {
         let Some(schedule) = &self.schedule else { return };
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
-        let (mut last, mut retry_at) = (self.newest().unwrap_or_else(|| clock.now()), None);
+        let (mut last, mut retry_at) =
+            (self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now()), None);
         loop {
             last = last.min(clock.now());
             let Some(due) = schedule.next(&last.to_zoned(TimeZone::UTC)).map(|due| due.timestamp()) else {
@@ -87,6 +88,19 @@ impl Scheduler {
                 last.checked_add(RETRY_DELAY).ok()
             });
         }
+    }
+
+    /// When the data directory got its store.
+    fn store_created(&self) -> Option<Timestamp> {
+        self.installation
+            .data_dir
+            .join(data_dir::layout::MARKER)
+            .metadata()
+            .ok()?
+            .modified()
+            .ok()?
+            .try_into()
+            .ok()
     }
 
     /// The time of the newest scheduled snapshot.

@@ -395,8 +395,11 @@ impl http_body::Body for PacedBody {
         if length >= BULK_BYTES {
             paced.charge_bytes(pacer, length);
         }
-        *bulk = !*is_watch || length >= BULK_BYTES;
-        if !*bulk || matches!(polled, Poll::Ready(None)) {
+        let continues = !*is_watch || length >= BULK_BYTES;
+        if polled.is_ready() {
+            *bulk = continues;
+        }
+        if !continues || matches!(polled, Poll::Ready(None)) {
             *seats = None;
         }
         polled

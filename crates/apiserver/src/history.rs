@@ -52,6 +52,6 @@ pub trait History: Debug + Send + Sync {
     /// Writes what is still queued, after the last request.
     fn close(&self) -> BoxFuture<'_, ()>;
 
-    /// The JSON response to a query.
+    /// The JSON response to a query. No budget covers its memory, so queries must run one at a time.
     fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>>;
 }

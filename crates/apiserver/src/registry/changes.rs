@@ -15,7 +15,6 @@ use crate::authz::node::NODES;
 use crate::call::ResourceCall;
 use crate::history::{HistoryQuery, ObjectChange};
 use crate::limits;
-use crate::memory::Tenant;
 use crate::types::{Decision, Lookup, RequestInfo};
 use crate::watch::Cached;
 
@@ -29,8 +28,6 @@ const DERIVED: [(&str, &str); 4] = [
     ("storage.k8s.io", "csistoragecapacities"),
 ];
 const MAX_MANAGER_CHARS: usize = 128;
-/// A file of the history, and a response.
-const READ_BYTES: usize = 48 << 20;
 
 fn is_one_of(resources: &[(&str, &str)], call: &ResourceCall) -> bool {
     resources.contains(&(&*call.stored.group, &*call.stored.plural))
@@ -101,7 +98,6 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
-    let _memory = registry.memory.reserve(Tenant::of(&call.user), READ_BYTES).await?;
     history.read(query).await.map(Answer::json)
 }
 

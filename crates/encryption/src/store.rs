@@ -81,8 +81,6 @@ impl KeyLayout {
 /// A store whose values are encrypted as an EncryptionConfiguration says.
 pub struct EncryptedStore {
     shared: Arc<Shared>,
-    /// Whether the configuration has a plugin, or may get one.
-    has_health_check: bool,
     /// Aborted when the store is dropped.
     _maintenance: JoinSet<()>,
 }
@@ -99,6 +97,8 @@ struct Shared {
     providers: Mutex<Arc<Providers>>,
     /// The keys whose values could not be decrypted.
     undecrypted: Mutex<BTreeSet<Arc<str>>>,
+    /// Whether there are plugins or reloads. Without them no value can become readable later.
+    is_dynamic: bool,
     wake: Arc<Notify>,
     random: Random,
 }
@@ -114,6 +114,7 @@ impl EncryptedStore {
             layout,
             providers: Mutex::new(providers.clone()),
             undecrypted: Mutex::default(),
+            is_dynamic: !providers.plugins.is_empty() || file.as_ref().is_some_and(|file| file.reload),
             wake,
             random: store::system_random(),
         });
@@ -124,12 +125,11 @@ impl EncryptedStore {
         if !providers.is_empty() {
             shared.refresh_data_keys(&providers).await;
         }
-        let has_health_check = !providers.plugins.is_empty() || file.as_ref().is_some_and(|file| file.reload);
         let mut maintenance = JoinSet::new();
-        if let Some(file) = file.filter(|_| has_health_check) {
+        if let Some(file) = file.filter(|_| shared.is_dynamic) {
             maintenance.spawn(shared.clone().maintain(file));
         }
-        EncryptedStore { shared, has_health_check, _maintenance: maintenance }
+        EncryptedStore { shared, _maintenance: maintenance }
     }
 }
 
@@ -158,7 +158,7 @@ impl Shared {
         *value = match Box::pin(self.decrypt(providers, key, value)).await {
             Ok((plaintext, _)) => plaintext,
             Err(reason) => {
-                self.undecrypted().insert(key.clone());
+                self.undecrypted().extend(self.is_dynamic.then(|| key.clone()));
                 unreadable::marker(&reason)
             }
         };
@@ -397,7 +397,7 @@ impl Store for EncryptedStore {
     }
 
     fn encryption_health(&self) -> Option<Result<(), String>> {
-        self.has_health_check.then(|| self.shared.providers().health())
+        self.shared.is_dynamic.then(|| self.shared.providers().health())
     }
 
     async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {

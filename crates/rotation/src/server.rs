@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use apiserver::ApiServer;
 use component::Context;
-use data_dir::layout::ENCRYPTION_KEYS;
-use pki::Pki;
+use data_dir::layout::{CA, ENCRYPTION_KEYS};
+use pki::{Pki, Stage};
 use store::{Store, StoreError};
 use tokio::time::Instant;
 
@@ -23,6 +23,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for [`ACTIVE_PERIOD`] after either was found, since the next step usually follows.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(20);
+/// The server's agent uses its new certificates within this time. The old CA must not be dropped earlier.
+const AGENT_RELOAD_TIME: Duration = Duration::from_secs(1);
 
 /// Called with the server's certificates whenever they were loaded again.
 pub type ReloadHook = Box<dyn Fn(&Pki) -> Result<()> + Send + Sync>;
@@ -120,7 +122,11 @@ impl Rotator {
     /// A key is durable before it is used.
     async fn install(&mut self, files: &KeyFiles) -> Result<()> {
         steps::write(&self.data_dir, files)?;
-        self.reload().await
+        self.reload().await?;
+        if files.get(CA).is_some_and(|file| file.stage == Stage::Switched) {
+            tokio::time::sleep(AGENT_RELOAD_TIME).await;
+        }
+        Ok(())
     }
 
     /// Puts the files on disk into effect.

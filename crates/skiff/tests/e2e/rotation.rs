@@ -8,6 +8,12 @@ use crate::neighbour::Neighbour;
 const SECOND: &str = "172.30.0.3";
 const JOINED: &str = "172.30.0.4";
 const TOKEN: &str = "--token any-secret";
+/// What the client requests, and from which server.
+const PATHS: [(&str, &str); 3] = [
+    (NODE, "/api/v1/nodes/joined/proxy/healthz"),
+    (NODE, "/api/v1/nodes/skiff-node/proxy/healthz"),
+    (SECOND, "/api/v1/namespaces/default/secrets/kept"),
+];
 
 fn skiff(cluster: &Cluster, line: &str) -> Result<String, String> {
     cluster.try_inside(&format!("{} {line} --data-dir {}", binary().display(), cluster.data().display()))
@@ -54,12 +60,7 @@ fn everything_is_rotated_without_a_failed_request() {
         "cp {state}/copy {state}/old-kubeconfig; cp {data}/agent/client-ca.crt {state}/old-ca"
     ));
     let old_token = cluster.kubectl("create token client");
-    let paths = [
-        (NODE, "/api/v1/nodes/joined/proxy/healthz"),
-        (NODE, "/api/v1/nodes/skiff-node/proxy/healthz"),
-        (SECOND, "/api/v1/namespaces/default/secrets/kept"),
-    ];
-    for (server, path) in paths {
+    for (server, path) in PATHS {
         until(120, path, || request(&cluster, "old-ca", &old_token, server, path).is_ok());
     }
     cluster.kubectl("wait --for=condition=Ready pod/steady --timeout=60s");
@@ -71,7 +72,7 @@ fn everything_is_rotated_without_a_failed_request() {
         let _stop = StopOnDrop(&is_done);
         // Like a pod that has read its CA and its token once.
         scope.spawn(|| {
-            for (server, path) in paths.iter().cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            for (server, path) in PATHS.iter().cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
                 request(&cluster, "old-ca", &old_token, server, &format!("{path} && sleep 0.05"))
                     .expect(path);
             }
@@ -91,17 +92,7 @@ fn everything_is_rotated_without_a_failed_request() {
         the_old_ca_is_gone(&cluster, &second, &joined);
     });
 
-    let refusal =
-        skiff(&cluster, "certificate rotate-service-account-key --stage finish").expect_err("too early");
-    assert!(refusal.contains("pods may hold tokens of the old key"), "{refusal}");
-    let new_token = cluster.kubectl("create token client");
-    skiff(&cluster, "certificate rotate-service-account-key --stage finish --force").expect("forced");
-    for (server, path) in paths {
-        until(60, "the old token is rejected", || {
-            request(&cluster, "new-ca", &old_token, server, path).is_err()
-        });
-        request(&cluster, "new-ca", &new_token, server, path).expect(path);
-    }
+    the_old_tokens_are_dropped(&cluster, &old_token);
     assert_eq!(processes(), before, "neither the container nor the agent was restarted");
 
     let server = cluster.process(&format!("server --data-dir {data} ")).expect("it runs");
@@ -160,4 +151,18 @@ fn the_old_ca_is_gone(cluster: &Cluster, second: &Neighbour<'_>, joined: &Neighb
     until(60, "the joined node trusts only the new CA", || {
         read(joined.data().join("agent/pki/ca.crt")) == new
     });
+}
+
+fn the_old_tokens_are_dropped(cluster: &Cluster, old_token: &str) {
+    let refusal =
+        skiff(cluster, "certificate rotate-service-account-key --stage finish").expect_err("too early");
+    assert!(refusal.contains("pods may hold tokens of the old key"), "{refusal}");
+    let new_token = cluster.kubectl("create token client");
+    skiff(cluster, "certificate rotate-service-account-key --stage finish --force").expect("forced");
+    for (server, path) in PATHS {
+        until(60, "the old token is rejected", || {
+            request(cluster, "new-ca", old_token, server, path).is_err()
+        });
+        request(cluster, "new-ca", &new_token, server, path).expect(path);
+    }
 }

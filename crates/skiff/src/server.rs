@@ -79,20 +79,12 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let own = server.client(apiserver::loopback::identity());
     components.spawn(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
-    components.spawn(
-        ClusterSettings::of(&flags.node, &flags.node.addressing)
-            .publish(context.clone(), &plan.directory)
-            .await?,
-    );
+    let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
+    components.spawn(settings.publish(context.clone(), &plan.directory).await?);
     let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
-    components.spawn(rotation::run(
-        certificates,
-        context.clone(),
-        datastore.store(),
-        server.clone(),
-        Box::new(move |pki| token.accept(pki)),
-    ));
+    let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
+    components.spawn(rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept));
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
     components.spawn(addons::run(Context { client, ..context.clone() }, addons));

@@ -67,12 +67,25 @@ pub struct FlowState {
     is_watch: bool,
     /// Whether a component in this process sent it.
     from_component: bool,
+    /// How long it has waited for seats.
+    pub queued: Duration,
 }
 
 impl FlowState {
     /// The request goes to an aggregated server.
     pub fn forward(&mut self) {
         self.release_within(FORWARDING_GRACE);
+    }
+
+    async fn wait_for_seats(
+        &mut self,
+        waiting: BoxFuture<'_, Result<Seats, ApiError>>,
+    ) -> Result<(), ApiError> {
+        let started = tokio::time::Instant::now();
+        let seats = waiting.await;
+        self.queued += started.elapsed();
+        self.seats = Some(seats?);
+        Ok(())
     }
 
     fn release_within(&mut self, duration: Duration) {
@@ -181,7 +194,7 @@ impl FlowStage {
             }
         }
         if let Some(waiting) = self.take_seats(state, user, info, query)? {
-            state.seats = Some(waiting.await?);
+            state.wait_for_seats(waiting).await?;
         }
         Ok(Permit::free())
     }
@@ -260,7 +273,7 @@ impl FlowStage {
         let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
         drop(counted);
         if had_seats && let Some(waiting) = self.take_seats(state, &call.user, &call.info, &call.query)? {
-            state.seats = Some(waiting.await?);
+            state.wait_for_seats(waiting).await?;
         }
         Ok(body)
     }

@@ -3,14 +3,18 @@
 //! Label values come from the catalog and from fixed sets, never from the request's text. A request that is not authorized gets
 //! no resource labels, so that a client without permissions cannot create series.
 
-use std::sync::Arc;
+use std::cell::RefCell;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api_machinery::resource::{Resource, Text};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Method, StatusCode};
-use instrumentation::{API_SERVER, Component, Counter, Gauge, GaugeGuard, Histogram, exponential_buckets};
+use instrumentation::{
+    API_SERVER, Component, Counter, CounterSeries, Gauge, GaugeGuard, Histogram, HistogramSeries,
+    exponential_buckets,
+};
 
 use crate::call::query::Query;
 use crate::catalog::Catalog;
@@ -67,6 +71,31 @@ static DEPRECATED: Gauge<5> = Gauge::new(
     "[STABLE] 1 for each deprecated API that has been requested.",
     &["group", "removed_release", "resource", "subresource", "version"],
 );
+
+/// The size of each thread's cache, which is direct-mapped.
+const CACHE_SLOTS: usize = 127;
+
+thread_local! {
+    /// The series of recent requests. Four lookups by label values would cost a tenth of a small GET.
+    static CACHE: RefCell<Vec<Option<CacheEntry>>> = const { RefCell::new(Vec::new()) };
+}
+
+struct CacheEntry {
+    /// The resource's address, the status, the verb, the scope, and whether the request is a dry run and is authorized.
+    key: (usize, StatusCode, &'static str, &'static str, bool, bool),
+    subresource: Text,
+    /// Keeps another resource from getting the same address.
+    _resource: Option<Weak<Resource>>,
+    series: RequestSeries,
+}
+
+/// The series that a request updates.
+#[derive(Clone, Copy)]
+struct RequestSeries {
+    requests: CounterSeries,
+    /// Of the duration, the SLI and the response size, where they apply.
+    histograms: [Option<HistogramSeries>; 3],
+}
 
 /// What the metrics need to know about one request.
 #[derive(Default)]
@@ -164,24 +193,69 @@ impl RequestMetrics {
         if !self.is_authorized && (self.is_anonymous || !is_shed) {
             (self.resource, self.subresource, self.is_dry_run) = (None, Text::default(), false);
         }
+        if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
+            let [component, group, resource, scope, subresource, verb, version] = self.labels();
+            TERMINATIONS
+                .with([status.as_str(), component, group, resource, scope, subresource, verb, version])
+                .inc();
+        }
+        let series = self.cached_series(status);
+        series.requests.inc();
+        let seconds = elapsed.as_secs_f64();
+        let values = [seconds, (seconds - self.excluded.as_secs_f64()).max(0.0), response_bytes as f64];
+        for (histogram, value) in series.histograms.into_iter().zip(values) {
+            histogram.into_iter().for_each(|histogram| histogram.observe(value));
+        }
+    }
+
+    /// Like [`Self::series`], from the thread's cache if the labels were used recently.
+    fn cached_series(&self, status: StatusCode) -> RequestSeries {
+        let address = self.resource.as_ref().map_or(0, |resource| Arc::as_ptr(resource).addr());
+        let key = (address, status, self.verb, self.scope, self.is_dry_run, self.is_authorized);
+        let verb = self.verb.bytes().fold(0, |sum, byte| sum * 3 + usize::from(byte));
+        let slot =
+            (address / 64 + verb + self.scope.len() + self.subresource.len() + usize::from(status.as_u16()))
+                % CACHE_SLOTS;
+        let find = |cache: &RefCell<Vec<Option<CacheEntry>>>| {
+            let mut cache = cache.borrow_mut();
+            cache.resize_with(CACHE_SLOTS, || None);
+            let entry = &mut cache[slot];
+            entry.take_if(|entry| entry.key != key || entry.subresource != self.subresource);
+            let fill = || CacheEntry {
+                key,
+                subresource: self.subresource.clone(),
+                _resource: self.resource.as_ref().map(Arc::downgrade),
+                series: self.series(status),
+            };
+            entry.get_or_insert_with(fill).series
+        };
+        // A request can end while its thread exits.
+        CACHE.try_with(find).unwrap_or_else(|_| self.series(status))
+    }
+
+    fn series(&self, status: StatusCode) -> RequestSeries {
         let (code, dry_run) = (status.as_str(), if self.is_dry_run { "All" } else { "" });
         let labels = self.labels();
         let [component, group, resource, scope, subresource, verb, version] = labels;
-        REQUESTS.with([code, dry_run, component, group, resource, scope, subresource, verb, version]).inc();
-        if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
-            TERMINATIONS.with([code, component, group, resource, scope, subresource, verb, version]).inc();
-        }
-        if !self.is_authorized {
-            return;
-        }
-        DURATION
-            .with([dry_run, component, group, resource, scope, subresource, verb, version])
-            .observe_duration(elapsed);
-        if !self.is_dry_run {
-            SLI_DURATION.with(labels).observe_duration(elapsed.saturating_sub(self.excluded));
-        }
-        if matches!(verb, "GET" | "LIST") {
-            RESPONSE_SIZES.with(labels).observe(response_bytes as f64);
+        let duration =
+            || DURATION.with([dry_run, component, group, resource, scope, subresource, verb, version]);
+        RequestSeries {
+            requests: REQUESTS.with([
+                code,
+                dry_run,
+                component,
+                group,
+                resource,
+                scope,
+                subresource,
+                verb,
+                version,
+            ]),
+            histograms: [
+                self.is_authorized.then(duration),
+                (self.is_authorized && !self.is_dry_run).then(|| SLI_DURATION.with(labels)),
+                (self.is_authorized && matches!(verb, "GET" | "LIST")).then(|| RESPONSE_SIZES.with(labels)),
+            ],
         }
     }
 

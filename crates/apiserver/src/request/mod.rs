@@ -119,6 +119,7 @@ impl RequestHandler {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let response = if head { encode::without_body(response) } else { response };
+        state.observation.metrics.exclude(state.flow.queued);
         let mut response = self.flow.finish(state.flow, response);
         if let Some(account) = account {
             response = response.map(|body| account.meter(state.tenant, body));
@@ -156,9 +157,7 @@ impl RequestHandler {
             &query,
             &parts,
         );
-        let queued = Instant::now();
         let mut permit = self.flow.enter(&mut state.flow, &parts, &user, &parsed.info, &query).await?;
-        state.observation.metrics.exclude(queued.elapsed());
         if let Some(slot) = &state.upgrade {
             permit = Permit::holding((permit, slot.clone()));
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use apiserver::join::JoinHandler;
 use component::options::{BaseContext, refuse_url_credentials};
 use data_dir::checks::{self, StoreKind};
@@ -13,7 +13,7 @@ use datastore::DatastoreFlags;
 use join::server_token::ServerToken;
 use join::session::Session;
 
-use crate::files::{self, Files, Record};
+use crate::files::{Files, Record};
 use crate::flags::HaFlags;
 use crate::joining::{self, Learner};
 use crate::membership::Membership;

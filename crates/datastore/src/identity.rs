@@ -7,8 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use sha2::{Digest as _, Sha256};
 use store::{Compare, EtcdOptions, EtcdStore, Store, StoreError, Txn};
 
@@ -16,12 +14,12 @@ const ALIAS_PREFIX: &str = "/skiff/cluster-ca/";
 /// How often a CA file that the API server reloads is read.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The hashes of the certificates in a PEM bundle.
+/// The hashes of the certificates in a PEM bundle, and of the former CAs if it is a server's CA file.
 fn hashes(bundle: &[u8]) -> Vec<String> {
-    CertificateDer::pem_slice_iter(bundle)
-        .flatten()
-        .map(|der| format!("{:x}", Sha256::digest(&der)))
-        .collect()
+    let text = String::from_utf8_lossy(bundle);
+    let mut all: Vec<Vec<u8>> = pki::rotation::certificates(&text).iter().map(|der| der.to_vec()).collect();
+    all.extend(pki::KeyFile::parse(&text).map(|file| file.retired).unwrap_or_default());
+    all.iter().map(|der| format!("{:x}", Sha256::digest(der))).collect()
 }
 
 /// Opens an etcd that is unused, or known by one of the CAs in `bundle`. `options` has the identity of a new one.
@@ -82,5 +80,17 @@ pub async fn follow(store: &dyn Store, path: &Path, bundle: &str) {
             Err(_) => {}
         }
         is_failing = outcome.is_err();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rotated_ca_file_still_has_the_identity_of_its_first_ca() {
+        let (old, new) = (pki::certificate_pem(b"old"), pki::certificate_pem(b"new"));
+        let file = pki::KeyFile { current: new, retired: vec![b"old".to_vec()], ..Default::default() };
+        assert!(hashes(file.to_text().as_bytes()).contains(&crate::identity(&old).expect("a certificate")));
     }
 }

@@ -103,7 +103,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
     ("component-args", &["api-machinery", "apiserver", "cloud", "component", "controllers", "scheduler"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
-    ("datastore", &["apiserver", "component", "data-dir", "encryption", "store"]),
+    ("datastore", &["apiserver", "component", "data-dir", "encryption", "pki", "store"]),
     (
         "installer",
         &[

@@ -30,6 +30,8 @@ const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// So does one that its server has not promoted in time.
 const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from_mins(1));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Defragmentation blocks the member, and frees space only after a compaction.
+const RECLAIM_INTERVAL: Duration = Duration::from_mins(5);
 /// A NOSPACE alarm is disarmed once the data is below this: 80 % of etcd's default quota.
 const RECLAIM_BELOW_BYTES: u64 = (2 << 30) / 5 * 4;
 
@@ -105,6 +107,7 @@ impl Supervisor {
     /// Runs the periodic tasks, forever.
     pub async fn maintain(&self, base: &BaseContext) {
         let (mut learners, mut renewed) = (Learners::new(), Instant::now());
+        let mut reclaim_at = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = process::rotate_log(&self.files, false) {
@@ -116,10 +119,13 @@ impl Supervisor {
                     tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
                 }
             }
-            match self.membership.admin.reclaim_space(RECLAIM_BELOW_BYTES).await {
-                Ok(false) => {}
-                Ok(true) => tracing::info!("etcd has space again; disarmed its NOSPACE alarm"),
-                Err(error) => tracing::warn!(%error, "failed to check or reclaim etcd's space"),
+            if Instant::now() >= reclaim_at {
+                match self.membership.admin.reclaim_space(RECLAIM_BELOW_BYTES).await {
+                    Ok(false) => {}
+                    Ok(true) => tracing::info!("etcd has space again; disarmed its NOSPACE alarm"),
+                    Err(error) => tracing::warn!(%error, "failed to check or reclaim etcd's space"),
+                }
+                reclaim_at = Instant::now() + RECLAIM_INTERVAL;
             }
             if let Err(error) = self.remove_abandoned_learners(&mut learners).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to check etcd's members");

@@ -63,8 +63,6 @@ struct StatusResponse {
     leader: u64,
     #[prost(string, repeated, tag = "8")]
     errors: Vec<String>,
-    #[prost(uint64, tag = "9")]
-    used_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -169,16 +167,20 @@ impl EtcdAdmin {
         Ok(MemberStatus { id: header.map_or(0, |header| header.member_id), leader, version })
     }
 
-    /// If a NOSPACE alarm is raised and at most `limit` bytes are in use, shrinks the member's file and disarms its alarm.
-    /// Returns whether it did.
+    /// If a NOSPACE alarm is raised, defragments the member, and disarms its alarm if its file then has at most `limit`
+    /// bytes. Returns whether it did. The size in use that etcd reports is no guide: only writes update it.
     pub async fn reclaim_space(&self, limit: u64) -> Result<bool, StoreError> {
-        let status: StatusResponse = self.call(STATUS, ()).await?;
-        if !status.errors.iter().any(|error| error.contains("NOSPACE")) || status.used_bytes > limit {
+        let mut status: StatusResponse = self.call(STATUS, ()).await?;
+        if !status.errors.iter().any(|error| error.contains("NOSPACE")) {
             return Ok(false);
         }
         if status.file_bytes > limit {
             self.call_within::<(), ()>(DEFRAGMENT_TIMEOUT, "/etcdserverpb.Maintenance/Defragment", ())
                 .await?;
+            status = self.call(STATUS, ()).await?;
+        }
+        if status.file_bytes > limit {
+            return Ok(false);
         }
         let member = status.header.map_or(0, |header| header.member_id);
         let request = AlarmRequest { action: ACTION_DEACTIVATE, member, alarm: ALARM_NOSPACE };

@@ -151,8 +151,8 @@ impl Cluster {
         let mut probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
         while probes.try_join_next().is_some() {}
         if probes.is_empty() {
-            for member in self.members.iter().cloned() {
-                let (request, down) = (self.probe.clone(), self.down.clone());
+            for member in &self.members {
+                let (member, request, down) = (member.clone(), self.probe.clone(), self.down.clone());
                 probes.spawn(async move {
                     let reading = member.unary::<_, RangeResponse>(RANGE, request);
                     if matches!(timeout(CALL_TIMEOUT, reading).await, Ok(Ok(_))) {

@@ -108,6 +108,8 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
 
 /// The plaintext of a stored value, or an [`unreadable`] marker.
 pub(crate) fn opened(key: &str, value: Bytes, form: &ValueCodec) -> Bytes {
+    // The value is a slice of a whole response, which a cached object would otherwise keep in memory.
+    let value = Bytes::copy_from_slice(&value);
     let opened = match &form.translate {
         _ if value.starts_with(PROVIDER_PREFIX) => Ok(value),
         _ if form.cipher.covers(key) => {

@@ -101,7 +101,6 @@ async fn time_in_webhooks_is_measured_and_left_out_of_the_sli() {
     fixture.must("GET", path, None).await;
     let secret = json!({"metadata": {"name": "a"}});
     fixture.must("POST", "/api/v1/namespaces/default/secrets", Some(&secret)).await;
-    assert_eq!(fixture.send("POST", "/api/v1/namespaces/none/secrets", Some(&secret)).await.0, 404);
     let page = page(&fixture).await;
     let webhook = "name=all.example.com operation=CREATE rejected=false type=validating";
     assert_eq!(sum(&page, "apiserver_admission_webhook_admission_duration_seconds_count", webhook), 1.0);
@@ -109,8 +108,5 @@ async fn time_in_webhooks_is_measured_and_left_out_of_the_sli() {
         sum(&page, &format!("apiserver_request_{name}_seconds_sum"), "resource=secrets verb=POST")
     });
     assert!(whole - sli >= sum(&page, "apiserver_admission_webhook_admission_duration_seconds_sum", webhook));
-    let plugin = "name=NamespaceLifecycle rejected=true type=admit";
-    assert_eq!(sum(&page, "apiserver_admission_controller_admission_duration_seconds_count", plugin), 1.0);
-    assert_eq!(sum(&page, "apiserver_admission_step_admission_duration_seconds_count", "rejected=true"), 1.0);
     assert_eq!(sum(&page, "apiserver_storage_objects", "resource=secrets"), 1.0);
 }

@@ -76,6 +76,8 @@ const EXPECTED: &[&str] = &[
     r#"apiserver_client_certificate_expiration_seconds_count > 0 and on () apiserver_client_certificate_expiration_seconds_bucket{le="604800"} == 0"#,
     r#"sum(aggregator_unavailable_apiservice) == 1 and on () aggregator_unavailable_apiservice{name="v1.absent.example.com"} == 1"#,
     r#"aggregator_unavailable_apiservice_total{name="v1.absent.example.com",reason="ServiceNotFound"}"#,
+    r#"apiserver_admission_controller_admission_duration_seconds_count{name="NamespaceLifecycle",rejected="true"} == 1"#,
+    r#"apiserver_admission_step_admission_duration_seconds_count{operation="CREATE",rejected="true",type="admit"} >= 1"#,
     // The scheduler.
     r#"scheduler_scheduling_attempt_duration_seconds_count{result="scheduled"} == 2"#,
     "sum(scheduler_pod_scheduling_sli_duration_seconds_count) == 2",
@@ -128,6 +130,7 @@ fn prometheus_discovers_all_components_and_sees_what_happened() {
             .try_kubectl("get --raw /api/v1/namespaces/default/podtemplates/none")
             .expect_err("it does not exist");
     }
+    cluster.try_kubectl("create configmap a --namespace none").expect_err("the namespace does not exist");
     cluster.apply(WORKLOAD);
     cluster.kubectl("wait --for=condition=Ready pod/writer --timeout=60s");
     until(60, "Prometheus is ready", || query(&cluster, "vector(1)").is_some());

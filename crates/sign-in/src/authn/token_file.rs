@@ -24,6 +24,13 @@ impl TokenFile {
                     "line {line}: must have at least 3 columns (token, user name, user uid), found {found}"
                 ));
             };
+            if token.trim().eq_ignore_ascii_case("token") {
+                tracing::warn!(
+                    line,
+                    "skipped a line of the token file: it is a header, since its token is the word \"token\""
+                );
+                continue;
+            }
             if token.is_empty() || name.is_empty() {
                 tracing::warn!(line, "skipped a line of the token file: its token or user name is empty");
                 continue;
@@ -55,6 +62,9 @@ impl TokenFile {
 /// The fields of a CSV record on one line.
 fn fields(mut rest: &str) -> Result<Vec<String>, &'static str> {
     const QUOTE: &str = "extraneous or missing \" in quoted-field";
+    if rest.contains('\r') {
+        return Err("lines must end with LF or CRLF");
+    }
     let mut fields = Vec::new();
     loop {
         let mut field = String::new();
@@ -88,19 +98,21 @@ mod tests {
     #[test]
     fn records() {
         let file =
-            TokenFile::parse("a,ann,1,\"x,y\"\r\n\n#c,cy,3\n,nobody,4\nb,\"b\"\"o\",\n").expect("valid");
+            TokenFile::parse("token,user,uid\na,ann,1,\"x,y\"\r\n\n#c,cy,3\n,nobody,4\nb,\"b\"\"o\",\n")
+                .expect("valid");
         let user = |token: &str| {
             file.user(&digest(token.as_bytes()))
                 .map(|user| format!("{} {}", user.name, user.groups.join("+")))
         };
         assert_eq!(user("a").as_deref(), Some("ann x+y+system:authenticated"));
         assert_eq!(user("b").as_deref(), Some("b\"o system:authenticated"));
-        assert_eq!([user("#c"), user("c"), user("")], [None, None, None]);
+        assert_eq!([user("#c"), user("token"), user("")], [None, None, None]);
         for (text, message) in [
             (
                 "a,b,c\nsecret,ann",
                 "line 2: must have at least 3 columns (token, user name, user uid), found 2",
             ),
+            ("secret,ann,1\rother,bo,2", "line 1: lines must end with LF or CRLF"),
             ("secret,ann,1,\"x", "line 1: extraneous or missing \" in quoted-field"),
             ("secret,ann,1,\"x\"y", "line 1: extraneous or missing \" in quoted-field"),
             ("secret,ann,1, \"x\"", "line 1: bare \" in non-quoted-field"),

@@ -182,6 +182,7 @@ def start_both(kubeconfig):
     conditions = ["has(request.resourceAttributes)", "request.resourceAttributes.resource == 'configmaps'"]
     webhook = {
         "timeout": "30s",
+        "unauthorizedTTL": "1h",
         "subjectAccessReviewVersion": "v1beta1",
         "matchConditionSubjectAccessReviewVersion": "v1",
         "failurePolicy": "Deny",
@@ -290,7 +291,7 @@ def server_with_flags(old_token, provider):
     flags = [f"oidc-issuer-url={ISSUER}", "oidc-client-id=RS256", f"oidc-ca-file={PKI}/ca.crt"]
     flags += ["oidc-username-claim=email", "oidc-groups-claim=groups", "oidc-groups-prefix=oidc:", "v=6"]
     config = {"kube-apiserver-arg": flags, "disable-agent": True, "https-listen-port": SERVER}
-    config |= {"data-dir": f"{WORK}/data", "advertise-address": "127.0.0.1"}
+    config |= {"data-dir": f"{WORK}/data", "advertise-address": "192.0.2.1"}
     start("server", SKIFF, "server", f"--config={write('config.yaml', config)}")
     until("the server is ready while the provider hangs", lambda: call(SERVER, None, "/readyz")[0] == 200)
     assert kubectl("create", "clusterrolebinding", "dev", "--clusterrole=cluster-admin", "--group=oidc:dev")
@@ -313,7 +314,8 @@ def main():
     provider = start_provider()
     servers = start_both(start_webhook())
     tokens = [log_in("ann", algorithm) for algorithm in ALGORITHMS]
-    until("stock has discovered the provider", lambda: whoami(STOCK, log_in("early")) != 401)
+    early = log_in("early")
+    until("both have discovered the provider", lambda: 401 not in [whoami(port, early) for port in (STOCK, OURS)])
     compare_authentication(tokens)
     compare_authorization()
     reload_files(tokens[0])

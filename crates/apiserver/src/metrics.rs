@@ -1,4 +1,4 @@
-//! Metrics that several stages share: those of admission, and the time that a request spends in webhooks.
+//! Metrics that several stages share, and the time that a request spends in webhooks.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -30,6 +30,12 @@ static WEBHOOK_DURATION: Histogram<4> = Histogram::new(
     "[STABLE] Duration of calls to an admission webhook.",
     &["name", "operation", "rejected", "type"],
     &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0],
+);
+pub static REQUESTS: Counter<9> = Counter::new(
+    &API_SERVER,
+    "apiserver_request_total",
+    "[STABLE] Finished requests.",
+    &["code", "dry_run", "component", "group", "resource", "scope", "subresource", "verb", "version"],
 );
 pub static TERMINATIONS: Counter<8> = Counter::new(
     &API_SERVER,
@@ -73,6 +79,10 @@ tokio::task_local! {
 
 /// Creates a series with the value zero for the metrics of rare events, which alerts expect to exist.
 pub fn create_series() {
+    // Without a series of errors for reads and one for writes, kube-prometheus' burn rates are empty and ignore slow requests too.
+    for verb in ["GET", "POST"] {
+        REQUESTS.with(["500", "", "apiserver", "", "", "resource", "", verb, ""]);
+    }
     TERMINATIONS.with(["429", "apiserver", "", "", "resource", "", "GET", ""]);
     UNAVAILABLE_API_SERVICES.with(["", ""]);
     CERTIFICATE_EXPIRATION.with([]);

@@ -12,13 +12,12 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use instrumentation::{
-    API_SERVER, Component, Counter, CounterSeries, Gauge, GaugeGuard, Histogram, HistogramSeries,
-    exponential_buckets,
+    API_SERVER, Component, CounterSeries, Gauge, GaugeGuard, Histogram, HistogramSeries, exponential_buckets,
 };
 
 use crate::call::query::Query;
 use crate::catalog::Catalog;
-use crate::metrics::TERMINATIONS;
+use crate::metrics::{REQUESTS, TERMINATIONS};
 use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -32,12 +31,6 @@ const DURATION_BUCKETS: [f64; 23] = [
     20.0, 30.0, 45.0, 60.0,
 ];
 
-static REQUESTS: Counter<9> = Counter::new(
-    &API_SERVER,
-    "apiserver_request_total",
-    "[STABLE] Finished requests.",
-    &["code", "dry_run", "component", "group", "resource", "scope", "subresource", "verb", "version"],
-);
 static DURATION: Histogram<8> = Histogram::new(
     &API_SERVER,
     "apiserver_request_duration_seconds",

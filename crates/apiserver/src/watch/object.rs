@@ -97,6 +97,9 @@ impl Drop for RetainedBytes {
 impl Cached {
     /// An object as the store holds it.
     pub fn new(key: &str, bytes: Bytes, revision: u64) -> Cached {
+        // Stored bytes are copied into responses, so ciphertext must not pass for an object.
+        let is_encrypted = bytes.starts_with(store::PROVIDER_PREFIX);
+        let bytes = if is_encrypted { store::unreadable::marker("it is encrypted at rest") } else { bytes };
         Cached {
             key: key.into(),
             bytes,

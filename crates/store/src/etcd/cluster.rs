@@ -305,7 +305,11 @@ impl<'a> Attempts<'a> {
     pub(crate) fn overdue(&mut self, member: &Member) {
         tracing::debug!(member = %member.address, "an etcd response is overdue");
         self.cluster.avoid(member, false);
-        self.said.insert(member.address.clone(), format!("no response within {:.1?}", self.began.elapsed()));
+        // The reason of an earlier failure says more than that the call ran out of time.
+        if self.said.get(&member.address).is_none_or(|why| why.starts_with("no response")) {
+            self.said
+                .insert(member.address.clone(), format!("no response within {:.1?}", self.began.elapsed()));
+        }
     }
 
     pub(crate) fn failed(&mut self, member: &Member, failure: &Failure) {

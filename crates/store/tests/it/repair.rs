@@ -63,7 +63,8 @@ fn a_repair_names_exactly_the_keys_that_a_flipped_byte_costs() {
     let (files, before) = stored();
     let (mut lossless, mut lossy) = (0, 0);
     for (name, bytes) in &files {
-        let headers = (0..bytes.len()).step_by(512).flat_map(|sector| [sector + 2, sector + 9]);
+        let frames = (0..bytes.len()).step_by(512).filter(|at| bytes[*at..].starts_with(b"SkFr"));
+        let headers = frames.flat_map(|frame| [frame + 2, frame + 9]);
         let values = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"value "));
         for position in headers.chain(values).chain([41]) {
             let mut damaged = files.clone();

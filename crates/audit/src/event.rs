@@ -92,10 +92,10 @@ pub(crate) struct Event {
 impl Event {
     /// One line, without its terminator.
     pub(crate) fn encode(&self, format: Format) -> String {
-        match format {
-            Format::Json => escape_controls(serde_json::to_string(self).expect("all keys are strings")),
+        escape_controls(match format {
+            Format::Json => serde_json::to_string(self).expect("all keys are strings"),
             Format::Legacy => self.legacy(),
-        }
+        })
     }
 
     /// Like [`Event::encode`], but without the request's and the response's object.
@@ -141,13 +141,13 @@ impl Event {
     }
 }
 
-/// Escapes the characters that JSON allows in strings but that drive a terminal or break a line.
-fn escape_controls(json: String) -> String {
-    if json.is_ascii() && !json.as_bytes().contains(&0x7f) {
-        return json;
+/// Escapes the characters that quoted strings may still hold but that drive a terminal or break a line.
+fn escape_controls(line: String) -> String {
+    if line.is_ascii() && !line.as_bytes().contains(&0x7f) {
+        return line;
     }
-    let mut escaped = String::with_capacity(json.len());
-    for character in json.chars() {
+    let mut escaped = String::with_capacity(line.len());
+    for character in line.chars() {
         match character {
             '\u{7f}'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
                 escaped.push_str(&format!("\\u{:04x}", u32::from(character)));

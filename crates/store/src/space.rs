@@ -198,7 +198,7 @@ impl SpaceTracker {
 
     fn disk_message(&self, size: Size) -> String {
         format!(
-            "the disk of {} has {} free, and the store needs {} free to compact itself; free disk space or delete objects",
+            "the disk of {} has {} free, and new data must leave {} for compaction; free disk space or delete objects",
             self.disk.describe(""),
             mib(self.available),
             mib(size.compacted() + size.compacted() / 4 + DISK_MARGIN),

@@ -201,8 +201,9 @@ def compare_logs(stock, skiff):
             # Stock logs the version of its Go type, and Skiff the one that the client sent.
             theirs[-1]["requestObject"]["apiVersion"] = "v1"
         if name == "escalation":
-            denied = json.loads(ours[-1].pop("annotations")["authentication.skiff.dev/denied-impersonation"])
-            assert (denied["username"], denied["groups"]) == ("root", ["system:masters"])
+            for event in ours:
+                denied = json.loads(event.pop("annotations")["authentication.skiff.dev/denied-impersonation"])
+                assert (denied["username"], denied["groups"]) == ("root", ["system:masters"])
         for expected, found in zip(theirs, ours, strict=True):
             keys = [key for key in expected | found if expected.get(key) != found.get(key)]
             differences += [f"{name}: {key}:\n  stock {expected.get(key)}\n  skiff {found.get(key)}" for key in keys]

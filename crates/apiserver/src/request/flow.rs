@@ -65,8 +65,8 @@ pub struct FlowState {
     paced: Option<Paced>,
     watch: Option<WatchRegistration>,
     is_watch: bool,
-    /// Whether a component in this process sent it.
-    from_component: bool,
+    /// Whether it may exceed a queue's length limit: a component in this process sent it, or it was admitted before.
+    unbounded: bool,
     /// How long it has waited for seats.
     pub queued: Duration,
 }
@@ -184,7 +184,7 @@ impl FlowStage {
         if parts.extensions.get::<NestedRequest>().is_some() {
             return Ok(Permit::free());
         }
-        state.from_component = is_system && parts.extensions.get::<InProcessUser>().is_some();
+        state.unbounded = is_system && parts.extensions.get::<InProcessUser>().is_some();
         state.is_watch = info.verb == "watch";
         if let Some(dispatcher) = &self.dispatcher {
             let request = attributes(user, info);
@@ -219,9 +219,8 @@ impl FlowStage {
         };
         let request = attributes(user, info);
         let (work, watches) = self.estimate(&request, query, class.max_seats());
-        let seat = class
-            .enter(&request, Demand { work, watches, unbounded: state.from_component })
-            .map_err(rejection)?;
+        let seat =
+            class.enter(&request, Demand { work, watches, unbounded: state.unbounded }).map_err(rejection)?;
         if !seat.is_queued() {
             state.seats = Some(Seats::Fair(seat));
             return Ok(None);
@@ -265,13 +264,13 @@ impl FlowStage {
             return body;
         }
         let had_seats = state.seats.take().is_some();
-        let counted = match limits::is_system(&call.user) {
+        let _counted = match limits::is_system(&call.user) {
             true => None,
             false => Some(self.slow_uploads.acquire(&call.user)?),
         };
         let body = timeout(self.request_timeout.saturating_sub(UPLOAD_GRACE), reading).await;
         let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
-        drop(counted);
+        state.unbounded = true;
         if had_seats && let Some(waiting) = self.take_seats(state, &call.user, &call.info, &call.query)? {
             state.wait_for_seats(waiting).await?;
         }

@@ -169,7 +169,9 @@ async fn stalled_uploads_hold_no_seat_and_complete_later() {
     let cluster = Cluster::new().await;
     let token = cluster.token_of_editor().await;
     let (mut senders, mut uploads) = (Vec::new(), JoinSet::new());
-    for _ in 0..300 {
+    // More than the seats and the queues of one flow hold at a time.
+    for _ in 0..500 {
+        sleep(Duration::from_millis(1)).await;
         let (sender, receiver) = mpsc::unbounded::<Bytes>();
         let body = StreamBody::new(receiver.map(|data| Ok::<_, BoxError>(http_body::Frame::data(data))));
         let upload = Request::post(MAPS).header("authorization", format!("Bearer {token}"));

@@ -87,6 +87,9 @@ fn everything_is_rotated_without_a_failed_request() {
         ] {
             skiff(&cluster, command).expect(command);
         }
+        let reissue =
+            format!("{} certificate rotate --data-dir {}", binary().display(), joined.data().display());
+        assert_eq!(cluster.inside(&reissue), "The agent uses its new certificates.");
         cluster.kubectl(&format!("--kubeconfig {state}/old-kubeconfig get --raw /api"));
         skiff(&cluster, "certificate rotate-ca --stage finish --timeout 2m").expect("the node has followed");
         the_old_ca_is_gone(&cluster, &second, &joined);

@@ -144,7 +144,6 @@ struct ServerConfig {
     local_storage: bool,
     /// The lifetime of certificates issued for CSRs.
     signing: SignedDuration,
-    store_quota: Option<u64>,
     clock: Clock,
     entropy: Entropy,
 }
@@ -216,7 +215,6 @@ impl ServerConfig {
             service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
             signing: flags.cluster_signing_duration.try_into().context("--cluster-signing-duration")?,
-            store_quota: flags.store_quota,
             clock: Clock::system(),
             entropy: Entropy::from_os(),
         })
@@ -282,7 +280,7 @@ impl ServerConfig {
             self.entropy.clone(),
         )?;
         let server = ApiServer::start(config, dependencies, gate).await?;
-        store.enforce(self.store_quota, Some(&self.directory)).await?;
+        store.enforce(flags.store_quota, Some(&self.directory)).await?;
         Ok(server)
     }
 

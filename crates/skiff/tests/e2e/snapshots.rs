@@ -205,36 +205,36 @@ fn a_snapshot_moves_through_s3_and_every_store() {
     start(&cluster, ETCD);
     assert_all_found(&cluster, &before);
     assert!(!cluster.inside("etcdctl get --prefix /registry/secrets/").contains("cGxhaW4tN2MxZS1wYXNzd29y"));
+    move_on_from_external_etcd(&cluster, &before);
+}
 
-    assert_says(on_data(&cluster, &format!("snapshot save {state}/second")), true, "saved");
-    stop(&cluster);
+fn move_on_from_external_etcd(cluster: &Cluster, before: &BTreeMap<String, [Value; 3]>) {
+    let state = cluster.state().display();
+    assert_says(on_data(cluster, &format!("snapshot save {state}/second")), true, "saved");
+    stop(cluster);
     assert_says(
-        on_data(&cluster, &format!("snapshot restore {state}/second --force {ETCD}")),
+        on_data(cluster, &format!("snapshot restore {state}/second --force {ETCD}")),
         false,
         "never overwritten",
     );
     assert_says(
-        on_data(&cluster, &format!("snapshot restore {state}/second --force")),
+        on_data(cluster, &format!("snapshot restore {state}/second --force")),
         true,
         "previous files",
     );
-    start(&cluster, "--cluster-init");
-    assert_all_found(&cluster, &before);
-    stop(&cluster);
+    start(cluster, "--cluster-init");
+    assert_all_found(cluster, before);
+    stop(cluster);
 
     // The member outlives its server, and a restore replaces it.
-    assert_says(on_data(&cluster, &format!("snapshot save {state}/third")), true, "from etcd");
-    assert_says(
-        on_data(&cluster, &format!("snapshot restore {state}/third --force")),
-        true,
-        "--cluster-init",
-    );
+    assert_says(on_data(cluster, &format!("snapshot save {state}/third")), true, "from etcd");
+    assert_says(on_data(cluster, &format!("snapshot restore {state}/third --force")), true, "--cluster-init");
     assert!(
         cluster
             .try_inside(&format!("curl -sk https://{NODE}:2379"))
             .is_err_and(|error| error.contains(": 7"))
     );
-    assert_says(on_data(&cluster, "store repair"), true, "not damaged");
+    assert_says(on_data(cluster, "store repair"), true, "not damaged");
 }
 
 #[test]

@@ -17,7 +17,15 @@ pub(super) fn validate_value(
     errors: &mut Vec<FieldError>,
 ) {
     Validator { errors }.at(check, value, old, path);
+    if let Some(first) = errors.iter().position(FieldError::is_omission) {
+        errors.truncate(first + 1);
+        errors[first].detail = "further errors are not reported".to_owned();
+    }
 }
+
+/// Errors after so many, or after one with a longer path, are only counted.
+const MAX_ERRORS: usize = 1000;
+const MAX_PATH_BYTES: usize = 4096;
 
 /// How well a value matches a schema. If it satisfies no alternative, the errors of the best match are reported.
 type MatchScore = u64;
@@ -56,6 +64,10 @@ impl Validator<'_> {
     }
 
     fn push(&mut self, kind: ErrorKind, path: &Path<'_>, value: Option<String>, detail: String) {
+        let is_last = |error: &FieldError| error.is_omission() || error.field.len() > MAX_PATH_BYTES;
+        if self.errors.len() >= MAX_ERRORS || self.errors.last().is_some_and(is_last) {
+            return self.errors.push(FieldError::new(ErrorKind::TooMany, &Path::root(), None, ""));
+        }
         self.errors.push(FieldError { kind, field: path.to_string(), value, detail });
     }
 
@@ -65,8 +77,7 @@ impl Validator<'_> {
 
     /// Upstream reports errors about a whole value without a path.
     fn whole(&mut self, detail: String) {
-        let (field, value) = ("<nil>".to_owned(), Some("\"\"".to_owned()));
-        self.errors.push(FieldError { kind: ErrorKind::Invalid, field, value, detail });
+        self.push(ErrorKind::Invalid, &Path::new("<nil>"), Some("\"\"".to_owned()), detail);
     }
 
     fn types(&mut self, check: &Check, value: &Value, path: &Path<'_>) -> MatchScore {

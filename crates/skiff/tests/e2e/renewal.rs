@@ -74,7 +74,7 @@ fn three_certificate_lifetimes_pass_without_an_outage() {
         "get --raw /apis/example.com/v1/notes".to_owned(),
         format!("{STANDALONE} get --raw /api/v1/namespaces"),
         // The scheduler authorizes this with a request of its own.
-        "--server https://127.0.0.1:10259 get --raw /metrics".to_owned(),
+        "--server https://127.0.0.1:11259 get --raw /metrics".to_owned(),
     ];
     for probe in &probes {
         until(90, probe, || cluster.try_kubectl(probe).is_ok());
@@ -141,7 +141,9 @@ fn start_standalone(cluster: &Cluster) {
          --kubelet-client-certificate {tls}/kubelet-client.pem --kubelet-client-key {tls}/kubelet-client.pem"
     );
     cluster.start_skiff("kube-apiserver.log", &api_server);
-    let scheduler = format!("kube-scheduler {serving} --kubeconfig {tls}/../cred/scheduler.kubeconfig");
+    let scheduler = format!(
+        "kube-scheduler {serving} --secure-port 11259 --kubeconfig {tls}/../cred/scheduler.kubeconfig"
+    );
     cluster.start_skiff("kube-scheduler.log", &scheduler);
     std::fs::write(cluster.state().join("crd.yaml"), CRD).expect("written");
     let create = format!("{STANDALONE} apply --validate=false -f {state}/crd.yaml");

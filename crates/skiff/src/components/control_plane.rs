@@ -1,5 +1,6 @@
 //! Starts kube-scheduler, kube-controller-manager and cloud-controller-manager.
 
+use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -79,10 +80,23 @@ async fn serve_and_lead<F: Future<Output = ()>>(
     component: impl FnOnce(Context) -> F,
 ) -> Result<()> {
     let leading = Arc::new(AtomicBool::new(false));
-    serving.start(port, context, name, leading.clone()).await?;
+    match serving.start(port, context, name, leading.clone()).await {
+        Err(_) if serving.bind_address.is_unspecified() && is_taken_on_loopback_only(port) => tracing::warn!(
+            port,
+            "health checks and metrics are not served: the port is in use on 127.0.0.1, probably by `skiff server`; \
+             set another --secure-port"
+        ),
+        outcome => outcome?,
+    }
     run_as_leader(election, context, name, holder_identity(context)?, |context| {
         leading.store(true, Ordering::Relaxed);
         component(context)
     })
     .await
+}
+
+/// `skiff server` holds its components' ports in this way, which must not keep a further scheduler or manager from running.
+fn is_taken_on_loopback_only(port: u16) -> bool {
+    let is_free = |address: Ipv4Addr| TcpListener::bind((address, port)).is_ok();
+    !is_free(Ipv4Addr::LOCALHOST) && is_free(Ipv4Addr::new(127, 0, 0, 2))
 }

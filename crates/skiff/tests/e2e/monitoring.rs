@@ -217,4 +217,12 @@ fn a_metrics_port_that_is_in_use_does_not_stop_the_server() {
         !as_admin(10259).expect("metrics").contains("workqueue_"),
         "each component serves only its own metrics"
     );
+
+    let kubeconfig = cluster.data().join("server/cred/scheduler.kubeconfig");
+    cluster.start_skiff("second.log", &format!("kube-scheduler --kubeconfig {}", kubeconfig.display()));
+    until(60, "a second scheduler runs without the port", || {
+        cluster.try_kubectl("get lease kube-scheduler --namespace kube-system").is_ok()
+    });
+    let log = std::fs::read_to_string(cluster.state().join("second.log")).expect("a log");
+    assert!(log.contains("set another --secure-port"), "{log}");
 }

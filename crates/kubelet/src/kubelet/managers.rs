@@ -115,11 +115,10 @@ impl Kubelet {
             projector: projector.clone(),
             states: Default::default(),
         });
-        let names = node.cluster.groups.clone();
         let cgroups = Arc::new(CgroupManager {
             cgroups,
             known: Default::default(),
-            names,
+            names: node.cluster.groups.clone(),
             cpu_cfs_quota: config.cpu_cfs_quota,
             pids: config.pod_pids_limit,
         });

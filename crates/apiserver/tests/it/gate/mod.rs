@@ -2,8 +2,8 @@
 
 mod aggregation;
 mod audit;
-mod fairness;
 mod chains;
+mod fairness;
 mod grants;
 mod identities;
 mod join;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result};
 use cloud::options::CloudControllerManagerFlags;
 use component::Context;
+use component::health::HealthError;
 use component::kubeconfig::Kubeconfig;
 use component::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
 use component::service_account::Accounts;
@@ -81,7 +82,7 @@ async fn serve_and_lead<F: Future<Output = ()>>(
 ) -> Result<()> {
     let leading = Arc::new(AtomicBool::new(false));
     match serving.start(port, context, name, leading.clone()).await {
-        Err(_) if serving.bind_address.is_unspecified() && is_taken_on_loopback_only(port) => tracing::warn!(
+        Err(error) if is_held_by_server(&error) => tracing::warn!(
             port,
             "health checks and metrics are not served: the port is in use on 127.0.0.1, probably by `skiff server`; \
              set another --secure-port"
@@ -95,8 +96,10 @@ async fn serve_and_lead<F: Future<Output = ()>>(
     .await
 }
 
-/// `skiff server` holds its components' ports in this way, which must not keep a further scheduler or manager from running.
-fn is_taken_on_loopback_only(port: u16) -> bool {
-    let is_free = |address: Ipv4Addr| TcpListener::bind((address, port)).is_ok();
-    !is_free(Ipv4Addr::LOCALHOST) && is_free(Ipv4Addr::new(127, 0, 0, 2))
+/// Whether listening on all addresses failed because the port is taken on 127.0.0.1 alone, as `skiff server` takes it. That must
+/// not keep a further scheduler or manager from running.
+fn is_held_by_server(error: &anyhow::Error) -> bool {
+    let Some(HealthError::Listen { address, .. }) = error.downcast_ref() else { return false };
+    let is_free = |ip: Ipv4Addr| TcpListener::bind((ip, address.port())).is_ok();
+    address.ip().is_unspecified() && !is_free(Ipv4Addr::LOCALHOST) && is_free(Ipv4Addr::new(127, 0, 0, 2))
 }

@@ -1,5 +1,5 @@
-//! `flowcontrol.apiserver.k8s.io`: FlowSchemas and PriorityLevelConfigurations. They are only stored: the API server's
-//! request limits do not depend on them.
+//! `flowcontrol.apiserver.k8s.io`: FlowSchemas and PriorityLevelConfigurations. The `flow-control` crate
+//! enforces them.
 
 use std::sync::Arc;
 

@@ -31,7 +31,7 @@ use crate::clients::{Client, Clients};
 use crate::reload::Reloading;
 use crate::reviews::{self, Wanted};
 
-/// Further connections wait in the kernel's backlog.
+/// Beyond this, the address with the most connections loses its oldest.
 const MAX_CONNECTIONS: usize = 64;
 /// Timeout of the TLS handshake, and of reading a request's headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -222,7 +222,10 @@ pub(crate) fn conditions(list: &At, most: usize, e: &mut Errors) {
         if !["False", "True", "Unknown"].contains(&status.text()) {
             status.not_supported(e, &["False", "True", "Unknown"]);
         }
-        not_negative(&condition.get("observedGeneration"), e);
+        let generation = condition.get("observedGeneration");
+        if generation.int().is_some_and(|generation| generation < 0) {
+            generation.invalid(e, "must be greater than or equal to zero");
+        }
         condition.get("lastTransitionTime").must_be_set(e);
         if reason.must_be_set(e) && !is_reason(reason.text()) {
             reason.invalid(e, REASON);

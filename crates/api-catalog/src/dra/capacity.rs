@@ -1,8 +1,11 @@
 //! Validation of the request policy of a shared device's capacity.
 
+use std::collections::BTreeSet;
+
 use api_machinery::field::Errors;
 use api_machinery::quantity::Quantity;
 
+use super::shared::each;
 use crate::at::At;
 use crate::check;
 use crate::check::resources::{parse, shown};
@@ -10,6 +13,7 @@ use crate::check::resources::{parse, shown};
 const MAX_VALUES: usize = 10;
 const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
 const NANOS_OF_MILLI: i128 = 1_000_000;
+const NANOS_OF_ONE: i128 = 1_000_000_000;
 
 pub(super) fn policy(capacity: &At, e: &mut Errors) {
     let policy = capacity.get("requestPolicy");
@@ -38,16 +42,17 @@ fn valid_values(values: &At, default: &At, most: Quantity, e: &mut Errors) {
         }
         previous = quantity;
     }
-    if values.len() > MAX_VALUES {
-        values.too_many(e, values.len(), MAX_VALUES);
-    } else {
-        for value in values.items().filter(|value| parse(value) > Some(most)) {
-            value.invalid_as(e, shown(&value), format!("option is larger than capacity value: {most}"));
+    each(values, MAX_VALUES, e, |value, e| {
+        if parse(value) > Some(most) {
+            value.invalid_as(e, shown(value), format!("option is larger than capacity value: {most}"));
         }
-        for (place, value) in values.items().enumerate() {
-            if values.items().take(place).any(|other| parse(&other) == parse(&value)) {
-                value.duplicate_as(e, shown(&value));
-            }
+    });
+    let mut seen = BTreeSet::new();
+    for value in values.items() {
+        let nanos = parse(&value).map_or(0, Quantity::nanos);
+        if !seen.insert(nanos) {
+            let is_whole = nanos % NANOS_OF_ONE == 0;
+            value.duplicate_as(e, if is_whole { (nanos / NANOS_OF_ONE).to_string() } else { shown(&value) });
         }
     }
     if !values.items().any(|value| parse(&value) == parse(default)) {
@@ -67,7 +72,7 @@ fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
         low.invalid_as(e, shown(&low), format!("min is larger than capacity value: {most}"));
     }
     if default.value < Some(least) {
-        default.at.invalid_as(e, shown_default.as_str(), format!("default is less than min: {least}"));
+        low.invalid_as(e, shown_default.as_str(), format!("default is less than min: {least}"));
     }
     if let Some(highest) = parse(&high) {
         if least > highest {
@@ -77,7 +82,7 @@ fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
             high.invalid_as(e, shown(&high), format!("max is larger than capacity value: {most}"));
         }
         if default.value > Some(highest) {
-            default.at.invalid_as(e, shown_default.as_str(), format!("default is more than max: {highest}"));
+            high.invalid_as(e, shown_default.as_str(), format!("default is more than max: {highest}"));
         }
     }
     let bounds = [

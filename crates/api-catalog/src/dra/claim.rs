@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::selector::selectors;
 use super::shared::{
@@ -176,6 +176,10 @@ fn identity(device: &Value) -> DeviceKey<'_> {
     ["driver", "pool", "device", "shareID"].map(|field| text(device, field))
 }
 
+fn shown_key([driver, pool, device, share]: DeviceKey<'_>) -> Value {
+    json!({"driver": driver, "pool": pool, "device": device, "shareID": share})
+}
+
 fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
     items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect()
 }
@@ -205,8 +209,8 @@ pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
         device_status(&device, &allocated, e);
-        if !device.value().is_none_or(|value| seen.insert(identity(value))) {
-            device.duplicate(e);
+        if let Some(key) = device.value().map(identity).filter(|key| !seen.insert(*key)) {
+            device.get("deviceID").duplicate_as(e, shown_key(key));
         }
     }
     if !users.is_empty() && !allocation.is_set() {
@@ -233,7 +237,6 @@ fn new_allocation(allocation: &At, names: &RequestNames, e: &mut Errors) {
         reference(&result.get("request"), names, e);
         device_name(result, e);
         binding_conditions(result, e);
-        each(&result.get("tolerations"), MAX_TOLERATIONS, e, toleration);
     });
     each(&devices.get("config"), 2 * MAX_CONFIGURATIONS, e, |config, e| {
         check::required_one_of(&config.get("source"), &["FromClaim", "FromClass"], e);
@@ -251,8 +254,19 @@ fn device_name(device: &At, e: &mut Errors) {
     pool_name(&device.get("pool"), e);
     label(&device.get("device"), e);
     let share = device.get("shareID");
-    if share.is_set() && !is_uid(share.text()) {
-        share.invalid(e, NOT_A_UID);
+    if share.is_set() {
+        share_id(&share, e);
+    }
+}
+
+fn share_id(share: &At, e: &mut Errors) {
+    let text = share.text();
+    match text.len() {
+        _ if is_uid(text) => {}
+        36 if !is_uid(&text.to_lowercase()) => share.invalid(e, "error validating uid: invalid UUID format"),
+        // Other notations: without dashes, in capitals, in braces and as a URN.
+        32 | 36 | 38 | 45 => share.invalid(e, NOT_A_UID),
+        length => share.invalid(e, format!("error validating uid: invalid UUID length: {length}")),
     }
 }
 
@@ -270,8 +284,7 @@ fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, e: &mut Errors) {
     device_name(device, e);
     let value = device.value().cloned().unwrap_or_default();
     if !allocated.contains(&identity(&value)) {
-        let shown = identity(&value)[..3].join("/");
-        device.invalid_as(e, shown, "must be an allocated device in the claim");
+        device.invalid_as(e, shown_key(identity(&value)), "must be an allocated device in the claim");
     }
     check::conditions(&device.get("conditions"), MAX_CONDITIONS, e);
     let data = device.get("data");

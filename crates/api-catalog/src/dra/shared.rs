@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
 use api_machinery::names;
+use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
@@ -20,19 +21,17 @@ const MAX_POOL_BYTES: usize = 253;
 const MAX_DATA_BYTES: usize = 10 << 10;
 const MAX_BINDING_CONDITIONS: usize = 4;
 
-/// Validates each item, unless the list is too long. Returns whether its length is valid.
+/// Validates the items of a list and its length. To bound the work, items beyond twice the limit are not validated.
 pub(super) fn each<'v>(
     list: &At<'_, 'v>,
     most: usize,
     e: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
-) -> bool {
+) {
+    list.items().take(2 * most).for_each(|item| check(&item, e));
     if list.len() > most {
         list.too_many(e, list.len(), most);
-        return false;
     }
-    list.items().for_each(|item| check(&item, e));
-    true
 }
 
 /// As [`each`], and items must be unique: by a string field, or by value without one.
@@ -43,19 +42,28 @@ pub(super) fn each_once<'v>(
     e: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
-    if !each(list, most, e, check) {
-        return;
+    each(list, most, e, check);
+    if !field.is_empty() {
+        return check::unique_field(list, field, e);
     }
     let mut seen = BTreeSet::new();
-    for item in list.items() {
-        let key = if field.is_empty() {
-            item.text()
-        } else {
-            item.value().map_or("", |v| crate::fill::text(v, field))
-        };
-        if !seen.insert(key) {
-            item.duplicate_as(e, key);
+    for item in list.items().filter(|item| !seen.insert(item.text())) {
+        item.duplicate_as(e, item.text());
+    }
+}
+
+/// Validates the entries of a map. Errors leave out the middle of a key that is longer than `longest_key`.
+pub(super) fn each_entry(map: &At, longest_key: usize, e: &mut Errors, check: &dyn Fn(&str, &At, &mut Errors)) {
+    for (key, entry) in map.entries() {
+        if key.len() <= longest_key {
+            check(key, &entry, e);
+            continue;
         }
+        let (bytes, shown) = (key.as_bytes(), longest_key - "...".len());
+        let start = String::from_utf8_lossy(&bytes[..shown.div_ceil(2)]);
+        let end = String::from_utf8_lossy(&bytes[bytes.len() - shown / 2..]);
+        let path = format!("{}[{start}...{end}]", map.path());
+        check(key, &At::named(&path, entry.value().unwrap_or(&Value::Null)), e);
     }
 }
 
@@ -82,29 +90,29 @@ pub(super) fn label(name: &At, e: &mut Errors) {
 /// The name of an attribute or a capacity, `id` or `domain/id`; errors are about `at`.
 pub(super) fn qualified(at: &At, name: &str, e: &mut Errors) {
     match name.split('/').collect::<Vec<_>>()[..] {
+        [""] => at.required(e, "name required"),
         [id] => identifier(at, id, e),
         [domain, id] => {
             if domain.is_empty() {
-                at.invalid_as(e, "", "the domain must not be empty");
+                at.required(e, "the domain must not be empty");
             } else {
-                for message in names::is_dns1123_subdomain(&domain.to_lowercase()) {
-                    at.invalid_as(e, domain, message);
-                }
+                driver_name(&At::named(&at.path(), &Value::from(domain)), e);
             }
             if id.is_empty() {
-                at.invalid_as(e, "", "the name must not be empty");
+                at.required(e, "the name must not be empty");
             } else {
                 identifier(at, id, e);
             }
         }
-        _ => at.invalid_as(e, name, "must not contain more than one slash"),
+        // Upstream does not validate a name with more slashes.
+        _ => {}
     }
 }
 
 pub(super) fn fully_qualified(at: &At, e: &mut Errors) {
     qualified(at, at.text(), e);
-    if !at.text().contains('/') {
-        at.invalid(e, "a fully qualified name must be a domain and a name separated by a slash");
+    if !at.is_empty() && !at.text().contains('/') {
+        at.invalid(e, "must include a domain");
     }
 }
 
@@ -175,8 +183,9 @@ pub(super) fn binding_conditions(device: &At, e: &mut Errors) {
             }
         }
     }
+    let awaited: BTreeSet<&str> = wanted.texts().collect();
     for name in failures.items() {
-        if wanted.texts().any(|other| other == name.text()) {
+        if awaited.contains(name.text()) {
             name.invalid(e, "bindingFailureConditions must not overlap with bindingConditions");
         }
     }

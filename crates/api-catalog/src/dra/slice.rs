@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::capacity;
 use super::shared::{
-    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_once, label, pool_name, qualified, taint,
+    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_entry, each_once, label, pool_name, qualified, taint,
 };
 use crate::at::At;
 use crate::check;
@@ -22,7 +22,11 @@ const MAX_COUNTERS: usize = 32;
 const MAX_CONSUMPTIONS: usize = 2;
 const MAX_CONDITIONS: usize = 8;
 const MAX_ATTRIBUTE_BYTES: usize = 64;
+/// A domain, a slash and an identifier.
+const MAX_QUALIFIED_NAME_BYTES: usize = 63 + 1 + 32;
+const MAX_COUNTER_NAME_BYTES: usize = 63;
 const NOT_TRUE: &str = "must be either unset or set to true";
+const ONE_VALUE: &str = "exactly one value must be specified";
 const ONE_NODE_SELECTION: &str =
     "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
 const ONE_DEVICE_NODE_SELECTION: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
@@ -63,7 +67,10 @@ pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
         let was = known.into_iter().flatten().find(|was| was["name"] == one.get("name").text());
         device(one, was, per_device, e);
     });
-    each_once(&counters, MAX_COUNTER_SETS, "name", e, |set, e| counter_set(set, "name", e));
+    each_once(&counters, MAX_COUNTER_SETS, "name", e, |set, e| {
+        check::required_name(&set.get("name"), names::is_dns1123_label, e);
+        counters_of(set, e);
+    });
 }
 
 /// The nodes that a slice's devices are on: one, some, all, or per device.
@@ -121,29 +128,29 @@ fn device(device: &At, old: Option<&Value>, per_device: bool, e: &mut Errors) {
         );
         device.invalid_as(e, named, detail);
     }
-    for (name, value) in attributes.entries() {
-        qualified(&attributes, name, e);
-        attribute(&attributes.key(name), value.object().map_or(0, serde_json::Map::len), e);
-    }
+    each_entry(&attributes, MAX_QUALIFIED_NAME_BYTES, e, &|name, value, e| {
+        qualified(value, name, e);
+        attribute(value, e);
+    });
     let changed = |at: &At, field: &str| old.is_none_or(|old| !check::same(at.value(), old.get(field)));
-    if changed(&capacity, "capacity") {
-        let shared = device.get("allowMultipleAllocations").flag();
-        for (name, _) in capacity.entries() {
-            qualified(&capacity, name, e);
-            let one = capacity.key(name);
-            if shared {
-                capacity::policy(&one, e);
+    let shared = device.get("allowMultipleAllocations");
+    if changed(&capacity, "capacity") || changed(&shared, "allowMultipleAllocations") {
+        each_entry(&capacity, MAX_QUALIFIED_NAME_BYTES, e, &|name, one, e| {
+            qualified(one, name, e);
+            if shared.flag() {
+                capacity::policy(one, e);
             } else if one.get("requestPolicy").is_set() {
                 one.get("requestPolicy").forbidden(e, "allowMultipleAllocations must be true");
             }
-        }
+        });
     }
     let taints = device.get("taints");
     if changed(&taints, "taints") {
         each(&taints, MAX_TAINTS, e, taint);
     }
     each_once(&device.get("consumesCounters"), MAX_CONSUMPTIONS, "counterSet", e, |set, e| {
-        counter_set(set, "counterSet", e);
+        set.get("counterSet").must_be_set(e);
+        counters_of(set, e);
     });
     device_placement(device, per_device, e);
     binding_conditions(device, e);
@@ -164,7 +171,7 @@ fn device_placement(device: &At, per_device: bool, e: &mut Errors) {
     }
 }
 
-fn attribute(attribute: &At, values: usize, e: &mut Errors) {
+fn attribute(attribute: &At, e: &mut Errors) {
     let (text, version) = (attribute.get("string"), attribute.get("version"));
     if text.text().len() > MAX_ATTRIBUTE_BYTES {
         text.too_long(e, MAX_ATTRIBUTE_BYTES);
@@ -177,9 +184,10 @@ fn attribute(attribute: &At, values: usize, e: &mut Errors) {
             version.too_long(e, MAX_ATTRIBUTE_BYTES);
         }
     }
-    if values != 1 {
-        let shown = attribute.value().filter(|_| values > 0).cloned().unwrap_or_else(|| "".into());
-        attribute.invalid_as(e, shown, "exactly one value must be specified");
+    match attribute.len_of_map() {
+        0 => attribute.required(e, ONE_VALUE),
+        1 => {}
+        _ => attribute.invalid(e, ONE_VALUE),
     }
 }
 
@@ -203,20 +211,17 @@ fn is_semver(text: &str) -> bool {
 }
 
 /// A pool's shared counters, or a device's consumption of them.
-fn counter_set(set: &At, name: &str, e: &mut Errors) {
-    check::required_name(&set.get(name), names::is_dns1123_label, e);
+fn counters_of(set: &At, e: &mut Errors) {
     let counters = set.get("counters");
-    if counters.is_empty() {
-        counters.required(e, "");
-    } else if counters.len_of_map() > MAX_COUNTERS {
+    counters.must_be_set(e);
+    if counters.len_of_map() > MAX_COUNTERS {
         counters.too_many(e, counters.len_of_map(), MAX_COUNTERS);
-    } else {
-        for (name, _) in counters.entries() {
-            for message in names::is_dns1123_label(name) {
-                counters.invalid_as(e, name, message);
-            }
-        }
     }
+    each_entry(&counters, MAX_COUNTER_NAME_BYTES, e, &|name, counter, e| {
+        for message in names::is_dns1123_label(name) {
+            counter.invalid_as(e, name, message);
+        }
+    });
 }
 
 pub(super) fn taint_rule(rule: &Value, e: &mut Errors) {

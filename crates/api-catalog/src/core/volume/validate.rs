@@ -309,9 +309,7 @@ fn csi(source: &At, e: &mut Errors) {
 }
 
 pub(crate) fn driver_name(name: &At, e: &mut Errors) {
-    if !name.must_be_set(e) {
-        return;
-    }
+    name.must_be_set(e);
     if name.text().len() > MAX_DRIVER_NAME_BYTES {
         name.too_long(e, MAX_DRIVER_NAME_BYTES);
     }

@@ -92,10 +92,16 @@ fn column(name: &'static str, kind: &'static str, format: &'static str, priority
         name: name.into(),
         kind: kind.into(),
         format: format.into(),
-        description: "".into(),
+        description: column_description(name).into(),
         priority,
         cell,
     }
+}
+
+/// A heading means the same in every kind, so descriptions are by heading.
+fn column_description(heading: &str) -> &'static str {
+    let mut lines = include_str!("column_descriptions.txt").lines();
+    lines.find_map(|line| line.strip_prefix(heading)?.strip_prefix(": ")).unwrap_or_default()
 }
 
 pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {

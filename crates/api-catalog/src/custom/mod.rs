@@ -243,7 +243,10 @@ fn columns(declared: &Value) -> Vec<Column> {
         name: text_or(name, String::new),
         kind: text_or(kind, String::new),
         format: text_or(format, String::new),
-        description: text_or(&rest["description"], String::new),
+        description: text_or(&rest["description"], || {
+            let path = rest["jsonPath"].as_str().unwrap_or_default();
+            format!("Custom resource definition column (in JSONPath format): {path}")
+        }),
         priority: rest["priority"].as_i64().and_then(|priority| i32::try_from(priority).ok()).unwrap_or(0),
         cell,
     };

@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use crate::entry::{GroupVersion, columns, computed, selectable, with_status};
 use crate::fill::{Fill, each_mut, fill, remove};
+use crate::print::since;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let family =
@@ -42,6 +43,13 @@ fn taint_rule(family: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         subresources: with_status(),
+        columns: columns(&[
+            ("Key", "string", 0, Cell::Path(".spec.taint.key".into())),
+            ("Value", "string", 0, Cell::Path(".spec.taint.value".into())),
+            ("Effect", "string", 0, Cell::Path(".spec.taint.effect".into())),
+            ("TimeAdded", "string", 0, computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into())),
+            ("Age", "string", 0, Cell::Age),
+        ]),
         rules: Rules {
             validate: slice::taint_rule,
             validate_status_update: slice::taint_rule_status,

@@ -26,3 +26,12 @@ fn cells_are_what_kubectl_shows() {
         }
     }
 }
+
+#[test]
+fn every_column_has_a_description() {
+    for resource in api_catalog::catalog().iter() {
+        for column in &resource.columns {
+            assert!(!column.description.is_empty(), "{} of {}", column.name, resource.kind);
+        }
+    }
+}

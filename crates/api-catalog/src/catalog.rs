@@ -18,6 +18,7 @@ pub struct Catalog {
     arena: Arc<Arena>,
     resources: Vec<Arc<Resource>>,
     index: BTreeMap<(String, String, String), usize>,
+    views: Vec<Arc<Resource>>,
 }
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::build);
@@ -33,7 +34,8 @@ impl Catalog {
         let resources: Vec<Arc<Resource>> = entries(&arena).into_iter().map(Arc::new).collect();
         let key = |r: &Resource| (r.group.to_string(), r.version.to_string(), r.plural.to_string());
         let index = resources.iter().enumerate().map(|(i, r)| (key(r), i)).collect();
-        Catalog { arena, resources, index }
+        let views = resources.iter().filter(|resource| resource.view_of.is_some()).cloned().collect();
+        Catalog { arena, resources, index, views }
     }
 
     /// The resource at `/apis/GROUP/VERSION/PLURAL`, or `/api/VERSION/PLURAL` with an empty group.
@@ -50,6 +52,13 @@ impl Catalog {
     /// The resource in its group's preferred version.
     pub fn get_preferred(&self, group: &str, plural: &str) -> Option<&Arc<Resource>> {
         self.resources.iter().find(|r| r.group == group && r.plural == plural)
+    }
+
+    /// The resource that serves the objects of `stored` in another form, if there is one.
+    pub fn view_of(&self, stored: &Resource) -> Option<&Arc<Resource>> {
+        self.views.iter().find(|resource| {
+            resource.view_of.is_some_and(|view| stored.plural == view.plural && stored.group == view.group)
+        })
     }
 
     /// All resources: groups in discovery's order, a group's preferred version first, plurals by name.

@@ -26,6 +26,9 @@ pub(crate) fn install(resource: &mut Resource) {
     const NAME_CHECKED_ON_CREATE: &str = "CSIDriver CronJob CustomResourceDefinition DaemonSet Deployment \
         DeviceTaintRule Event HorizontalPodAutoscaler Lease LeaseCandidate PodCertificateRequest PodTemplate \
         PriorityClass ReplicaSet ResourceQuota ResourceSlice Service ServiceCIDR StatefulSet StorageVersion";
+    /// Kinds in which a write to `/status` owns no metadata.
+    const STATUS_WITHOUT_METADATA: &str = "APIService CustomResourceDefinition FlowSchema \
+        PriorityLevelConfiguration StorageVersionMigration ValidatingAdmissionPolicy VolumeAttachment";
     let (group, kind) = (&*resource.group, &*resource.kind);
     resource.rules.return_deleted_object = match group {
         "" => CORE_RETURNING.contains(&kind),
@@ -41,6 +44,14 @@ pub(crate) fn install(resource: &mut Resource) {
         resource.rules.propagation = Propagation::Unsupported;
     }
     resource.rules.managed_spec = kind != "CertificateSigningRequest";
+    resource.rules.status_resets = match kind {
+        "Deployment" => &["labels"],
+        "Pod" => &["ownerReferences"],
+        _ if STATUS_WITHOUT_METADATA.split(' ').any(|name| name == kind) => {
+            &["annotations", "finalizers", "generateName", "labels", "ownerReferences"]
+        }
+        _ => &[],
+    };
     resource.rules.qualified_finalizers = resource.storage == Storage::Stored
         && !ANY_FINALIZER.contains(&group)
         && (group, kind) != ("", "Event");

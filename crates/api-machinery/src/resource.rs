@@ -356,6 +356,8 @@ pub struct Rules {
     pub metadata_validation: MetadataValidation,
     /// Whether field managers own `spec`. They do not in a CertificateSigningRequest.
     pub managed_spec: bool,
+    /// The fields of `metadata` that no field manager owns through `/status`.
+    pub status_resets: &'static [&'static str],
     /// Whether PUT to a name that does not exist creates the object.
     pub allow_create_on_update: bool,
     /// Whether PUT without a `resourceVersion` overwrites.
@@ -448,6 +450,7 @@ impl Default for Rules {
             name: names::dns_subdomain_name,
             metadata_validation: MetadataValidation::OnCreate,
             managed_spec: true,
+            status_resets: &[],
             allow_create_on_update: false,
             allow_unconditional_update: true,
             graceful_delete: None,

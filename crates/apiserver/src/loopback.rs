@@ -31,6 +31,8 @@ pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>>
         .method(method)
         .uri(path)
         .header(http::header::CONTENT_TYPE, "application/json")
+        // It names the field manager.
+        .header(http::header::USER_AGENT, "kube-apiserver")
         .body(object.to_string().into_bytes())
         .expect("the path consists of validated names")
 }

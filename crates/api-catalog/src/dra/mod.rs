@@ -47,7 +47,12 @@ fn taint_rule(family: &GroupVersion) -> Resource {
             ("Key", "string", 0, Cell::Path(".spec.taint.key".into())),
             ("Value", "string", 0, Cell::Path(".spec.taint.value".into())),
             ("Effect", "string", 0, Cell::Path(".spec.taint.effect".into())),
-            ("TimeAdded", "string", 0, computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into())),
+            (
+                "TimeAdded",
+                "string",
+                0,
+                computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into()),
+            ),
             ("Age", "string", 0, Cell::Age),
         ]),
         rules: Rules {

@@ -53,7 +53,12 @@ pub(super) fn each_once<'v>(
 }
 
 /// Validates the entries of a map. Errors leave out the middle of a key that is longer than `longest_key`.
-pub(super) fn each_entry(map: &At, longest_key: usize, e: &mut Errors, check: &dyn Fn(&str, &At, &mut Errors)) {
+pub(super) fn each_entry(
+    map: &At,
+    longest_key: usize,
+    e: &mut Errors,
+    check: &dyn Fn(&str, &At, &mut Errors),
+) {
     for (key, entry) in map.entries() {
         if key.len() <= longest_key {
             check(key, &entry, e);

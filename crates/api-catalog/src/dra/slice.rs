@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::capacity;
 use super::shared::{
-    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_entry, each_once, label, pool_name, qualified, taint,
+    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_entry, each_once, label, pool_name,
+    qualified, taint,
 };
 use crate::at::At;
 use crate::check;

@@ -4,7 +4,8 @@
 //! live object. Both are pure. The list is returned as JSON text that is spliced into the stored bytes, so that a write
 //! builds no second tree.
 //!
-//! All managers name fields as the stored version does. Nothing here knows a kind.
+//! Objects are in the version of the request, and each manager names fields as its own version does. Nothing here knows a
+//! kind.
 
 mod check;
 mod fields_v1;
@@ -13,6 +14,7 @@ mod managed;
 mod merge;
 mod set;
 mod typed;
+mod versions;
 
 use std::borrow::Cow;
 
@@ -24,6 +26,8 @@ pub use self::managed::ManagedError;
 use self::managed::{Entry, Managed, Operation, list_of};
 use self::set::{Element, FieldSet};
 use self::typed::difference;
+use self::versions::Converted;
+pub use self::versions::OtherVersion;
 use crate::schema::View;
 use crate::status::{ApiError, Cause, Reason};
 
@@ -51,6 +55,8 @@ pub enum Part {
     ButStatus,
     /// `status` and metadata.
     Status,
+    /// `status`, and metadata except for these of its fields.
+    StatusExcept(&'static [&'static str]),
     /// Only metadata.
     Metadata,
 }
@@ -60,9 +66,14 @@ impl Part {
         match self {
             Part::Whole => true,
             Part::ButStatus => field != "status",
-            Part::Status => field == "status",
+            Part::Status | Part::StatusExcept(_) => field == "status",
             Part::Metadata => false,
         }
+    }
+
+    fn has_metadata(self, field: &str) -> bool {
+        !UNOWNED_METADATA.contains(&field)
+            && !matches!(self, Part::StatusExcept(reset) if reset.contains(&field))
     }
 }
 
@@ -79,6 +90,8 @@ pub struct Write<'a> {
     pub api_version: &'a str,
     /// All versions that are served. Owners in others are forgotten.
     pub versions: &'a [String],
+    /// The version that names fields differently, if the kind has one. It counts as served.
+    pub other: Option<OtherVersion<'a>>,
     /// The fields that the request can own.
     pub part: Part,
     /// When.
@@ -192,6 +205,53 @@ fn owners<'a>(live: Option<&'a Value>, new: &'a Value, write: &Write<'_>) -> (Ma
     }
 }
 
+/// What a write does to the fields of one version.
+struct Changes<'a> {
+    api_version: &'a str,
+    /// The fields that it adds or modifies.
+    taken: FieldSet<'a>,
+    removed: FieldSet<'a>,
+}
+
+impl<'a> Changes<'a> {
+    fn between(before: Option<&'a Value>, after: &'a Value, write: &Write<'a>) -> Changes<'a> {
+        let mut found = difference(before, Some(after), write.schema);
+        found.added.add(found.modified);
+        strip(&mut found.added, write.part);
+        strip(&mut found.removed, write.part);
+        Changes { api_version: write.api_version, taken: found.added, removed: found.removed }
+    }
+
+    /// The changes of an update. Upstream tracks a scale on the Scale object, which omits zero replicas, and has no
+    /// `managedFields` to update while the replicas have no manager.
+    fn of_update(
+        live: Option<&'a Value>,
+        new: &'a Value,
+        write: &Write<'a>,
+        is_managed: impl FnOnce(&FieldSet<'a>) -> bool,
+    ) -> Changes<'a> {
+        let mut changes = Changes::between(live, new, write);
+        if write.subresource == "scale" && (is_zero(&changes.taken, new) || !is_managed(&changes.taken)) {
+            changes.removed.add(std::mem::take(&mut changes.taken));
+        }
+        changes
+    }
+
+    /// These changes, or those in the other version if the entry uses that.
+    fn seen_by<'b>(&'b self, entry: &Entry<'_>, other: Option<&'b Changes<'b>>) -> &'b Changes<'b> {
+        other.filter(|other| entry.api_version == other.api_version).unwrap_or(self)
+    }
+}
+
+/// Whether the set is a single field whose value is 0.
+fn is_zero(set: &FieldSet<'_>, value: &Value) -> bool {
+    match set.inner.as_slice() {
+        [] => value.as_i64() == Some(0),
+        [(Element::Field(name), inner)] => is_zero(inner, &value[&**name]),
+        _ => false,
+    }
+}
+
 /// Assigns added and changed fields to the writing manager. Returns whether any ownership changed.
 fn updated<'a>(
     managed: &mut Managed<'a>,
@@ -199,20 +259,22 @@ fn updated<'a>(
     new: &'a Value,
     write: &Write<'a>,
 ) -> bool {
-    let mut found = difference(live, Some(new), write.schema);
-    found.added.add(found.modified);
-    let mut taken = found.added;
-    strip(&mut taken, write.part);
-    strip(&mut found.removed, write.part);
-    let me = entry(write, Operation::Update);
     let mut changed = forget_versions(managed, write);
+    let changes = Changes::of_update(live, new, write, |fields| {
+        managed.0.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
+    });
+    let converted = Converted::of(managed, live, new, write);
+    let in_other = converted.as_ref().map(Converted::changes);
+    let me = entry(write, Operation::Update);
     for other in &mut managed.0 {
+        let changes = changes.seen_by(other, in_other.as_ref());
         if !other.is_same(&me) {
-            changed |= other.fields.subtract(&taken);
+            changed |= other.fields.subtract(&changes.taken);
         }
-        changed |= other.fields.subtract(&found.removed);
+        changed |= other.fields.subtract(&changes.removed);
     }
     managed.0.retain(|entry| !entry.fields.is_empty());
+    let taken = changes.taken;
     if taken.is_empty() {
         return changed;
     }
@@ -242,7 +304,10 @@ fn entry<'a>(write: &Write<'a>, operation: Operation) -> Entry<'a> {
 
 fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
     let before = managed.0.len();
-    managed.0.retain(|entry| write.versions.iter().any(|version| *version == entry.api_version));
+    managed.0.retain(|entry| {
+        write.versions.iter().any(|version| *version == entry.api_version)
+            || write.other.is_some_and(|other| other.is_used_by(entry))
+    });
     managed.0.len() != before
 }
 
@@ -255,7 +320,7 @@ fn strip(set: &mut FieldSet<'_>, part: Part) {
             "metadata" => {
                 inner.member = false;
                 inner.inner.retain(|(element, _)| match element {
-                    Element::Field(name) => !UNOWNED_METADATA.contains(&&**name),
+                    Element::Field(name) => part.has_metadata(name),
                     _ => true,
                 });
                 !inner.is_empty()
@@ -295,7 +360,7 @@ pub fn apply(
     }
     let mut stated = typed::stated(applied, Some(write.schema));
     // Includes unowned fields: the name keeps `metadata` when its last owned field is pruned.
-    let mut owned = stated.clone();
+    let unstripped = stated.clone();
     strip(&mut stated, write.part);
     let me = entry(write, Operation::Apply);
     let last = managed.0.iter().position(|entry| entry.is_same(&me)).map(|at| managed.0.remove(at));
@@ -303,26 +368,24 @@ pub fn apply(
     let before = live.unwrap_or(&nothing);
     let mut object = merge::merge(before, applied, Some(write.schema));
     if let Some(last) = &last {
-        for other in &managed.0 {
-            owned.add(other.fields.clone());
-        }
-        merge::prune(&mut object, &last.fields, &owned, Some(write.schema));
+        versions::prune(&mut object, last, unstripped, &managed, write);
     }
-    let mut found = difference(Some(before), Some(&object), write.schema);
-    found.added.add(found.modified);
-    strip(&mut found.added, write.part);
-    strip(&mut found.removed, write.part);
-    let differs = !found.added.is_empty() || !found.removed.is_empty();
-    let conflicts = conflicts(&managed, &found.added);
+    let changes = Changes::between(Some(before), &object, write);
+    let converted = Converted::of(&managed, live, &object, write);
+    let in_other = converted.as_ref().map(Converted::changes);
+    let differs = !changes.taken.is_empty() || !changes.removed.is_empty();
+    let conflicts = conflicts(&managed, &changes, in_other.as_ref());
     if !force && !conflicts.is_empty() {
         refuse(conflicts, live, write)?;
     }
     for other in &mut managed.0 {
-        changed |= other.fields.subtract(&found.added);
-        changed |= other.fields.subtract(&found.removed);
+        let changes = changes.seen_by(other, in_other.as_ref());
+        changed |= other.fields.subtract(&changes.taken);
+        changed |= other.fields.subtract(&changes.removed);
     }
     managed.0.retain(|entry| !entry.fields.is_empty());
-    let same = last.as_ref().map_or(stated.is_empty(), |last| last.fields == stated);
+    let is_same = |last: &Entry<'_>| last.fields == stated && last.api_version == me.api_version;
+    let same = last.as_ref().map_or(stated.is_empty(), is_same);
     changed |= !same;
     if !stated.is_empty() {
         let kept = last.and_then(|last| last.time).filter(|_| same && !differs);
@@ -370,8 +433,13 @@ pub fn fits(applied: &Value, schema: View<'_>, api_version: &str) -> Result<(), 
 
 type Conflict<'a, 'b> = (&'b Entry<'a>, FieldSet<'a>);
 
-fn conflicts<'a, 'b>(managed: &'b Managed<'a>, changes: &FieldSet<'_>) -> Vec<Conflict<'a, 'b>> {
-    let with = |entry: &'b Entry<'a>| (entry, entry.fields.intersection(changes));
+fn conflicts<'a, 'b>(
+    managed: &'b Managed<'a>,
+    changes: &Changes<'_>,
+    in_other: Option<&Changes<'_>>,
+) -> Vec<Conflict<'a, 'b>> {
+    let with =
+        |entry: &'b Entry<'a>| (entry, entry.fields.intersection(&changes.seen_by(entry, in_other).taken));
     let mut found: Vec<_> = managed.0.iter().map(with).filter(|(_, fields)| !fields.is_empty()).collect();
     found.sort_by(|(a, _), (b, _)| a.order(b));
     found

@@ -105,6 +105,7 @@ pub(super) fn write(manager: &str, second: i64) -> Write<'_> {
         subresource: "",
         api_version: "apps/v1",
         versions: &VERSIONS,
+        other: None,
         part: Part::ButStatus,
         now: jiff::Timestamp::from_second(second).expect("a time"),
     }

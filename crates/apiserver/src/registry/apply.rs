@@ -103,7 +103,7 @@ fn wanted(
     Ok(DesiredObject { object, owners: Some(done.tracked) })
 }
 
-/// Reads the applied object, in the form in which it would be stored.
+/// Reads the applied object. It stays in the version of the request.
 fn read(
     call: &ResourceCall,
     lens: &Lens,
@@ -132,8 +132,8 @@ fn read(
     decode::must_be_object(&applied)?;
     body.check_size(&applied)?;
     check_names(call, lens, &applied)?;
-    // Errors name the object and its version as the request did.
-    if lens.is_whole() && (resource.view_of.is_some() || meta::name(&applied).is_empty()) {
+    // Errors name the object as the request did.
+    if lens.is_whole() && meta::name(&applied).is_empty() {
         fits(&applied, resource.schema.view(), &resource.api_version())
             .map_err(|error| redact::apply_error(resource, error.into()))?;
     }
@@ -141,7 +141,7 @@ fn read(
     if let Lens::Scale(_) = lens {
         return Ok(lens.applied(&applied, &call.stored));
     }
-    Ok(call.to_stored(applied))
+    Ok(applied)
 }
 
 /// Checks the applied object's version, kind and name against the path.

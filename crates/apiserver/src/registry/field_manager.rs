@@ -1,10 +1,13 @@
 //! The field manager of a request, and the part of the object that its subresource may own.
 //!
-//! `api_machinery::apply` computes `managedFields`. They are tracked in the stored form, so managers that use different
-//! versions conflict correctly.
+//! `api_machinery::apply` computes `managedFields`. It works in the version of the request, so the stored form of a view's
+//! objects is converted for it.
 
-use api_machinery::apply::{self, Applied, ApplyError, Part, Tracked, Write};
+use std::borrow::Cow;
+
+use api_machinery::apply::{self, Applied, ApplyError, OtherVersion, Part, Tracked, Write};
 use api_machinery::field::is_printable;
+use api_machinery::resource::Resource;
 use http::header::USER_AGENT;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -23,6 +26,8 @@ pub struct FieldManager<'a> {
     subresource: &'a str,
     api_version: String,
     versions: Vec<String>,
+    /// The other one of a view and its stored resource, with its `apiVersion`.
+    other: Option<(&'a Resource, String)>,
     part: Part,
     now: Timestamp,
 }
@@ -33,41 +38,71 @@ impl<'a> FieldManager<'a> {
         let manager = if manager.is_empty() { program(call) } else { manager.to_owned() };
         let stored = &call.stored;
         let part = match lens {
-            Lens::Status => Part::Status,
+            Lens::Status if stored.rules.status_resets.is_empty() => Part::Status,
+            Lens::Status => Part::StatusExcept(stored.rules.status_resets),
             Lens::Main if !stored.rules.managed_spec => Part::Metadata,
             Lens::Main | Lens::Finalize if stored.subresources.status => Part::ButStatus,
             _ => Part::Whole,
+        };
+        let (requested, other) = match call.is_view() {
+            true => (&call.resource, Some(stored)),
+            false => (stored, api_catalog::catalog().view_of(stored)),
         };
         FieldManager {
             call,
             manager,
             subresource: &call.info.subresource,
-            api_version: stored.api_version(),
-            versions: registry.cache.catalog().versions_of(&stored.group, &stored.plural),
+            api_version: requested.api_version(),
+            versions: registry.cache.catalog().versions_of(&requested.group, &requested.plural),
+            other: other.map(|other| (&**other, other.api_version())),
             part,
             now: registry.clock.now(),
         }
     }
 
     fn write(&self) -> Write<'_> {
+        let requested = if self.call.is_view() { &self.call.resource } else { &self.call.stored };
         Write {
-            schema: self.call.stored.schema.view(),
+            schema: requested.schema.view(),
             manager: &self.manager,
             subresource: self.subresource,
             api_version: &self.api_version,
             versions: &self.versions,
+            other: self.other_version(),
             part: self.part,
             now: self.now,
         }
     }
 
-    /// The `managedFields` after an update.
-    pub fn track(&self, live: Option<&Value>, new: &Value) -> Tracked {
-        apply::track(live, new, &self.write())
+    fn other_version(&self) -> Option<OtherVersion<'_>> {
+        let (other, api_version) = self.other.as_ref()?;
+        let (convert, convert_back) = match other.view_of {
+            Some(view) => (view.from_stored, view.to_stored),
+            None => self.call.resource.view_of.map(|view| (view.to_stored, view.from_stored))?,
+        };
+        Some(OtherVersion { api_version, schema: other.schema.view(), convert, convert_back })
     }
 
+    /// A stored object in the version of the request.
+    fn requested<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
+        if self.call.is_view() {
+            Cow::Owned(self.call.to_view(object.clone()))
+        } else {
+            Cow::Borrowed(object)
+        }
+    }
+
+    /// The `managedFields` after an update. Both objects are in the stored form.
+    pub fn track(&self, live: Option<&Value>, new: &Value) -> Tracked {
+        let live = live.map(|live| self.requested(live));
+        apply::track(live.as_deref(), &self.requested(new), &self.write())
+    }
+
+    /// Applies a configuration in the version of the request. The live object and the result are in the stored form.
     pub fn apply(&self, live: Option<&Value>, applied: &Value, force: bool) -> Result<Applied, ApplyError> {
-        apply::apply(live, applied, &self.write(), force)
+        let live = live.map(|live| self.requested(live));
+        let Applied { object, tracked } = apply::apply(live.as_deref(), applied, &self.write(), force)?;
+        Ok(Applied { object: self.call.to_stored(object), tracked })
     }
 }
 

@@ -153,6 +153,7 @@ fn write<'a>(resource: &'static Resource, versions: &'a [String]) -> Write<'a> {
         subresource: "",
         api_version: "apps/v1",
         versions,
+        other: None,
         part: Part::ButStatus,
         now: Timestamp::UNIX_EPOCH,
     }

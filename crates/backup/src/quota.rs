@@ -10,7 +10,7 @@ use datastore::Datastore;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use store::quota::QuotaStore;
-use store::{EmbeddedStore, Limits, Store};
+use store::{Counting, EmbeddedStore, Limits, Store};
 
 /// The variable that sets the quota.
 pub const VARIABLE: &str = "SKIFF_STORE_QUOTA";
@@ -78,6 +78,8 @@ impl LimitedStore {
     pub async fn enforce(&self, quota: Option<u64>, data_dir: Option<&Path>) -> Result<()> {
         let memory = host::memory::limit();
         let quota_bytes = quota.unwrap_or((memory / 4).clamp(MIN_QUOTA, MAX_DEFAULT_QUOTA));
+        // The default protects the memory. A quota that the user chose may be meant for the disk.
+        let counting = if quota.is_some() { Counting::Stored } else { Counting::Resident };
         if quota_bytes > memory / 2 {
             tracing::warn!(
                 "--store-quota is more than half of the memory limit; the server may run out of memory"
@@ -87,7 +89,7 @@ impl LimitedStore {
         let store = match self {
             LimitedStore::Embedded(store, _) => store,
             LimitedStore::Shared(store) => {
-                store.enforce(quota_bytes);
+                store.enforce(quota_bytes, counting);
                 return Ok(());
             }
         };
@@ -99,7 +101,7 @@ impl LimitedStore {
         });
         let (history_bytes, reserve_bytes) = (memory / 8, RESERVE_BYTES);
         Ok(store
-            .set_limits(Limits { quota_bytes, history_bytes, reserve_bytes, available, is_terminating })
+            .set_limits(Limits { quota_bytes, counting, history_bytes, reserve_bytes, available, is_terminating })
             .await?)
     }
 }

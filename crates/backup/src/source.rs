@@ -14,7 +14,7 @@ use datastore::{Datastore, DatastoreFlags};
 use http_body_util::BodyExt as _;
 use store::files::StoreFiles;
 use store::scan::{Scan, is_cluster_key};
-use store::{FileDisk, Revision, Store};
+use store::{EmbeddedStore, FileDisk, Packed, Revision, Store};
 
 use crate::archive::{Reader, Writer};
 use crate::support::{as_store_error, wait};
@@ -24,27 +24,40 @@ const ETCD_PAGE_KEYS: usize = 32;
 /// How long a server may send nothing.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An open store and its page size.
+/// An open store.
 #[derive(Clone)]
-pub(crate) struct OpenStore(Arc<dyn Store>, usize);
+pub(crate) enum OpenStore {
+    Embedded(Arc<EmbeddedStore>),
+    Shared(Arc<dyn Store>),
+}
 
 impl OpenStore {
     pub(crate) fn new(datastore: &Datastore) -> OpenStore {
-        // A list of the embedded store shares its values, and no compaction can interrupt it.
-        OpenStore(datastore.store(), if datastore.is_shared() { ETCD_PAGE_KEYS } else { 0 })
+        match datastore {
+            Datastore::Embedded(embedded) => OpenStore::Embedded(embedded.clone()),
+            Datastore::Etcd(_) => OpenStore::Shared(datastore.store()),
+        }
     }
 }
 
 /// The entries of a cluster at one revision.
 pub(crate) enum Source {
-    Store(OpenStore, Revision),
+    /// Shares its values with the embedded store, so no compaction can interrupt it.
+    Memory(Revision, Vec<(Arc<str>, Packed)>),
+    Store(Arc<dyn Store>, Revision),
     Files(Box<StoreFiles>),
     Server(Box<Reader<'static>>),
 }
 
 impl Source {
     pub(crate) fn store(store: &OpenStore) -> Result<Source> {
-        Ok(Source::Store(store.clone(), wait(store.0.newest_revision())?))
+        match store {
+            OpenStore::Embedded(store) => {
+                let (revision, entries) = store.entries();
+                Ok(Source::Memory(revision, entries))
+            }
+            OpenStore::Shared(store) => Ok(Source::Store(store.clone(), wait(store.newest_revision())?)),
+        }
     }
 
     /// Reads the embedded store's files, whether or not a server runs.
@@ -79,7 +92,7 @@ impl Source {
 
     pub(crate) fn revision(&self) -> Revision {
         match self {
-            Source::Store(_, revision) => *revision,
+            Source::Memory(revision, _) | Source::Store(_, revision) => *revision,
             Source::Files(files) => files.revision(),
             Source::Server(reader) => reader.header.revision,
         }
@@ -88,8 +101,13 @@ impl Source {
     /// Writes all entries.
     pub(crate) fn copy_to(self, writer: &mut Writer<'_>) -> Result<()> {
         match self {
-            Source::Store(OpenStore(store, page_keys), revision) => {
-                let mut scan = Scan::new(&*store, revision, page_keys);
+            Source::Memory(_, entries) => {
+                for (key, value) in entries.into_iter().filter(|(key, _)| is_cluster_key(key)) {
+                    writer.entry(&key, &value.bytes())?;
+                }
+            }
+            Source::Store(store, revision) => {
+                let mut scan = Scan::new(&*store, revision, ETCD_PAGE_KEYS);
                 while let Some(items) = wait(scan.next_page())? {
                     items.into_iter().try_for_each(|item| writer.entry(&item.key, &item.value))?;
                 }

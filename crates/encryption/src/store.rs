@@ -385,6 +385,14 @@ impl Store for EncryptedStore {
         self.shared.store.newest_revision().await
     }
 
+    fn has_shared_barrier(&self) -> bool {
+        self.shared.store.has_shared_barrier()
+    }
+
+    fn packed(&self, key: &str, revision: Revision) -> Option<store::Packed> {
+        self.shared.store.packed(key, revision)
+    }
+
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
         let (shared, providers) = (&*self.shared, self.shared.providers());
         if shared.chain(&providers, key).is_some()

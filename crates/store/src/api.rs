@@ -14,6 +14,7 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 
 use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
+use crate::packed::Packed;
 use crate::revision::Revision;
 
 /// A key and its value at some revision.
@@ -90,6 +91,9 @@ pub struct Txn {
     pub compares: Vec<(Arc<str>, Compare)>,
     /// The changes; each key at most once.
     pub ops: Vec<Op>,
+    /// A key to which no other transaction ever writes the value that this one does, as with a new object's UID. After
+    /// a lost response, that value shows whether the transaction committed.
+    pub unique: Option<Arc<str>>,
 }
 
 impl Txn {
@@ -108,6 +112,12 @@ impl Txn {
     pub fn put(mut self, key: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Txn {
         self.ops.push(Op::Put(key.into(), value.into()));
         self
+    }
+
+    /// Adds a write of a value that is [`unique`](Txn::unique).
+    pub fn put_unique(self, key: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Txn {
+        let key = key.into();
+        Txn { unique: Some(key.clone()), ..self.put(key, value) }
     }
 
     /// Adds a removal.
@@ -272,6 +282,18 @@ pub trait Store: Send + Sync {
     /// A revision at least as new as every transaction that any server acknowledged before this call.
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
         Ok(self.current_revision())
+    }
+
+    /// Whether [`newest_revision`](Store::newest_revision) and a cache make a cheaper consistent read than
+    /// [`get`](Store::get), because concurrent calls share one round trip.
+    fn has_shared_barrier(&self) -> bool {
+        false
+    }
+
+    /// The value that the store keeps in memory for a key at a revision, for a cache to share. It may be in another form
+    /// than reads return, such as encrypted.
+    fn packed(&self, _key: &str, _revision: Revision) -> Option<Packed> {
+        None
     }
 
     /// Whether a key's value is not encrypted as a new one would be, so that writing it again has an effect.

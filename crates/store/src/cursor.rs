@@ -4,8 +4,8 @@
 //! in FIFO order, so that simulations are reproducible.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use futures::stream;
 use tokio::sync::Notify;
@@ -16,18 +16,28 @@ use crate::index::Index;
 use crate::revision::Revision;
 
 /// The most events scanned while the lock is held once.
-const MAX_SCAN_EVENTS: usize = 1024;
+const MAX_SCAN_EVENTS: usize = 256;
 
 /// The committed state, and the signal that it changed.
 pub(crate) struct Shared {
     index: RwLock<Index>,
     changed: Notify,
     closed: AtomicBool,
+    /// The revision that each watch has finished with.
+    positions: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
 impl Shared {
     pub(crate) fn new(index: Index) -> Shared {
-        Shared { index: RwLock::new(index), changed: Notify::new(), closed: AtomicBool::new(false) }
+        Shared { index: RwLock::new(index), changed: Notify::new(), closed: AtomicBool::new(false), positions: Mutex::default() }
+    }
+
+    /// The revision up to which no watch needs the history.
+    pub(crate) fn read_by_all(&self) -> Revision {
+        let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
+        positions.retain(|position| position.strong_count() > 0);
+        let revisions = positions.iter().filter_map(|position| Some(position.upgrade()?.load(Ordering::Relaxed)));
+        revisions.min().unwrap_or(Revision::MAX)
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -53,12 +63,16 @@ struct Cursor {
     shared: Arc<Shared>,
     prefix: Box<str>,
     after: Revision,
+    /// Lags by the last batch, whose reader may still list the store at its revisions.
+    position: Arc<AtomicU64>,
 }
 
 /// A watch of everything under the prefix after a revision.
 pub(crate) fn watch(shared: &Arc<Shared>, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+    let position = Arc::new(AtomicU64::new(after));
+    shared.positions.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&position));
     shared.read().readable(after)?;
-    let cursor = Cursor { shared: Arc::clone(shared), prefix: prefix.into(), after };
+    let cursor = Cursor { shared: Arc::clone(shared), prefix: prefix.into(), after, position };
     Ok(Watch::new(stream::unfold(cursor, |mut cursor| async move {
         let next = cursor.next().await?;
         Some((next, cursor))
@@ -67,6 +81,7 @@ pub(crate) fn watch(shared: &Arc<Shared>, prefix: &str, after: Revision) -> Resu
 
 impl Cursor {
     async fn next(&mut self) -> Option<Result<Batch, StoreError>> {
+        self.position.store(self.after, Ordering::Relaxed);
         loop {
             // Register before reading, so that no change is missed between the read and the wait.
             let mut changed = pin!(self.shared.changed.notified());

@@ -2,6 +2,7 @@
 //!
 //! Reads are served from memory, which holds exactly the durable state.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::error::StoreError;
 use crate::group;
 use crate::limits::Limits;
 use crate::options::{self, Options};
+use crate::packed::Packed;
 use crate::recovery::{self, Recovered, Recovery};
 use crate::revision::Revision;
 use crate::space::SpaceReport;
@@ -24,6 +26,8 @@ use crate::writer_thread::WriterThread;
 
 /// The most keys scanned while the lock is held once.
 const MAX_SCAN_KEYS: usize = 4096;
+/// The paginated lists whose position is remembered.
+const MAX_LIST_POSITIONS: usize = 64;
 /// How long a health check waits for the writer to measure the free disk space.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -35,6 +39,16 @@ pub struct EmbeddedStore {
     recovery: Recovery,
     changes: Changes,
     space: Arc<SpaceReport>,
+    /// The newest last.
+    list_positions: Mutex<VecDeque<ListPosition>>,
+}
+
+/// How many items follow a page, so that the next page need not count them again.
+struct ListPosition {
+    prefix: Box<str>,
+    revision: Revision,
+    last: Arc<str>,
+    remaining: u64,
 }
 
 enum Changes {
@@ -64,7 +78,7 @@ impl EmbeddedStore {
             options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
             options::Writer::Inline => Changes::Inline(Box::new(Mutex::new(Some(writer)))),
         };
-        Ok(EmbeddedStore { shared, cipher, recovery: report, changes, space: Arc::default() })
+        Ok(EmbeddedStore { shared, cipher, recovery: report, changes, space: Arc::default(), list_positions: Mutex::default() })
     }
 
     /// Enforces a quota from now on, and keeps the store able to delete and compact when the disk fills up. The data may
@@ -94,6 +108,12 @@ impl EmbeddedStore {
     /// What was found when the store was opened.
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
+    }
+
+    /// The current revision with all its keys and values, which stay packed and shared with the store.
+    pub fn entries(&self) -> (Revision, Vec<(Arc<str>, Packed)>) {
+        let index = self.shared.read();
+        (index.revision(), index.entries())
     }
 
     /// The oldest revision that can be read and watched from.
@@ -156,15 +176,31 @@ impl EmbeddedStore {
             }
             tokio::task::yield_now().await;
         }
-        let mut remaining = 0;
-        while let Some(last) = after {
+        let known = options.after.and_then(|after| self.take_position(prefix, revision, after));
+        let mut remaining = known.map_or(0, |known| known - items.len() as u64);
+        while let Some(last) = after.filter(|_| known.is_none()) {
             let index = self.shared.read();
             index.readable(revision)?;
             let (count, next) = index.count(prefix, &last, revision, visits);
             remaining += count;
             after = next;
         }
+        if let Some(last) = items.last().filter(|_| remaining > 0) {
+            let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
+            if positions.len() == MAX_LIST_POSITIONS {
+                positions.pop_front();
+            }
+            positions.push_back(ListPosition { prefix: prefix.into(), revision, last: last.key.clone(), remaining });
+        }
         Ok(Listing { revision, items, more: remaining > 0, remaining })
+    }
+
+    /// How many items follow this key, if a page has ended there.
+    fn take_position(&self, prefix: &str, revision: Revision, after: &str) -> Option<u64> {
+        let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_same = |known: &ListPosition| (known.revision, &*known.prefix, &*known.last) == (revision, prefix, after);
+        let at = positions.iter().rposition(is_same)?;
+        positions.remove(at).map(|known| known.remaining)
     }
 }
 
@@ -217,6 +253,10 @@ impl Store for EmbeddedStore {
 
     fn current_revision(&self) -> Revision {
         self.shared.read().revision()
+    }
+
+    fn packed(&self, key: &str, revision: Revision) -> Option<Packed> {
+        self.shared.read().packed(key, revision)
     }
 
     async fn check(&self) -> Result<(), StoreError> {

@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 use crate::api::{Batch, Event, Item, Op};
 use crate::error::StoreError;
+use crate::packed::{Packed, Packer};
+use crate::retention::Retention;
 use crate::revision::Revision;
 use crate::versions::Versions;
 
@@ -31,6 +33,52 @@ pub(crate) struct Usage {
     pub(crate) keys: u64,
     /// The bytes of the keys and their values.
     pub(crate) bytes: u64,
+    /// How many of the keys have a delta in memory, and their part of `bytes`.
+    pub(crate) shared_keys: u64,
+    pub(crate) shared_bytes: u64,
+}
+
+impl Usage {
+    /// The usage of one key.
+    pub(crate) fn of(key: &str, value: &Packed) -> Usage {
+        Usage::of_size((key.len() + value.size()) as u64, value.as_whole().is_none())
+    }
+
+    pub(crate) fn of_size(bytes: u64, is_shared: bool) -> Usage {
+        let shared_keys = u64::from(is_shared);
+        Usage { keys: 1, bytes, shared_keys, shared_bytes: shared_keys * bytes }
+    }
+
+    /// Accounts for the change of one key.
+    pub(crate) fn replace(&mut self, old: Usage, new: Usage) {
+        self.keys = self.keys + new.keys - old.keys;
+        self.bytes = self.bytes + new.bytes - old.bytes;
+        self.shared_keys = self.shared_keys + new.shared_keys - old.shared_keys;
+        self.shared_bytes = self.shared_bytes + new.shared_bytes - old.shared_bytes;
+    }
+}
+
+/// The items of a snapshot, which are packed as they are read.
+#[derive(Default)]
+pub(crate) struct Restored {
+    keys: Vec<(Arc<str>, Versions)>,
+    usage: Usage,
+    packer: Packer,
+}
+
+impl Restored {
+    pub(crate) fn add(&mut self, item: Item) {
+        let (value, mut versions) = (self.packer.pack(&item.key, item.value, None), Versions::default());
+        self.usage.replace(Usage::default(), Usage::of(&item.key, &value));
+        versions.push(item.mod_revision, Some(value));
+        self.keys.push((item.key, versions));
+    }
+
+    /// Keys in order make a densely packed tree.
+    pub(crate) fn into_index(self, revision: Revision) -> Index {
+        let Restored { keys, usage, packer } = self;
+        Index { keys: keys.into_iter().collect(), usage, packer, ..Index::new(revision) }
+    }
 }
 
 /// The multi-version state.
@@ -41,6 +89,7 @@ pub(crate) struct Index {
     history: VecDeque<Change>,
     history_bytes: u64,
     usage: Usage,
+    packer: Packer,
     revision: Revision,
     compacted: Revision,
 }
@@ -62,21 +111,10 @@ impl Index {
             history: VecDeque::new(),
             history_bytes: 0,
             usage: Usage::default(),
+            packer: Packer::default(),
             revision,
             compacted: revision,
         }
-    }
-
-    /// The state of a snapshot. Keys in order make a densely packed tree.
-    pub(crate) fn restore(revision: Revision, items: Vec<Item>) -> Index {
-        let bytes = items.iter().map(|item| (item.key.len() + item.value.len()) as u64).sum();
-        let usage = Usage { keys: items.len() as u64, bytes };
-        let keys = items.into_iter().map(|item| {
-            let mut versions = Versions::default();
-            versions.push(item.mod_revision, Some(item.value));
-            (item.key, versions)
-        });
-        Index { keys: keys.collect(), usage, ..Index::new(revision) }
     }
 
     pub(crate) fn revision(&self) -> Revision {
@@ -96,6 +134,16 @@ impl Index {
         item(key, versions, self.revision)
     }
 
+    /// A key's value at a revision, without expanding it.
+    pub(crate) fn packed(&self, key: &str, at: Revision) -> Option<Packed> {
+        Some(self.keys.get(key)?.at(at)?.0.clone())
+    }
+
+    /// All current keys and values.
+    pub(crate) fn entries(&self) -> Vec<(Arc<str>, Packed)> {
+        self.keys.iter().filter_map(|(key, versions)| Some((key.clone(), versions.current()?.clone()))).collect()
+    }
+
     /// Applies a transaction at the next revision. Its operations must be effective and have distinct keys.
     pub(crate) fn apply(&mut self, ops: Vec<Op>) {
         self.revision += 1;
@@ -109,21 +157,17 @@ impl Index {
     }
 
     fn apply_one(&mut self, key: Arc<str>, value: Option<Bytes>) {
-        let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         let entry = self.keys.entry(key);
         // One allocation of a key serves the index and all events.
-        self.history.push_back(Change { revision: self.revision, key: Arc::clone(entry.key()), weight });
-        self.history_bytes += weight;
-        let key_bytes = entry.key().len();
+        let key = Arc::clone(entry.key());
         let versions = entry.or_default();
-        let Usage { keys, bytes } = &mut self.usage;
-        if let Some(new) = &value {
-            (*keys, *bytes) = (*keys + 1, *bytes + (key_bytes + new.len()) as u64);
-        }
-        if let Some(old) = versions.current_len() {
-            (*keys, *bytes) = (*keys - 1, *bytes - (key_bytes + old) as u64);
-        }
+        let value = value.map(|value| self.packer.pack(&key, value, versions.current()));
+        let usage = |value: Option<&Packed>| value.map(|value| Usage::of(&key, value)).unwrap_or_default();
+        self.usage.replace(usage(versions.current()), usage(value.as_ref()));
+        let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Packed::footprint)) as u64;
         versions.push(self.revision, value);
+        self.history.push_back(Change { revision: self.revision, key, weight });
+        self.history_bytes += weight;
     }
 
     /// Whether the state at this revision can be read, and everything after it be watched.
@@ -185,7 +229,7 @@ impl Index {
             if visited == visits {
                 return (count, last);
             }
-            count += u64::from(versions.exists(at));
+            count += u64::from(versions.at(at).is_some());
             last = Some(Arc::clone(key));
         }
         (count, None)
@@ -202,15 +246,27 @@ impl Index {
             batch.revision = event.revision;
             if event.key.starts_with(prefix) {
                 let held = self.keys.get(&event.key).and_then(|versions| versions.at(event.revision));
-                let value = held.map(|(value, _)| value);
+                let value = held.map(|(value, _)| value.bytes());
                 batch.events.push(Event { revision: event.revision, key: Arc::clone(&event.key), value });
             }
         }
         batch
     }
 
+    /// Compacts and frees the history that exceeds the limits on its size. All watches have read up to `read`.
+    pub(crate) fn trim(&mut self, retention: &Retention, read: Revision) {
+        let wanted = retention.min_events.max(usize::try_from(self.usage.keys / 2).unwrap_or(usize::MAX));
+        if let Some(last) = self.history.len().checked_sub(wanted).and_then(|spare| spare.checked_sub(1)) {
+            self.compact(self.history[last].revision.min(read));
+        }
+        if let Some(excess) = self.excess(retention.max_events, retention.max_bytes) {
+            self.compact(excess);
+        }
+        self.collect();
+    }
+
     /// The revision to compact at in order to stay within both limits.
-    pub(crate) fn excess(&self, max_events: usize, max_bytes: u64) -> Option<Revision> {
+    fn excess(&self, max_events: usize, max_bytes: u64) -> Option<Revision> {
         let mut events = self.history.len();
         let mut bytes = self.history_bytes;
         let mut until = None;
@@ -232,7 +288,7 @@ impl Index {
     }
 
     /// Frees what compaction made unreachable, in time proportional to the compacted events.
-    pub(crate) fn collect(&mut self) {
+    fn collect(&mut self) {
         while self.history.front().is_some_and(|event| event.revision <= self.compacted) {
             if let Some(event) = self.history.pop_front() {
                 self.history_bytes -= event.weight;
@@ -256,7 +312,7 @@ impl Index {
 
 fn item(key: &Arc<str>, versions: &Versions, at: Revision) -> Option<Item> {
     let (value, mod_revision) = versions.at(at)?;
-    Some(Item { key: Arc::clone(key), value, mod_revision })
+    Some(Item { key: Arc::clone(key), value: value.bytes(), mod_revision })
 }
 
 #[cfg(test)]
@@ -339,6 +395,35 @@ mod tests {
         assert_eq!((rest.items.len(), rest.next), (1, None));
         assert_eq!(index.count("/a/", "/a/1", 6, usize::MAX), (1, None));
         assert_eq!(index.count("/", "/a/1", 6, 1), (1, Some("/a/2".into())));
+    }
+
+    #[test]
+    fn a_small_store_keeps_little_history_unless_a_watch_needs_it() {
+        let (mut index, retention) = (sample(), Retention { min_events: 2, ..Retention::manual() });
+        index.trim(&retention, 2);
+        assert_eq!(index.compacted(), 2);
+        index.trim(&retention, Revision::MAX);
+        assert_eq!((index.compacted(), index.history.len()), (4, 2));
+        (0..20).for_each(|key| index.apply(vec![put(&format!("/c/{key}"), "")]));
+        index.trim(&retention, Revision::MAX);
+        assert_eq!(index.history.len(), 11, "half as many events as keys");
+    }
+
+    #[test]
+    fn usage_follows_the_current_values() {
+        let mut index = Index::new(1);
+        let key = |number: u32| Arc::<str>::from(format!("/registry/pods/a/app-{number}"));
+        let value = |number| crate::packed::tests::replica(1, number);
+        for number in [1, 2, 3, 2] {
+            index.apply(vec![Op::Put(key(number), value(number))]);
+        }
+        let each = (key(1).len() + value(1).len()) as u64;
+        assert_eq!(index.usage(), Usage { keys: 3, bytes: 3 * each, shared_keys: 2, shared_bytes: 2 * each });
+        index.apply(vec![Op::Delete(key(1)), Op::Delete(key(2))]);
+        index.trim(&Retention { max_events: 0, ..Retention::manual() }, 0);
+        assert_eq!(index.get(&key(3)).map(|item| item.value), Some(value(3)), "its base has been deleted");
+        index.apply(vec![Op::Delete(key(3))]);
+        assert_eq!(index.usage(), Usage::default());
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! acknowledged and shown to watchers only once it is durable.
 //!
 //! In the embedded store, `embedded` serves reads. The single `writer` (on its `writer_thread`) evaluates a `group` of
-//! transactions, appends it to the write-ahead log (`wal`) as one `frame` of `record`s, and applies it to the `index`.
+//! transactions, appends it to the write-ahead log (`wal`) as one `frame` of `record`s, and applies it to the `index`,
+//! which holds values `packed` against similar ones.
 //! `retention` decides on compaction, and a `snapshot` lets old WAL segments be deleted. `recovery` reads everything
 //! back and checks it against the `watermark`. `space` applies the `limits` and keeps a `reserve` for a full disk. `files`
 //! and `repair` work on the files without opening the store.
@@ -26,6 +27,7 @@ mod layout;
 mod limits;
 pub mod offset;
 mod options;
+mod packed;
 pub mod quota;
 mod record;
 mod recovery;
@@ -53,8 +55,9 @@ pub use error::StoreError;
 pub use etcd::{
     EtcdAdmin, EtcdMember, EtcdOptions, EtcdStore, EtcdTls, EtcdUser, MemberStatus, Translate, etcd_key,
 };
-pub use limits::Limits;
+pub use limits::{Counting, Limits};
 pub use options::{Monotonic, Options, Writer};
+pub use packed::{Packed, Packer};
 pub use recovery::{Recovery, TornTail};
 pub use retention::Retention;
 pub use revision::Revision;

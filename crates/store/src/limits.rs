@@ -12,6 +12,8 @@ use crate::index::Usage;
 
 /// What a key costs in memory besides its name and value, in the store and in its readers' caches.
 const KEY_OVERHEAD: u64 = 1024;
+/// A key whose value is a delta takes about this fraction of the memory.
+const SHARED_DIVISOR: u64 = 6;
 /// The most that an update may add and still count as small, such as a status or a deletion timestamp.
 const SMALL_GROWTH: u64 = 4096;
 
@@ -24,11 +26,22 @@ static USED_BYTES: Gauge<0> = Gauge::new(
 static QUOTA_BYTES: Gauge<0> =
     Gauge::new(&API_SERVER, "skiff_store_quota_bytes", "[ALPHA] The store's quota in bytes.", &[]);
 
+/// What a quota counts for each key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counting {
+    /// Its name and its value, and 1 KiB.
+    Stored,
+    /// The same, but only a sixth of it if the value is kept as a delta against a similar one.
+    Resident,
+}
+
 /// Limits on the size of the embedded store. See [`EmbeddedStore::set_limits`](crate::EmbeddedStore::set_limits).
 #[derive(Clone)]
 pub struct Limits {
-    /// The most bytes of keys and current values, counting 1 KiB extra per key.
+    /// The most bytes of keys and current values.
     pub quota_bytes: u64,
+    /// How they are counted.
+    pub counting: Counting,
     /// The most bytes of history, if that is less than [`Retention`](crate::Retention) allows.
     pub history_bytes: u64,
     /// The disk space that is set aside for deletions and compaction.
@@ -39,13 +52,13 @@ pub struct Limits {
     pub is_terminating: fn(&[u8]) -> bool,
 }
 
-/// The bytes that count against the quota.
-pub(crate) fn charge(usage: Usage) -> u64 {
-    usage.bytes + usage.keys * KEY_OVERHEAD
+/// What keys with so many bytes of names and values count against the quota at most.
+pub(crate) fn charge(keys: u64, bytes: u64) -> u64 {
+    bytes + keys * KEY_OVERHEAD
 }
 
 fn charge_of(key: &str, value: &[u8]) -> u64 {
-    charge(Usage { keys: 1, bytes: (key.len() + value.len()) as u64 })
+    charge(1, (key.len() + value.len()) as u64)
 }
 
 /// Whether a transaction deletes a key or only writes values that are marked for deletion.
@@ -72,6 +85,7 @@ fn quota_message(used: u64, quota: u64) -> String {
 #[derive(Debug)]
 pub(crate) struct Quota {
     bytes: u64,
+    counting: Counting,
     /// Set from the size when the quota first matters, which may exceed the quota.
     ceiling: Option<u64>,
     /// The store counts as full until this much fits again.
@@ -80,9 +94,18 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    pub(crate) fn new(bytes: u64) -> Quota {
+    pub(crate) fn new(bytes: u64, counting: Counting) -> Quota {
         QUOTA_BYTES.with([]).set(bytes as f64);
-        Quota { bytes, ceiling: None, refused: 0, is_near: false }
+        Quota { bytes, counting, ceiling: None, refused: 0, is_near: false }
+    }
+
+    /// The bytes that count against the quota.
+    pub(crate) fn used(&self, usage: Usage) -> u64 {
+        let (all, shared) = (charge(usage.keys, usage.bytes), charge(usage.shared_keys, usage.shared_bytes));
+        match self.counting {
+            Counting::Stored => all,
+            Counting::Resident => all - shared + shared / SHARED_DIVISOR,
+        }
     }
 
     pub(crate) fn fits(&self, used: u64) -> bool {

@@ -12,6 +12,7 @@ use futures::stream;
 use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
 use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
+use crate::packed::Packed;
 use crate::revision::Revision;
 use crate::scan::Scan;
 
@@ -211,6 +212,14 @@ impl Store for OffsetStore {
 
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
         Ok(self.store.newest_revision().await? + self.offset.0)
+    }
+
+    fn has_shared_barrier(&self) -> bool {
+        self.store.has_shared_barrier()
+    }
+
+    fn packed(&self, key: &str, revision: Revision) -> Option<Packed> {
+        self.store.packed(key, self.offset.inner(revision).ok()?)
     }
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::stream;
 
 use crate::api::{Batch, Compare, Item, ListOptions, Listing, Outcome, Space, Store, Txn, Watch};
@@ -14,12 +15,13 @@ use crate::cipher::EncryptionKey;
 use crate::error::StoreError;
 use crate::group;
 use crate::index::Usage;
-use crate::limits::{self, Admission, Quota};
+use crate::limits::{self, Admission, Counting, Quota};
+use crate::packed::{Packed, Packer};
 use crate::revision::Revision;
 use crate::scan::{Scan, is_cluster_key};
 use crate::space::SpaceReport;
 
-const PAGE_KEYS: usize = 200;
+const PAGE_KEYS: usize = 500;
 
 /// Wraps a store and refuses writes beyond a quota.
 pub struct QuotaStore {
@@ -30,9 +32,11 @@ pub struct QuotaStore {
 
 #[derive(Default)]
 struct State {
-    /// The bytes of each key and its value.
-    sizes: BTreeMap<Arc<str>, u64>,
-    bytes: u64,
+    /// The bytes of each key and its value, and whether the value packs into a delta.
+    sizes: BTreeMap<Arc<str>, (u32, bool)>,
+    usage: Usage,
+    /// Predicts what the server's cache does with a value.
+    packer: Packer,
     /// The revision that `sizes` describes.
     revision: Revision,
     quota: Option<Quota>,
@@ -41,23 +45,27 @@ struct State {
 
 impl State {
     fn used(&self) -> u64 {
-        limits::charge(Usage { keys: self.sizes.len() as u64, bytes: self.bytes })
+        self.quota.as_ref().map_or(0, |quota| quota.used(self.usage))
     }
 
-    fn set(&mut self, key: &Arc<str>, value: Option<&[u8]>) {
-        let size = value.map(|value| (key.len() + value.len()) as u64);
+    fn set(&mut self, key: &Arc<str>, value: Option<&Bytes>) {
+        let size = value.map(|value| {
+            let is_shared = self.packer.pack(key, value.clone(), None).as_whole().is_none();
+            (u32::try_from(key.len() + value.len()).unwrap_or(u32::MAX), is_shared)
+        });
         let old = match size {
             Some(size) => self.sizes.insert(key.clone(), size),
             None => self.sizes.remove(key),
         };
-        self.bytes = self.bytes + size.unwrap_or(0) - old.unwrap_or(0);
+        let usage = |size: Option<(u32, bool)>| size.map(|(bytes, is_shared)| Usage::of_size(bytes.into(), is_shared));
+        self.usage.replace(usage(old).unwrap_or_default(), usage(size).unwrap_or_default());
     }
 
     fn apply(&mut self, batch: &Batch) {
         let known = self.revision;
         for event in batch.events.iter().filter(|event| event.revision > known && is_cluster_key(&event.key))
         {
-            self.set(&event.key, event.value.as_deref());
+            self.set(&event.key, event.value.as_ref());
         }
         self.revision = known.max(batch.revision);
         self.publish();
@@ -82,15 +90,15 @@ impl QuotaStore {
     }
 
     /// Enforces a quota from now on. The data may already exceed it.
-    pub fn enforce(&self, quota_bytes: u64) {
+    pub fn enforce(&self, quota_bytes: u64, counting: Counting) {
         let mut state = lock(&self.state);
-        state.quota = Some(Quota::new(quota_bytes));
+        state.quota = Some(Quota::new(quota_bytes, counting));
         state.publish();
     }
 
     /// The admission for a transaction, or `None` if it certainly fits.
     fn admission(&self, txn: &Txn) -> Option<Admission> {
-        let most = limits::charge(Usage { keys: txn.ops.len() as u64, bytes: group::size(txn) as u64 });
+        let most = limits::charge(txn.ops.len() as u64, group::size(txn) as u64);
         let mut state = lock(&self.state);
         let used = Some(state.used()).filter(|_| state.revision > 0)?;
         state
@@ -127,7 +135,7 @@ impl QuotaStore {
         }
         let mut state = lock(&self.state);
         if revision > state.revision {
-            (state.sizes, state.bytes, state.revision) = (measured.sizes, measured.bytes, revision);
+            (state.sizes, state.usage, state.revision) = (measured.sizes, measured.usage, revision);
             state.publish();
         }
         Ok(())
@@ -195,6 +203,14 @@ impl Store for QuotaStore {
 
     fn is_encrypted(&self, key: &str) -> bool {
         self.store.is_encrypted(key)
+    }
+
+    fn has_shared_barrier(&self) -> bool {
+        self.store.has_shared_barrier()
+    }
+
+    fn packed(&self, key: &str, revision: Revision) -> Option<Packed> {
+        self.store.packed(key, revision)
     }
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {

@@ -13,6 +13,7 @@ use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
 use crate::index::Index;
 use crate::options::Options;
 use crate::record::Reader;
+use crate::retention::Retention;
 use crate::revision::{FIRST_REVISION, Revision};
 use crate::snapshot::{self, decode_failed};
 use crate::wal::{ActiveSegment, ClosedSegment, Wal};
@@ -63,10 +64,10 @@ struct Checked {
 
 /// Whether the store would open. Writes nothing.
 pub(crate) fn check(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<(), StoreError> {
-    read(disk, cipher, used_before).map(drop)
+    read(disk, cipher, &Retention::default(), used_before).map(drop)
 }
 
-fn read(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<Checked, StoreError> {
+fn read(disk: &dyn Disk, cipher: &Cipher, retention: &Retention, used_before: bool) -> Result<Checked, StoreError> {
     let mut listing = layout::list(disk)?;
     let snapshot = listing.snapshots.pop();
     let (mut index, snapshot_bytes) = match snapshot {
@@ -86,6 +87,8 @@ fn read(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Result<Checked, 
     let mut last = None;
     for (position, first) in segments.iter().enumerate() {
         let segment = replay.segment(*first, segments.get(position + 1).copied())?;
+        // The WAL can be as large as the snapshot.
+        replay.index.trim(retention, Revision::MAX);
         if position + 1 < segments.len() {
             closed.push_back(ClosedSegment { first: *first, bytes: segment.bytes.len() as u64 });
         } else {
@@ -112,7 +115,7 @@ pub(crate) fn recover(
     used_before: bool,
 ) -> Result<Recovered, StoreError> {
     let Checked { index, report, snapshot_bytes, closed, last, leftovers } =
-        read(&**disk, cipher, used_before)?;
+        read(&**disk, cipher, &options.retention, used_before)?;
     if let Some(TornTail { file, offset, what }) = &report.torn {
         tracing::warn!(file, offset, what, "truncating an incomplete write at the end of the WAL");
     }

@@ -12,23 +12,25 @@ use crate::revision::Revision;
 pub struct Retention {
     /// How long history stays readable, to within a sixteenth.
     pub keep_for: Duration,
+    /// Events that all watches have read are kept only up to this number, or half the number of keys if that is more.
+    pub min_events: usize,
     /// The most events in the history.
     pub max_events: usize,
-    /// The most bytes of keys and values in the history.
+    /// The most memory for the keys and values in the history.
     pub max_bytes: u64,
 }
 
 impl Default for Retention {
     /// Five minutes, as upstream's API server keeps in etcd, with limits on memory.
     fn default() -> Retention {
-        Retention { keep_for: Duration::from_secs(300), max_events: 100_000, max_bytes: 64 << 20 }
+        Retention { keep_for: Duration::from_secs(300), min_events: 8192, max_events: 100_000, max_bytes: 64 << 20 }
     }
 }
 
 impl Retention {
     /// Compacts only on request.
     pub fn manual() -> Retention {
-        Retention { keep_for: Duration::MAX, max_events: usize::MAX, max_bytes: u64::MAX }
+        Retention { keep_for: Duration::MAX, min_events: usize::MAX, max_events: usize::MAX, max_bytes: u64::MAX }
     }
 }
 

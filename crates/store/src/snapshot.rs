@@ -11,7 +11,7 @@ use crate::cipher::Cipher;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
-use crate::index::{Index, Page};
+use crate::index::{Index, Page, Restored};
 use crate::layout;
 use crate::record::{self, DecodeError, Reader};
 use crate::revision::Revision;
@@ -144,12 +144,12 @@ pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Resu
     let name = layout::snapshot(revision);
     let path = disk.describe(&name);
     let file = disk.open(&name).map_err(|error| StoreError::io(format!("reading snapshot {path}"), error))?;
-    let mut items = Vec::new();
+    let mut restored = Restored::default();
     let length = scan(file, &path, cipher, revision, &mut |item| {
-        items.push(item);
+        restored.add(item);
         Ok(())
     })?;
-    Ok((Index::restore(revision, items), length))
+    Ok((restored.into_index(revision), length))
 }
 
 /// Passes each item of a snapshot to `visit`. Returns the size of the file.

@@ -132,7 +132,7 @@ impl SpaceTracker {
     ) -> SpaceTracker {
         report.has_limits.store(true, Ordering::Relaxed);
         SpaceTracker {
-            quota: Quota::new(limits.quota_bytes),
+            quota: Quota::new(limits.quota_bytes, limits.counting),
             reserve: Reserve::open(&*disk),
             limits,
             disk,
@@ -207,7 +207,7 @@ impl SpaceTracker {
 
     /// The admission for a group of this size, or `None` if all of it certainly fits.
     pub(crate) fn admission(&mut self, size: Size, incoming: Usage) -> Option<Admission> {
-        let (used, most) = (limits::charge(size.usage), limits::charge(incoming));
+        let (used, most) = (self.quota.used(size.usage), self.quota.used(incoming));
         let (disk_budget, deletions_only) =
             (self.disk_budget(size), self.available <= incoming.bytes + MIN_AVAILABLE);
         (!self.quota.fits(used + most) || most > disk_budget || deletions_only).then(|| Admission {
@@ -243,7 +243,7 @@ impl SpaceTracker {
         let is_disk_full =
             self.write_failed || budget <= self.refused_by_disk || self.available <= MIN_AVAILABLE;
         self.refused_by_disk *= u64::from(is_disk_full);
-        let space = match self.quota.assess(limits::charge(size.usage)) {
+        let space = match self.quota.assess(self.quota.used(size.usage)) {
             _ if is_disk_full => Space::Exhausted(self.disk_message(size)),
             Space::Ample if budget < size.compacted() / 4 => Space::Low(self.disk_message(size)),
             space => space,

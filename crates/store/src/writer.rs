@@ -26,7 +26,7 @@ use crate::space::{Size, SpaceReport, SpaceTracker};
 use crate::wal::Wal;
 
 /// The most keys that a snapshot scans while the lock is held once.
-const SNAPSHOT_SCAN_KEYS: usize = 1024;
+const SNAPSHOT_SCAN_KEYS: usize = 128;
 
 /// Rare work for the writer, between two groups.
 pub(crate) type Task = Box<dyn FnOnce(&mut Writer) -> Result<(), StoreError> + Send>;
@@ -140,6 +140,7 @@ impl Writer {
         let incoming = Usage {
             keys: group.iter().map(|txn| txn.ops.len() as u64).sum(),
             bytes: group.iter().map(|txn| group::size(txn) as u64).sum(),
+            ..Usage::default()
         };
         let (now, mut size) = ((self.options.clock)(), self.size());
         let mut is_due = space.begin_compaction(size, incoming.bytes, now);
@@ -259,10 +260,7 @@ impl Writer {
         }
         // A snapshot that is being written needs the versions of its revision.
         if self.running.is_none() {
-            if let Some(excess) = index.excess(retention.max_events, retention.max_bytes) {
-                index.compact(excess);
-            }
-            index.collect();
+            index.trim(&retention, self.shared.read_by_all());
         }
         let compacted = index.compacted();
         drop(index);

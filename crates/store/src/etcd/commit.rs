@@ -1,8 +1,11 @@
 //! Commits a transaction exactly once, although requests and responses may be late or lost.
 //!
-//! Each transaction writes a unique ID to one key, and requires that a fence key has not changed since it was sent. If
-//! its response is overdue, the fence is written. From then on the request cannot take effect, wherever it is queued, and
-//! the history of the ID key shows whether it has. Only if it has not is it sent again.
+//! Each transaction writes a value that no other does, and requires that a fence key has not changed since it was sent.
+//! If its response is overdue, the fence is written. From then on the request cannot take effect, wherever it is queued,
+//! and etcd's history shows whether it has. Only if it has not is it sent again.
+//!
+//! A new object is such a value, by its UID. Two clients may send the same update or delete, of which only one may
+//! succeed, so those also write a random ID to one key.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -33,7 +36,9 @@ enum Attempt {
 
 /// What identifies an attempt in etcd's history.
 struct Mark<'a> {
-    id: &'a Bytes,
+    /// A key, and the value that only this transaction writes to it.
+    key: &'a str,
+    value: Bytes,
     fence: &'a str,
     /// A revision from before the attempt.
     base: Revision,
@@ -47,8 +52,8 @@ impl Inner {
         let (fence, id) = (format!("/skiff/fence/{}", id[0] % FENCES), Bytes::copy_from_slice(&id));
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
         while let Some(member) = attempts.next().await {
-            let mark = Mark { id: &id, fence: &fence, base: self.cluster.revision() };
-            let mut request = txn::request(txn, &self.form.cipher, &id)?;
+            let (mut request, key, value) = self.marked_request(txn, &id)?;
+            let mark = Mark { key, value, fence: &fence, base: self.cluster.revision() };
             request.compare.push(txn::unchanged_since(&fence, mark.base));
             match self.attempt(member, self.keyspace.txn(request), &mark, &mut attempts).await {
                 Ok(Attempt::Committed(revision)) => {
@@ -68,6 +73,18 @@ impl Inner {
             }
         }
         Err(StoreError::Unavailable(attempts.message()))
+    }
+
+    /// The request for a transaction, and the key and value that show whether it committed.
+    fn marked_request<'a>(&self, txn: &'a Txn, id: &Bytes) -> Result<(TxnRequest, &'a str, Bytes), StoreError> {
+        // A server that sees only its own keys learns its newest revision from the ID key.
+        if let Some(key) = txn.unique.as_deref().filter(|_| self.sees_all_keys) {
+            let request = txn::without_id(txn, &self.form.cipher)?;
+            if let Some(value) = txn::written(&request, key) {
+                return Ok((request, key, value));
+            }
+        }
+        Ok((txn::request(txn, &self.form.cipher, id)?, txn::TXN_ID_KEY, id.clone()))
     }
 
     /// The values that a rejected transaction read, under the store's keys.
@@ -118,8 +135,8 @@ impl Inner {
             Err(Failure::Final(full @ StoreError::DiskFull(_))) => {
                 self.is_full.store(true, Ordering::Relaxed);
                 let found = async {
-                    let last = self.range(txn::get(txn::TXN_ID_KEY)).await?.kvs.pop();
-                    self.find(mark, last, attempts).await
+                    let mut read = self.range(txn::get(mark.key)).await?;
+                    self.find(mark, read.kvs.pop(), header_revision(read.header), attempts).await
                 };
                 Box::pin(found).await.map_err(unknown)?.map(Attempt::Committed).ok_or(full)
             }
@@ -130,25 +147,35 @@ impl Inner {
     /// Writes the fence, and finds out whether the attempt committed before it.
     async fn resolve(&self, mark: &Mark<'_>, attempts: &Attempts<'_>) -> Result<Attempt, StoreError> {
         let success =
-            vec![Request::Range(txn::get(txn::TXN_ID_KEY)).into(), txn::put(mark.fence, Bytes::new())];
+            vec![Request::Range(txn::get(mark.key)).into(), txn::put(mark.fence, Bytes::new())];
         let request = self.keyspace.txn(TxnRequest { success, ..TxnRequest::default() });
         let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, false).await;
-        let last = txn::read(response.map_err(unknown)?).into_iter().next().flatten();
-        Ok(self.find(mark, last, attempts).await.map_err(unknown)?.map_or(Attempt::Lost, Attempt::Committed))
+        let response = response.map_err(unknown)?;
+        let (fenced_at, last) = (header_revision(response.header), txn::read(response).into_iter().next().flatten());
+        let found = self.find(mark, last, fenced_at, attempts).await.map_err(unknown)?;
+        Ok(found.map_or(Attempt::Lost, Attempt::Committed))
     }
 
-    /// The revision at which the attempt committed. `last` is the newest value of the ID key.
+    /// The revision at which the attempt committed. `last` is the value of the mark's key at revision `now`.
     async fn find(
         &self,
         mark: &Mark<'_>,
         last: Option<KeyValue>,
+        now: Revision,
         attempts: &Attempts<'_>,
     ) -> Result<Option<Revision>, Failure> {
-        let Some(last) = last.filter(|last| revision(last.mod_revision) > mark.base) else { return Ok(None) };
-        if last.value == *mark.id {
-            return Ok(Some(revision(last.mod_revision)));
-        }
-        watch::find(self, mark.id, mark.base, revision(last.mod_revision), attempts.deadline()).await
+        let is_id = mark.key == txn::TXN_ID_KEY;
+        let search = match last {
+            Some(last) if revision(last.mod_revision) <= mark.base => return Ok(None),
+            Some(last) if last.value == mark.value && (is_id || last.version == 1) => {
+                return Ok(Some(revision(last.mod_revision)));
+            }
+            Some(last) => watch::Search::Key(revision(last.mod_revision)),
+            None if is_id || now <= mark.base => return Ok(None),
+            // The object may have been created and deleted.
+            None => watch::Search::All(now),
+        };
+        watch::find(self, (mark.key, &mark.value[..]), mark.base, search, attempts.deadline()).await
     }
 }
 

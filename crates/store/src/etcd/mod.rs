@@ -270,6 +270,11 @@ impl Store for EtcdStore {
         self.0.newest.get(&self.0, self.0.cluster.read_timeout()).await
     }
 
+    fn has_shared_barrier(&self) -> bool {
+        // With a role that is limited to a prefix, a barrier may need a write.
+        self.0.sees_all_keys
+    }
+
     fn space(&self) -> Space {
         if !self.0.is_full.load(Ordering::Relaxed) {
             return Space::Ample;

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
+use transport::cork::Corked;
 
 use super::auth::{AuthenticateResponse, EtcdUser, Session, Token, needs_new_token};
 use super::failure::{Failure, classify};
@@ -174,9 +175,9 @@ async fn connect(
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let socket = TcpStream::connect((bare, port)).await?;
         socket.set_nodelay(true)?;
-        let Some(tls) = tls else { return Ok(Box::new(socket) as Box<dyn Io>) };
+        let Some(tls) = tls else { return Ok(Box::new(Corked::new(socket)) as Box<dyn Io>) };
         let name = rustls::pki_types::ServerName::try_from(bare.to_owned()).map_err(std::io::Error::other)?;
-        Ok(Box::new(tls.connect(name, socket).await?) as Box<dyn Io>)
+        Ok(Box::new(Corked::new(tls.connect(name, socket).await?)) as Box<dyn Io>)
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.map(TokioIo::new),

@@ -1,7 +1,4 @@
 //! Converts transactions to etcd's messages, and its responses back. Pure.
-//!
-//! Every transaction also writes a unique ID to one key. If a response is lost, that key's history shows whether the
-//! transaction committed.
 
 use std::sync::Arc;
 
@@ -21,7 +18,7 @@ pub(crate) struct ValueCodec {
     pub(crate) translate: Option<Translate>,
 }
 
-/// The key to which each transaction writes its ID.
+/// The key to which a transaction writes its ID, unless one of its own values identifies it.
 pub(crate) const TXN_ID_KEY: &str = "/skiff/outcome";
 
 pub(crate) fn get(key: &str) -> messages::RangeRequest {
@@ -49,6 +46,14 @@ pub(crate) fn without_id(txn: &Txn, cipher: &Cipher) -> Result<messages::TxnRequ
     }
     let failure = txn.compares.iter().map(|(key, _)| Request::Range(get(key)).into()).collect();
     Ok(messages::TxnRequest { compare, success, failure })
+}
+
+/// The value that a request writes to a key.
+pub(crate) fn written(request: &messages::TxnRequest, key: &str) -> Option<Bytes> {
+    request.success.iter().find_map(|op| match &op.request {
+        Some(Request::Put(put)) if put.key == key.as_bytes() => Some(put.value.clone()),
+        _ => None,
+    })
 }
 
 pub(crate) fn put(key: &str, value: Bytes) -> messages::RequestOp {

@@ -170,20 +170,30 @@ fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Even
     Some(Event { revision: at, key, value })
 }
 
-/// The revision after `base` at which the transaction with this ID committed. The ID key's history is read up to
-/// `last`.
+/// A part of etcd's history. It must end with an event, since a watch does not report that there are no more.
+#[derive(Clone, Copy)]
+pub(crate) enum Search {
+    /// The changes of one key, up to its change at this revision.
+    Key(Revision),
+    /// All changes up to this revision.
+    All(Revision),
+}
+
+/// The first revision after `base` that wrote this value to this key.
 pub(crate) async fn find(
     inner: &Inner,
-    name: &[u8],
+    (key, value): (&str, &[u8]),
     base: Revision,
-    last: Revision,
+    search: Search,
     deadline: Instant,
 ) -> Result<Option<Revision>, Failure> {
-    let create = WatchCreateRequest {
-        key: inner.keyspace.physical(txn::TXN_ID_KEY.into()),
-        start_revision: signed(base + 1),
-        ..WatchCreateRequest::default()
+    let wanted = inner.keyspace.physical(key.into());
+    let ((key, range_end), last) = match search {
+        Search::Key(last) => ((wanted.clone(), Vec::new()), last),
+        Search::All(last) => (inner.visible_keys(), last),
     };
+    // Without fragments, a response has whole revisions.
+    let create = WatchCreateRequest { key, range_end, start_revision: signed(base + 1), fragment: false };
     let search = async {
         let member = inner.cluster.preferred().clone();
         let request = messages::WatchRequest { create: Some(create) };
@@ -196,13 +206,12 @@ pub(crate) async fn find(
                 member.discard_token();
                 return Err(Failure::Unknown(answer.cancel_reason));
             }
-            for kv in answer.events.into_iter().filter_map(|event| event.kv) {
-                if kv.value == name {
-                    return Ok(Some(revision(kv.mod_revision)));
-                }
-                if revision(kv.mod_revision) >= last {
-                    return Ok(None);
-                }
+            let changes = || answer.events.iter().filter_map(|event| event.kv.as_ref());
+            if let Some(found) = changes().find(|kv| kv.key == wanted && kv.value == value) {
+                return Ok(Some(revision(found.mod_revision)));
+            }
+            if changes().any(|kv| revision(kv.mod_revision) >= last) {
+                return Ok(None);
             }
         }
     };

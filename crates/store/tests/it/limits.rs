@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use store::quota::QuotaStore;
 use store::simdisk::SimDisk;
-use store::{Compare, EmbeddedStore, Limits, Options, Outcome, Space, Store, StoreError, Txn};
+use store::{Compare, Counting, EmbeddedStore, Limits, Options, Outcome, Space, Store, StoreError, Txn};
 
 use crate::support::{all, open, put, run};
 
@@ -20,7 +20,7 @@ async fn limited(disk: &SimDisk, capacity: u64, quota_bytes: u64) -> EmbeddedSto
     let store = open(disk, Options::simulated(1)).expect("opened");
     let disk = disk.clone();
     let available = Arc::new(move || Some(capacity.saturating_sub(disk.used())));
-    let limits = Limits { quota_bytes, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
+    let limits = Limits { quota_bytes, counting: Counting::Stored, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
     store.set_limits(limits).await.expect("limited");
     store
 }
@@ -73,8 +73,38 @@ fn the_quota_warns_then_refuses_and_lets_deletes_through() {
         let shared = Arc::new(open(&SimDisk::new(1), Options::simulated(1)).expect("opened"));
         let store = QuotaStore::new(shared, is_terminating);
         let mut watch = store.watch("/", 1).await.expect("watched");
-        store.enforce(MIB);
+        store.enforce(MIB, Counting::Stored);
         assert_quota(&store, async || drop(watch.next_batch().await)).await;
+    });
+}
+
+/// How many similar values of 4 kB fit a quota of 1 MiB, when `watch` tells the store its size.
+async fn replicas_within(store: &dyn Store) -> u64 {
+    let mut watch = store.watch("/", store.current_revision()).await.expect("watched");
+    let template: String = (0..400_u32).map(|at| at.wrapping_mul(0x9e37_79b9).to_string()).collect();
+    let mut number = 0;
+    while put(store, &format!("/registry/pods/a/app-{number}"), format!("{number}{template}")).await.is_ok() {
+        watch.next_batch().await.expect("open").expect("not compacted");
+        number += 1;
+    }
+    number
+}
+
+#[test]
+fn only_the_resident_quota_counts_similar_values_less() {
+    run(async {
+        for (counting, expected) in [(Counting::Stored, 200..220), (Counting::Resident, 1200..1320)] {
+            let opened = || open(&SimDisk::new(1), Options::simulated(1)).expect("opened");
+            let (embedded, shared) = (opened(), QuotaStore::new(Arc::new(opened()), is_terminating));
+            let available = Arc::new(|| None);
+            let limits =
+                Limits { quota_bytes: MIB, counting, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
+            embedded.set_limits(limits).await.expect("limited");
+            shared.enforce(MIB, counting);
+            for count in [replicas_within(&embedded).await, replicas_within(&shared).await] {
+                assert!(expected.contains(&count), "{counting:?}: {count}");
+            }
+        }
     });
 }
 

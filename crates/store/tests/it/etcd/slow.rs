@@ -67,8 +67,10 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, delay: Arc<Atomic
     }
 }
 
-fn creation(key: &str) -> Txn {
-    Txn::new().when(key, Compare::Absent).put(key, "x")
+/// With `is_unique`, the value identifies the transaction instead of an ID.
+fn creation(key: &str, is_unique: bool) -> Txn {
+    let txn = Txn::new().when(key, Compare::Absent);
+    if is_unique { txn.put_unique(key, "x") } else { txn.put(key, "x") }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,7 +83,7 @@ async fn late_responses_fail_no_call() {
     for (millis, key) in [(700, "/registry/a"), (2300, "/registry/b")] {
         relay.delay(millis);
         let (created, newest, health) =
-            tokio::join!(store.commit(creation(key)), store.newest_revision(), store.check());
+            tokio::join!(store.commit(creation(key, millis > 1000)), store.newest_revision(), store.check());
         let Ok(Outcome::Committed { revision }) = created else { panic!("{millis}: {created:?}") };
         newest.expect("a failing health check is not shared with reads");
         // As upstream, a health check waits for two seconds. Its failure does not shorten the timeout of reads.
@@ -91,21 +93,40 @@ async fn late_responses_fail_no_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_create_whose_response_is_lost_does_not_undo_a_delete() {
+async fn a_create_whose_response_is_lost_does_not_undo_a_later_change() {
+    let etcd = Etcd::start(1).await;
+    let other = EtcdStore::open(etcd.options("ours")).await.expect("opened");
+    for (key, is_unique, later) in [("/registry/a", false, None), ("/registry/b", true, None), ("/registry/c", true, Some("y"))] {
+        let mut options = etcd.options("ours");
+        let relay = Relay::to(&options.endpoints[0]).await;
+        options.endpoints.insert(0, relay.endpoint.clone());
+        let store = EtcdStore::open(options).await.expect("opened");
+        let mut watch = other.watch(key, other.current_revision()).await.expect("watched");
+        relay.delay(3_600_000);
+        let changing = async {
+            let created = watch.next().await.expect("open").expect("not compacted").revision;
+            let change = later.map_or(Txn::new().delete(key), |value| Txn::new().put(key, value));
+            other.commit(change).await.expect("changed");
+            created
+        };
+        let (outcome, revision) = tokio::join!(store.commit(creation(key, is_unique)), changing);
+        assert_eq!(outcome, Ok(Outcome::Committed { revision }), "{key}");
+        let found = other.get(key).await.expect("read").map(|item| item.value);
+        assert_eq!(found, later.map(bytes::Bytes::from));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_create_whose_request_is_lost_is_sent_again_and_writes_no_id() {
     let etcd = Etcd::start(1).await;
     let mut options = etcd.options("ours");
-    let other = EtcdStore::open(options.clone()).await.expect("opened");
     let relay = Relay::to(&options.endpoints[0]).await;
     options.endpoints.insert(0, relay.endpoint.clone());
     let store = EtcdStore::open(options).await.expect("opened");
-    let mut watch = other.watch("/registry/", other.current_revision()).await.expect("watched");
-    relay.delay(3_600_000);
-    let deleting = async {
-        let created = watch.next().await.expect("open").expect("not compacted").revision;
-        other.commit(Txn::new().delete("/registry/a")).await.expect("deleted");
-        created
-    };
-    let (outcome, revision) = tokio::join!(store.commit(creation("/registry/a")), deleting);
+    let id = store.get("/skiff/outcome").await.expect("read");
+    drop(relay);
+    let outcome = store.commit(creation("/registry/a", true)).await;
+    let revision = store.get("/registry/a").await.expect("read").expect("created").mod_revision;
     assert_eq!(outcome, Ok(Outcome::Committed { revision }));
-    assert_eq!(other.get("/registry/a").await, Ok(None));
+    assert_eq!(store.get("/skiff/outcome").await, Ok(id));
 }

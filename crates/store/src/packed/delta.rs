@@ -1,0 +1,199 @@
+//! Encodes bytes as their difference from a similar base: copies of ranges of the base, and the literals between them.
+//!
+//! Similar objects differ in a few dozen short places, so a delta expands in about the time of a plain copy. The format
+//! exists only in memory: two bytes of length, then repeatedly a literal and, unless that ends the value, a copy.
+
+/// The longest value and base. Lengths and offsets have 16 bits.
+pub(super) const MAX_BYTES: usize = u16::MAX as usize;
+/// The shortest copy.
+const WORD: usize = 8;
+/// Every so many positions of the base are indexed.
+const STRIDE: usize = 4;
+/// How far from the expected position a repeated word is looked for.
+const NEARBY: usize = 12;
+
+/// The delta from `base` to `value`, unless it is longer than `limit`.
+pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]>> {
+    let mut out = Vec::with_capacity(limit + 2 * WORD);
+    out.extend_from_slice(&u16::try_from(value.len()).ok()?.to_le_bytes());
+    let words = Words::of(base)?;
+    // `expected` is where the base continues if the current difference replaces as many bytes as it has.
+    let (mut at, mut literal, mut expected) = (0, 0, 0);
+    while let Some(word) = word_at(value, at) {
+        if out.len() + at - literal > limit {
+            return None;
+        }
+        let Some(from) = words.find(word, expected) else {
+            (at, expected) = (at + 1, expected + 1);
+            continue;
+        };
+        let before = value[literal..at].iter().rev().zip(base[..from].iter().rev());
+        let back = before.take_while(|(a, b)| a == b).count();
+        let length = common_prefix(&value[at..], &base[from..]);
+        put_literal(&mut out, &value[literal..at - back]);
+        put_length(&mut out, back + length);
+        out.extend_from_slice(&((from - back) as u16).to_le_bytes());
+        (at, literal, expected) = (at + length, at + length, from + length);
+    }
+    put_literal(&mut out, &value[literal..]);
+    (out.len() <= limit).then(|| out.as_slice().into())
+}
+
+/// The length of the value that a delta expands to.
+pub(super) fn expanded_len(delta: &[u8]) -> usize {
+    usize::from(u16::from_le_bytes([delta[0], delta[1]]))
+}
+
+/// Passes the consecutive pieces of the value to `visit`, until that returns false.
+pub(super) fn expand(base: &[u8], delta: &[u8], mut visit: impl FnMut(&[u8]) -> bool) {
+    let mut at = 2;
+    loop {
+        let length = take_length(delta, &mut at);
+        let literal = &delta[at..at + length];
+        at += length;
+        if !visit(literal) || at == delta.len() {
+            return;
+        }
+        let length = take_length(delta, &mut at);
+        let from = usize::from(u16::from_le_bytes([delta[at], delta[at + 1]]));
+        at += 2;
+        if !visit(&base[from..from + length]) {
+            return;
+        }
+    }
+}
+
+/// The positions of a base's words, by their hash.
+struct Words<'a> {
+    base: &'a [u8],
+    positions: Vec<u16>,
+    shift: u32,
+}
+
+impl<'a> Words<'a> {
+    fn of(base: &'a [u8]) -> Option<Words<'a>> {
+        if base.len() > MAX_BYTES {
+            return None;
+        }
+        let slots = (base.len() / 2).max(64).next_power_of_two();
+        let mut words = Words { base, positions: vec![0; slots], shift: 64 - slots.trailing_zeros() };
+        let mut at = 0;
+        while let Some(word) = word_at(base, at) {
+            let slot = words.slot(word);
+            words.positions[slot] = at as u16;
+            at += STRIDE;
+        }
+        Some(words)
+    }
+
+    #[inline]
+    fn slot(&self, word: u64) -> usize {
+        (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> self.shift) as usize
+    }
+
+    /// A position of the word. JSON repeats itself, and the occurrence nearest to `expected` continues longest.
+    #[inline]
+    fn find(&self, word: u64, expected: usize) -> Option<usize> {
+        let holds = |at: &usize| word_at(self.base, *at) == Some(word);
+        if holds(&expected) {
+            return Some(expected);
+        }
+        let indexed = Some(usize::from(self.positions[self.slot(word)])).filter(holds)?;
+        Some((expected.saturating_sub(NEARBY)..expected + NEARBY).find(holds).unwrap_or(indexed))
+    }
+}
+
+#[inline]
+fn word_at(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk::<WORD>()?))
+}
+
+fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    let mut at = 0;
+    while let (Some(ours), Some(theirs)) = (word_at(a, at), word_at(b, at)) {
+        if ours != theirs {
+            return at + (ours ^ theirs).trailing_zeros() as usize / 8;
+        }
+        at += WORD;
+    }
+    at + a[at..].iter().zip(&b[at..]).take_while(|(a, b)| a == b).count()
+}
+
+fn put_literal(out: &mut Vec<u8>, literal: &[u8]) {
+    put_length(out, literal.len());
+    out.extend_from_slice(literal);
+}
+
+/// One byte, or 255 and two more.
+fn put_length(out: &mut Vec<u8>, length: usize) {
+    if length < 255 {
+        return out.push(length as u8);
+    }
+    out.push(255);
+    out.extend_from_slice(&(length as u16).to_le_bytes());
+}
+
+#[inline]
+fn take_length(delta: &[u8], at: &mut usize) -> usize {
+    *at += 1;
+    if delta[*at - 1] < 255 {
+        return usize::from(delta[*at - 1]);
+    }
+    *at += 2;
+    usize::from(u16::from_le_bytes([delta[*at - 2], delta[*at - 1]]))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn round_trip(base: &[u8], value: &[u8]) -> usize {
+        let delta = encode(base, value, 2 * MAX_BYTES).expect("within the limit");
+        let mut expanded = Vec::new();
+        expand(base, &delta, |piece| {
+            expanded.extend_from_slice(piece);
+            true
+        });
+        assert!(expanded == value && expanded_len(&delta) == value.len());
+        delta.len()
+    }
+
+    #[test]
+    fn the_longest_and_the_shortest_values() {
+        let long: Vec<u8> = (0..u32::from(u16::MAX)).map(|at| (at.wrapping_mul(at) >> 7) as u8).collect();
+        assert!(round_trip(&long, &long) < 12);
+        round_trip(&long, &long[MAX_BYTES - 300..]);
+        round_trip(b"", &long);
+        round_trip(&long, b"");
+        let too_long = [&long[..], b"x"].concat();
+        assert_eq!(encode(&too_long, &long, MAX_BYTES), None);
+        assert_eq!(encode(&long, &too_long, MAX_BYTES), None);
+        assert_eq!(encode(b"nothing in common", &long, 1000), None);
+    }
+
+    #[test]
+    fn a_longer_name_costs_a_few_bytes_in_each_place() {
+        let text = |app: &str| -> String {
+            (0..40).map(|at| format!(r#"{{"name":"SETTING_{at}","value":"value-{at}-{app}"}},"#)).collect()
+        };
+        let length = round_trip(text("app-7").as_bytes(), text("app-1234").as_bytes());
+        assert!(length < 40 * 12, "{length}");
+    }
+
+    proptest! {
+        #[test]
+        fn any_edit_expands_to_the_value(
+            base in prop::collection::vec(0..4_u8, 0..900),
+            edits in prop::collection::vec((0..900_usize, 0..40_usize, prop::collection::vec(any::<u8>(), 0..300)), 0..5),
+        ) {
+            let mut value = base.clone();
+            for (at, removed, added) in edits {
+                let at = at.min(value.len());
+                value.splice(at..(at + removed).min(value.len()), added);
+            }
+            round_trip(&base, &value);
+        }
+    }
+}

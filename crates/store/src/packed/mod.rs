@@ -1,0 +1,247 @@
+//! Values as they are kept in memory: whole, or as a delta against a similar value, such as another replica of a pod.
+//!
+//! The WAL, snapshots and etcd hold whole values. The store's index and the API server's cache share one [`Packed`].
+
+mod delta;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
+
+use bytes::{BufMut, Bytes};
+
+use crate::cipher::PROVIDER_PREFIX;
+use crate::unreadable;
+
+/// Shorter values are kept whole.
+const MIN_BYTES: usize = 128;
+/// A delta may be this fraction of its value. A value without so small a delta becomes a base for others.
+const MAX_DELTA_DIVISOR: usize = 5;
+/// UIDs and timestamps differ even between small objects, whose delta may be half their size up to this.
+const SMALL_DELTA_BYTES: usize = 320;
+/// The bases that are tried for one value.
+const MAX_ATTEMPTS: usize = 3;
+/// The recently used bases that are remembered for each resource.
+const RECENT_BASES: usize = 6;
+/// Beyond so many resources the recent bases are forgotten, so that deleted resources leave none behind.
+const MAX_RESOURCES: usize = 128;
+const FAMILY_SLOTS: usize = 4096;
+/// The size of a delta must say nothing about another Secret.
+const SECRETS: &str = "/registry/secrets/";
+
+#[derive(Debug)]
+enum Form {
+    Whole(Bytes),
+    /// The base is whole.
+    Delta(Packed, Box<[u8]>),
+}
+
+/// An immutable value in memory. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Packed(Arc<Form>);
+
+impl From<Bytes> for Packed {
+    fn from(value: Bytes) -> Packed {
+        Packed(Arc::new(Form::Whole(value)))
+    }
+}
+
+impl Packed {
+    /// The length of the value.
+    pub fn size(&self) -> usize {
+        match &*self.0 {
+            Form::Whole(value) => value.len(),
+            Form::Delta(_, delta) => delta::expanded_len(delta),
+        }
+    }
+
+    /// About how much memory it keeps alive. A delta counts an eighth of its value for its share of the base.
+    pub fn footprint(&self) -> usize {
+        match &*self.0 {
+            Form::Whole(value) => value.len(),
+            Form::Delta(_, delta) => delta.len() + delta::expanded_len(delta) / 8,
+        }
+    }
+
+    /// The value, unless it is a delta. Ciphertext and [`unreadable`] markers never are.
+    pub fn as_whole(&self) -> Option<&Bytes> {
+        match &*self.0 {
+            Form::Whole(value) => Some(value),
+            Form::Delta(..) => None,
+        }
+    }
+
+    /// The value. A delta is expanded into a new buffer.
+    pub fn bytes(&self) -> Bytes {
+        if let Some(value) = self.as_whole() {
+            return value.clone();
+        }
+        let mut value = Vec::with_capacity(self.size());
+        self.append_to(&mut value, 0);
+        value.into()
+    }
+
+    /// Appends the value without its first `skip` bytes.
+    pub fn append_to(&self, out: &mut impl BufMut, mut skip: usize) {
+        self.pieces(|piece| {
+            let skipped = skip.min(piece.len());
+            skip -= skipped;
+            out.put_slice(&piece[skipped..]);
+            true
+        });
+    }
+
+    /// Whether the value begins with these bytes.
+    pub fn starts_with(&self, mut prefix: &[u8]) -> bool {
+        self.pieces(|piece| {
+            let common = piece.len().min(prefix.len());
+            let is_equal = piece[..common] == prefix[..common];
+            if is_equal {
+                prefix = &prefix[common..];
+            }
+            is_equal && !prefix.is_empty()
+        });
+        prefix.is_empty()
+    }
+
+    /// Whether this is the value.
+    pub fn is(&self, value: &[u8]) -> bool {
+        self.size() == value.len() && self.starts_with(value)
+    }
+
+    fn pieces(&self, mut visit: impl FnMut(&[u8]) -> bool) {
+        match &*self.0 {
+            Form::Whole(value) => drop(visit(value)),
+            Form::Delta(base, delta) => delta::expand(base.base_bytes(), delta, visit),
+        }
+    }
+
+    /// The whole value that this is, or is a delta against.
+    fn base(&self) -> &Packed {
+        match &*self.0 {
+            Form::Whole(_) => self,
+            Form::Delta(base, _) => base,
+        }
+    }
+
+    fn base_bytes(&self) -> &[u8] {
+        self.base().as_whole().expect("a base is whole")
+    }
+}
+
+/// Packs values, and remembers which bases have suited similar keys.
+#[derive(Debug, Default)]
+pub struct Packer {
+    /// By the first two segments of a key; the most recently used first.
+    recent: BTreeMap<Box<str>, VecDeque<Packed>>,
+    /// By a hash of the approximate size and of the key without its last `-` and what follows: a generated name's prefix.
+    families: Vec<Weak<Form>>,
+}
+
+impl Packer {
+    /// Packs the value of a key. `previous` is the value that it replaces.
+    pub fn pack(&mut self, key: &str, value: Bytes, previous: Option<&Packed>) -> Packed {
+        if !(MIN_BYTES..=delta::MAX_BYTES).contains(&value.len())
+            || value.starts_with(PROVIDER_PREFIX)
+            || unreadable::reason(&value).is_some()
+        {
+            return value.into();
+        }
+        let previous = previous.map(Packed::base);
+        if key.starts_with(SECRETS) {
+            return pack_against(value, previous.into_iter());
+        }
+        let resource = key.match_indices('/').nth(2).map_or("", |(end, _)| &key[..end]);
+        if !self.recent.contains_key(resource) {
+            if self.recent.len() == MAX_RESOURCES {
+                self.recent.clear();
+            }
+            self.recent.insert(resource.into(), VecDeque::new());
+            self.families.resize_with(FAMILY_SLOTS, Weak::new);
+        }
+        let recent = self.recent.get_mut(resource).expect("it was just added");
+        let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
+        let slot = (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
+        let relative = self.families[slot].upgrade().map(Packed);
+        // Objects in the same state have almost the same size.
+        let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
+        others.sort_by_key(|base| base.size().abs_diff(value.len()));
+        let packed = pack_against(value, relative.iter().chain(others));
+        let base = packed.base();
+        self.families[slot] = Arc::downgrade(&base.0);
+        recent.retain(|known| !Arc::ptr_eq(&known.0, &base.0));
+        recent.truncate(RECENT_BASES - 1);
+        recent.push_front(base.clone());
+        packed
+    }
+}
+
+/// A delta against the first base that gives a small one, or else the whole value.
+fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Packed {
+    let limit = (value.len() / MAX_DELTA_DIVISOR).max(SMALL_DELTA_BYTES.min(value.len() / 2));
+    let mut tried: Vec<&Packed> = Vec::with_capacity(MAX_ATTEMPTS);
+    // A delta keeps its base alive, so that must not be much larger.
+    for base in bases.filter(|base| (value.len() - limit..=2 * value.len()).contains(&base.size())) {
+        if tried.len() == MAX_ATTEMPTS {
+            break;
+        }
+        if tried.iter().any(|known| Arc::ptr_eq(&known.0, &base.0)) {
+            continue;
+        }
+        if let Some(delta) = delta::encode(base.base_bytes(), &value, limit) {
+            return Packed(Arc::new(Form::Delta(base.clone(), delta)));
+        }
+        tried.push(base);
+    }
+    value.into()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// About 3 kB that only the replicas of one application have in common.
+    pub(crate) fn replica(app: u32, replica: u32) -> Bytes {
+        let noise = |seed: u32| format!("{:08x}", crc32fast::hash(&seed.to_le_bytes()));
+        let spec: String = (0..400).map(|at| noise(app * 1000 + at)).collect();
+        format!(r#"{{"metadata":{{"uid":"{}"}},"spec":"{spec}","ip":"{replica}"}}"#, noise(replica)).into()
+    }
+
+    #[test]
+    fn replicas_share_a_base_however_their_writes_interleave() {
+        let (mut packer, mut all) = (Packer::default(), Vec::new());
+        for (number, app) in (0..5).flat_map(|number| (0..20).map(move |app| (number, app))) {
+            let value = replica(app, number);
+            let packed = packer.pack(&format!("/registry/pods/a/app-{app}-{number}"), value.clone(), None);
+            assert!(packed.bytes() == value && packed.size() == value.len() && packed.is(&value));
+            all.push(packed);
+        }
+        assert_eq!(all.iter().filter(|packed| packed.as_whole().is_some()).count(), 20);
+        assert!(all[20..].iter().all(|packed| packed.footprint() < packed.size() / 7));
+    }
+
+    #[test]
+    fn parts_of_a_delta_are_read_without_expanding_it() {
+        let (mut packer, value) = (Packer::default(), replica(1, 2));
+        let base = packer.pack("/registry/pods/a/b", replica(1, 1), None);
+        let packed = packer.pack("/registry/pods/a/b", value.clone(), Some(&base));
+        assert!(packed.as_whole().is_none());
+        for length in [0, 13, 25, 500, value.len()] {
+            let mut rest = Vec::new();
+            packed.append_to(&mut rest, length);
+            assert!(rest == value[length..] && packed.starts_with(&value[..length]));
+        }
+        assert!(!packed.is(&replica(1, 1)) && !packed.is(&value[..100]));
+        assert!(!packed.starts_with(&[&value[..], b"}"].concat()));
+    }
+
+    #[test]
+    fn secrets_ciphertext_and_markers_share_nothing_with_other_keys() {
+        let mut packer = Packer::default();
+        let ciphertext = Bytes::from([PROVIDER_PREFIX, &replica(1, 1)[..]].concat());
+        let marker = unreadable::marker(&"why ".repeat(100));
+        for (prefix, value) in [(SECRETS, replica(1, 1)), ("/a/b/", ciphertext), ("/a/b/", marker)] {
+            let both = ["n/x-1", "n/x-2"].map(|name| packer.pack(&format!("{prefix}{name}"), value.clone(), None));
+            assert!(both.iter().all(|packed| packed.as_whole() == Some(&value)));
+        }
+    }
+}

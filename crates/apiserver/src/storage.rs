@@ -65,9 +65,9 @@ pub fn encode_with(object: &Value, owners: &Tracked) -> Result<Bytes, ApiError> 
     encode::stored_with(object, &owners.json).map_err(ApiError::internal)
 }
 
-/// A transaction that creates an object that must not exist yet.
+/// A transaction that creates an object that must not exist yet. It must have a new UID.
 pub fn creation(key: &str, bytes: Bytes) -> Txn {
-    Txn::new().when(key, Compare::Absent).put(key, bytes)
+    Txn::new().when(key, Compare::Absent).put_unique(key, bytes)
 }
 
 pub fn replacement(key: &str, revision: u64, bytes: Bytes) -> Txn {

@@ -101,7 +101,14 @@ impl LimitedStore {
         });
         let (history_bytes, reserve_bytes) = (memory / 8, RESERVE_BYTES);
         Ok(store
-            .set_limits(Limits { quota_bytes, counting, history_bytes, reserve_bytes, available, is_terminating })
+            .set_limits(Limits {
+                quota_bytes,
+                counting,
+                history_bytes,
+                reserve_bytes,
+                available,
+                is_terminating,
+            })
             .await?)
     }
 }

@@ -100,12 +100,17 @@ fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
 /// Unmaps the resident pages of the program's code and constants, much of which only its start needs. They stay in the
 /// page cache, where the kernel reclaims them before mapped ones, and those that are used again are mapped again.
 fn unmap_program() -> io::Result<()> {
-    let (program, smaps) = (std::fs::read_link("/proc/self/exe")?, std::fs::read_to_string("/proc/self/smaps")?);
+    let (program, smaps) =
+        (std::fs::read_link("/proc/self/exe")?, std::fs::read_to_string("/proc/self/smaps")?);
     for (start, length) in unmodified_mappings(&smaps, &program.to_string_lossy()) {
         #[expect(unsafe_code, reason = "this advice discards modified pages")]
         // SAFETY: the mapping is read-only and has no page that differs from its file, so it reads the same afterwards.
         unsafe {
-            rustix::mm::madvise(ptr::with_exposed_provenance_mut::<c_void>(start), length, Advice::LinuxDontNeed)?;
+            rustix::mm::madvise(
+                ptr::with_exposed_provenance_mut::<c_void>(start),
+                length,
+                Advice::LinuxDontNeed,
+            )?;
         }
     }
     Ok(())
@@ -181,7 +186,9 @@ mod tests {
     #[test]
     fn only_unmodified_mappings_of_the_program_are_unmapped() {
         let mapping = |(range, access, file, anonymous, swap): (&str, &str, &str, u32, u32)| {
-            format!("{range} {access} 00000000 fe:00 7    {file}\nRss: 8 kB\nAnonymous: {anonymous} kB\nSwap: {swap} kB\n")
+            format!(
+                "{range} {access} 00000000 fe:00 7    {file}\nRss: 8 kB\nAnonymous: {anonymous} kB\nSwap: {swap} kB\n"
+            )
         };
         let smaps = [
             ("1000-2000", "r--p", "/bin/my skiff", 0, 0),
@@ -191,7 +198,10 @@ mod tests {
             ("7000-8000", "rw-p", "/bin/my skiff", 0, 0),
             ("8000-9000", "r-xp", "/lib/other", 0, 0),
         ];
-        assert_eq!(unmodified_mappings(&smaps.map(mapping).concat(), "/bin/my skiff"), [(0x1000, 0x1000), (0x2000, 0x3000)]);
+        assert_eq!(
+            unmodified_mappings(&smaps.map(mapping).concat(), "/bin/my skiff"),
+            [(0x1000, 0x1000), (0x2000, 0x3000)]
+        );
         unmap_program().expect("this program runs on afterwards");
     }
 

@@ -29,14 +29,20 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(index: Index) -> Shared {
-        Shared { index: RwLock::new(index), changed: Notify::new(), closed: AtomicBool::new(false), positions: Mutex::default() }
+        Shared {
+            index: RwLock::new(index),
+            changed: Notify::new(),
+            closed: AtomicBool::new(false),
+            positions: Mutex::default(),
+        }
     }
 
     /// The revision up to which no watch needs the history.
     pub(crate) fn read_by_all(&self) -> Revision {
         let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
         positions.retain(|position| position.strong_count() > 0);
-        let revisions = positions.iter().filter_map(|position| Some(position.upgrade()?.load(Ordering::Relaxed)));
+        let revisions =
+            positions.iter().filter_map(|position| Some(position.upgrade()?.load(Ordering::Relaxed)));
         revisions.min().unwrap_or(Revision::MAX)
     }
 

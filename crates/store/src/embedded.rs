@@ -78,7 +78,14 @@ impl EmbeddedStore {
             options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
             options::Writer::Inline => Changes::Inline(Box::new(Mutex::new(Some(writer)))),
         };
-        Ok(EmbeddedStore { shared, cipher, recovery: report, changes, space: Arc::default(), list_positions: Mutex::default() })
+        Ok(EmbeddedStore {
+            shared,
+            cipher,
+            recovery: report,
+            changes,
+            space: Arc::default(),
+            list_positions: Mutex::default(),
+        })
     }
 
     /// Enforces a quota from now on, and keeps the store able to delete and compact when the disk fills up. The data may
@@ -190,7 +197,12 @@ impl EmbeddedStore {
             if positions.len() == MAX_LIST_POSITIONS {
                 positions.pop_front();
             }
-            positions.push_back(ListPosition { prefix: prefix.into(), revision, last: last.key.clone(), remaining });
+            positions.push_back(ListPosition {
+                prefix: prefix.into(),
+                revision,
+                last: last.key.clone(),
+                remaining,
+            });
         }
         Ok(Listing { revision, items, more: remaining > 0, remaining })
     }
@@ -198,7 +210,9 @@ impl EmbeddedStore {
     /// How many items follow this key, if a page has ended there.
     fn take_position(&self, prefix: &str, revision: Revision, after: &str) -> Option<u64> {
         let mut positions = self.list_positions.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = |known: &ListPosition| (known.revision, &*known.prefix, &*known.last) == (revision, prefix, after);
+        let is_same = |known: &ListPosition| {
+            (known.revision, &*known.prefix, &*known.last) == (revision, prefix, after)
+        };
         let at = positions.iter().rposition(is_same)?;
         positions.remove(at).map(|known| known.remaining)
     }

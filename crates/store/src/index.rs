@@ -141,7 +141,10 @@ impl Index {
 
     /// All current keys and values.
     pub(crate) fn entries(&self) -> Vec<(Arc<str>, Packed)> {
-        self.keys.iter().filter_map(|(key, versions)| Some((key.clone(), versions.current()?.clone()))).collect()
+        self.keys
+            .iter()
+            .filter_map(|(key, versions)| Some((key.clone(), versions.current()?.clone())))
+            .collect()
     }
 
     /// Applies a transaction at the next revision. Its operations must be effective and have distinct keys.

@@ -57,7 +57,9 @@ impl State {
             Some(size) => self.sizes.insert(key.clone(), size),
             None => self.sizes.remove(key),
         };
-        let usage = |size: Option<(u32, bool)>| size.map(|(bytes, is_shared)| Usage::of_size(bytes.into(), is_shared));
+        let usage = |size: Option<(u32, bool)>| {
+            size.map(|(bytes, is_shared)| Usage::of_size(bytes.into(), is_shared))
+        };
         self.usage.replace(usage(old).unwrap_or_default(), usage(size).unwrap_or_default());
     }
 

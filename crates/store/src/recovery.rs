@@ -67,7 +67,12 @@ pub(crate) fn check(disk: &dyn Disk, cipher: &Cipher, used_before: bool) -> Resu
     read(disk, cipher, &Retention::default(), used_before).map(drop)
 }
 
-fn read(disk: &dyn Disk, cipher: &Cipher, retention: &Retention, used_before: bool) -> Result<Checked, StoreError> {
+fn read(
+    disk: &dyn Disk,
+    cipher: &Cipher,
+    retention: &Retention,
+    used_before: bool,
+) -> Result<Checked, StoreError> {
     let mut listing = layout::list(disk)?;
     let snapshot = listing.snapshots.pop();
     let (mut index, snapshot_bytes) = match snapshot {

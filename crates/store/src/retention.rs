@@ -23,14 +23,24 @@ pub struct Retention {
 impl Default for Retention {
     /// Five minutes, as upstream's API server keeps in etcd, with limits on memory.
     fn default() -> Retention {
-        Retention { keep_for: Duration::from_secs(300), min_events: 8192, max_events: 100_000, max_bytes: 64 << 20 }
+        Retention {
+            keep_for: Duration::from_secs(300),
+            min_events: 8192,
+            max_events: 100_000,
+            max_bytes: 64 << 20,
+        }
     }
 }
 
 impl Retention {
     /// Compacts only on request.
     pub fn manual() -> Retention {
-        Retention { keep_for: Duration::MAX, min_events: usize::MAX, max_events: usize::MAX, max_bytes: u64::MAX }
+        Retention {
+            keep_for: Duration::MAX,
+            min_events: usize::MAX,
+            max_events: usize::MAX,
+            max_bytes: u64::MAX,
+        }
     }
 }
 

@@ -92,7 +92,7 @@ pub(crate) async fn read(
     }
     objects.sort_by(|a, b| a.key.cmp(&b.key));
     if lists {
-        let bytes = objects.iter().map(|object| object.bytes.len() + size_of::<Cached>()).sum();
+        let bytes = objects.iter().map(|object| object.size() + size_of::<Cached>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);
         return Ok(Answer::list(Page { claim, ..Page::whole(objects, 0) }));
     }

@@ -54,7 +54,7 @@ async fn selected(cache: &Cache, plural: &str, selection: &Selection) -> Result<
     Ok(resource
         .list(selection)
         .iter()
-        .filter_map(|object| partial::read(&object.bytes, &FIELDS).ok().map(Arc::new))
+        .filter_map(|object| partial::read(&object.bytes(), &FIELDS).ok().map(Arc::new))
         .collect())
 }
 

@@ -92,7 +92,7 @@ impl ConversionCache {
             revision: object.revision,
             definition,
             version: version.clone(),
-            state: object.bytes.clone(),
+            state: object.bytes(),
         };
         let mut batch = Batch {
             questions: objects.iter().map(question).collect(),
@@ -128,11 +128,11 @@ impl ConversionCache {
             return;
         }
         places.known.push_back(question.clone());
-        places.bytes += question.state.len() + object.bytes.len();
+        places.bytes += question.state.len() + object.size();
         while places.bytes > self.room {
             let Some(oldest) = places.known.pop_front() else { return };
             if let Some(Slot::Known(object)) = places.all.remove(&oldest) {
-                places.bytes -= oldest.state.len() + object.bytes.len();
+                places.bytes -= oldest.state.len() + object.size();
             }
         }
     }

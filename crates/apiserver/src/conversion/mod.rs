@@ -78,7 +78,7 @@ impl Converter {
             .collect();
         let mut rest = &others[..];
         while !rest.is_empty() {
-            let sizes = rest.iter().take(BATCH_SIZE).map(|at| objects[*at].bytes.len());
+            let sizes = rest.iter().take(BATCH_SIZE).map(|at| objects[*at].size());
             let (chunk, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
             rest = later;
             let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
@@ -111,7 +111,7 @@ impl Converter {
         if !Converter::uses_webhook(call) {
             return Ok(());
         }
-        let mut rest = &objects[..batch_length(objects.iter().map(|object| object.bytes.len()), bytes)];
+        let mut rest = &objects[..batch_length(objects.iter().map(|object| object.size()), bytes)];
         while let Some(batch) = next_batch(&mut rest) {
             self.shown(call, batch.to_vec()).await?;
         }
@@ -255,7 +255,7 @@ impl Converter {
 
 /// Splits off the objects that are converted at a time.
 fn next_batch<'a>(rest: &mut &'a [Arc<Cached>]) -> Option<&'a [Arc<Cached>]> {
-    let sizes = rest.iter().take(BATCH_SIZE).map(|object| object.bytes.len());
+    let sizes = rest.iter().take(BATCH_SIZE).map(|object| object.size());
     let (batch, later) = rest.split_at(batch_length(sizes, BATCH_BYTES));
     *rest = later;
     (!batch.is_empty()).then_some(batch)
@@ -268,7 +268,7 @@ fn decoded(object: &Cached) -> Result<Arc<Value>, ApiError> {
 impl Crd {
     /// Whether an object is stored as it is to be shown.
     fn is_current(&self, object: &Cached, api_version: &str) -> bool {
-        object.revision >= self.since && encode::api_version(&object.bytes) == Some(api_version)
+        object.revision >= self.since && encode::api_version(&object.bytes()) == Some(api_version)
     }
 
     /// Prunes and defaults an object that was stored before the CRD's last schema change.

@@ -30,7 +30,12 @@ pub fn json(bytes: &[u8]) -> usize {
 
 /// Whether the estimate for a JSON document is above `limit`. Short ones are not read.
 pub fn exceeds(bytes: &[u8], limit: usize) -> bool {
-    bytes.len().saturating_mul(MAX_JSON_GROWTH) > limit && json(bytes) > limit
+    may_exceed(bytes.len(), limit) && json(bytes) > limit
+}
+
+/// Whether the estimate for a JSON document of this length can be above `limit`.
+pub fn may_exceed(length: usize, limit: usize) -> bool {
+    length.saturating_mul(MAX_JSON_GROWTH) > limit
 }
 
 /// An upper bound for a part of a JSON document, which may begin inside a string.

@@ -103,8 +103,9 @@ impl MemoryBudgets {
     }
 
     /// Lets one thread at a time decode a stored object that is very large as a value.
-    pub fn decoding(&self, json: &[u8]) -> Option<MutexGuard<'_, ()>> {
-        estimate::exceeds(json, self.share(64))
+    pub fn decoding(&self, json: &store::Packed) -> Option<MutexGuard<'_, ()>> {
+        let limit = self.share(64);
+        (estimate::may_exceed(json.size(), limit) && estimate::exceeds(&json.bytes(), limit))
             .then(|| self.decoding.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

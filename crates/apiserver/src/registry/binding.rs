@@ -96,7 +96,7 @@ async fn store(
 
 /// The stored bytes of the pod after the binding.
 fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiError> {
-    let mut old = partial::read(&stored.bytes, &BINDING_FIELDS).map_err(ApiError::internal)?;
+    let mut old = partial::read(&stored.bytes(), &BINDING_FIELDS).map_err(ApiError::internal)?;
     meta::set_resource_version(&mut old, stored.revision);
     let mut new = assign(old.clone(), binding, now)?;
     let mut errors = Errors::new();
@@ -105,7 +105,7 @@ fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiE
         return Err(ApiError::invalid("", "Pod", stored.name(), errors));
     }
     meta::set_text(&mut new, "resourceVersion", "");
-    partial::write(&stored.bytes, &new).map_err(ApiError::internal)
+    partial::write(&stored.bytes(), &new).map_err(ApiError::internal)
 }
 
 fn target(binding: &Value) -> &str {

@@ -70,7 +70,7 @@ pub fn record(
         time: registry.clock.now(),
         user: call.user.name.clone(),
         manager: manager.chars().take(MAX_MANAGER_CHARS).collect(),
-        before: before.map(|object| (object.revision, object.bytes.clone())),
+        before: before.map(|object| (object.revision, object.bytes())),
         after: after.cloned(),
     });
 }

@@ -94,7 +94,7 @@ pub async fn delete_object(
             Step::Mark(new) => (new, false),
             Step::Remove(last) => (last, true),
         };
-        let bytes = if gone && new == *old { stored.bytes.clone() } else { storage::encode(&new)? };
+        let bytes = if gone && new == *old { stored.bytes() } else { storage::encode(&new)? };
         if options.dry_run {
             return Ok((gone, Cached::new(&key, bytes, stored.revision)));
         }

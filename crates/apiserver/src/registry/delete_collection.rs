@@ -44,7 +44,7 @@ pub async fn delete_collection(
     let keys: Vec<Box<str>> = selected.into_iter().map(|object| object.key.clone()).collect();
     let (mut deleted, mut whole_bytes, mut is_abridged, mut read_error) = (Vec::new(), 0, false, None);
     for key in keys {
-        let size = cache.get(&key).map_or(0, |object| estimate::json(&object.bytes));
+        let size = cache.get(&key).map_or(0, |object| estimate::json(&object.bytes()));
         let _memory = match size > MAX_UNRESERVED_BYTES {
             true => memory.reserve_more(tenant, size * STORED_COPIES).await?,
             false => Reservation::default(),
@@ -52,8 +52,8 @@ pub async fn delete_collection(
         let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
         match delete_object(registry, &call.about(namespace, name), &options, warnings).await {
             Ok((_, object)) => {
-                whole_bytes += object.bytes.len();
-                let fits = whole_bytes <= memory.share(32) && claim.grow(object.bytes.len());
+                whole_bytes += object.size();
+                let fits = whole_bytes <= memory.share(32) && claim.grow(object.size());
                 is_abridged |= !fits;
                 deleted.push(Arc::new(if fits { object } else { abridge(call, &object)? }));
             }
@@ -75,7 +75,7 @@ pub async fn delete_collection(
 
 /// An object with only what identifies it.
 fn abridge(call: &ResourceCall, object: &Cached) -> Result<Cached, ApiError> {
-    let mut identity = partial::read(&object.bytes, &IDENTITY).map_err(ApiError::internal)?;
+    let mut identity = partial::read(&object.bytes(), &IDENTITY).map_err(ApiError::internal)?;
     if call.custom.is_some() {
         // A conversion webhook could not handle it.
         identity["apiVersion"] = call.resource.api_version().into();

@@ -30,7 +30,7 @@ pub async fn receive(
         true => None,
         false => registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key())),
     };
-    let stored = stored.map_or(0, |object| estimate::json(&object.bytes));
+    let stored = stored.map_or(0, |object| estimate::json(&object.bytes()));
     let needed = BASE_BYTES + sent.saturating_mul(SENT_COPIES).saturating_add(stored * STORED_COPIES);
     body.reservation = memory.reserve(tenant, needed).await?;
     Ok(body)

@@ -181,7 +181,7 @@ impl List<'_> {
 
     /// Ends a page of large objects early.
     fn shortened(&self, mut page: Page) -> Page {
-        let sizes = page.objects.iter().map(|object| object.bytes.len());
+        let sizes = page.objects.iter().map(|object| object.size());
         let count = batch_length(sizes, MAX_COMPONENT_PAGE_BYTES);
         if count == page.objects.len() {
             return page;

@@ -26,8 +26,6 @@ pub mod unreadable;
 mod update;
 mod validate;
 
-use std::sync::Arc;
-
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 
@@ -39,10 +37,7 @@ pub use self::intake::receive;
 use crate::call::{Lens, ResourceCall, query};
 use crate::decode::Body;
 use crate::storage::store_error;
-use crate::watch::{Cached, Freshness};
-
-/// Larger objects may have to wait until they can be sent.
-const MAX_COPIED_BYTES: usize = 64 << 10;
+use crate::watch::Freshness;
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
@@ -69,22 +64,16 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
             registry.cache.reach(revision).await?;
             cache.get(&call.key())
         }
-        (_, cache) => match (registry.backend.store.get(&call.store_key()).await, cache) {
-            (Ok(found), cache) => found.map(|item| {
-                // The cache's buffer is shared, and what etcd sent is a copy.
-                let key = call.key();
-                let cached =
-                    cache.filter(|_| item.value.len() > MAX_COPIED_BYTES).and_then(|cache| cache.get(&key));
-                let cached =
-                    cached.filter(|cached| cached.revision == item.mod_revision && !cached.is_unreadable());
-                cached.unwrap_or_else(|| Arc::new(Cached::new(&key, item.value, item.mod_revision)))
-            }),
-            (Err(error), Some(cache)) => {
-                freshness = registry.cache.despite(error, &call.user)?;
-                cache.get(&call.key())
+        (_, cache) => {
+            match (registry.cache.newest(&call.stored, &call.key(), &call.store_key()).await, cache) {
+                (Ok(found), _) => found,
+                (Err(error), Some(cache)) => {
+                    freshness = registry.cache.despite(error, &call.user)?;
+                    cache.get(&call.key())
+                }
+                (Err(error), None) => return Err(store_error(error)),
             }
-            (Err(error), None) => return Err(store_error(error)),
-        },
+        }
     };
     let object = object.ok_or_else(|| call.not_found())?;
     object.require_readable(&call.stored)?;

@@ -301,14 +301,14 @@ impl Change<'_> {
         }
         let (key, store_key) = (call.key(), call.store_key());
         let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
-        storable::check_limits(&bytes, &stored.bytes)?;
-        registry.memory.check_stored(&bytes, &stored.bytes, *self.lens == Lens::Status)?;
+        storable::check_limits(&bytes, &stored.bytes())?;
+        registry.memory.check_stored(&bytes, &stored.bytes(), *self.lens == Lens::Status)?;
         // An object in another storage version is rewritten, which is how storage migration works.
-        let current = call.custom.is_none() || bytes == stored.bytes;
+        let current = call.custom.is_none() || bytes == stored.bytes();
         let is_unchanged = !owners.changed && is_same(&new, old) && current;
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
-            return Ok(Some(Changed::Stored(Cached::new(&key, stored.bytes.clone(), stored.revision))));
+            return Ok(Some(Changed::Stored(Cached::new(&key, stored.bytes(), stored.revision))));
         }
         if self.dry_run {
             return Ok(Some(Changed::Stored(Cached::new(&key, bytes, stored.revision))));

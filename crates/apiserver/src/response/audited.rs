@@ -57,7 +57,7 @@ pub async fn list(
     page: &Page,
 ) -> Result<(), ApiError> {
     // Decoding a long list would take long, only for the result to be dropped.
-    if page.objects.iter().map(|object| object.bytes.len()).sum::<usize>() > MAX_OBJECT_BYTES {
+    if page.objects.iter().map(|object| object.size()).sum::<usize>() > MAX_OBJECT_BYTES {
         telemetry::audit(Level::RequestResponse, Record::mark_truncated);
         return Ok(());
     }

@@ -91,10 +91,10 @@ impl ListEncoder {
     /// The size of an item in protobuf. A stored object remembers it, so only its first list encodes it twice.
     pub fn protobuf_size(&self, object: &Cached) -> Result<usize, ApiError> {
         let measure = || {
-            let _decoding = self.memory.decoding(&object.bytes);
+            let _decoding = self.memory.decoding(&object.packed);
             api_protobuf::list::item(&self.items.value(object)).map(|item| item.len())
         };
-        if self.items.is_stored() { object.protobuf_size(measure) } else { measure() }
+        measure()
     }
 
     /// Appends items.
@@ -108,7 +108,7 @@ impl ListEncoder {
 
     /// Encodes the next items.
     pub fn chunk(&mut self, objects: &[Arc<Cached>]) -> Result<Bytes, ApiError> {
-        let stored: usize = objects.iter().map(|object| object.bytes.len()).sum();
+        let stored: usize = objects.iter().map(|object| object.size()).sum();
         if let ([object], Some((sharing, time)), true) = (objects, &self.sharing, stored > CHUNK_BYTES) {
             let role = if self.is_first { "first item" } else { "item" };
             let encoded = sharing.get(object, (role, *time), &mut |out| self.write(object, out));
@@ -126,7 +126,7 @@ impl ListEncoder {
     }
 
     fn write(&self, object: &Cached, out: &mut BytesMut) -> Result<(), ApiError> {
-        let _decoding = if self.is_copy() { None } else { self.memory.decoding(&object.bytes) };
+        let _decoding = if self.is_copy() { None } else { self.memory.decoding(&object.packed) };
         match self.format {
             Media::Json => {
                 if !self.is_first {

@@ -44,7 +44,7 @@ impl EventRenderer {
         if self.is_copy() {
             return self.write_line(kind, object, out);
         }
-        let _decoding = self.memory.decoding(&object.bytes);
+        let _decoding = self.memory.decoding(&object.packed);
         let mut line = BytesMut::new();
         self.write_line(kind, object, &mut line);
         out.extend_from_slice(&self.frame(line.freeze()));
@@ -55,7 +55,7 @@ impl EventRenderer {
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
         if is_plain(&self.call) {
-            out.reserve(object.bytes.len() + EVENT_OVERHEAD_BYTES / 2 + 4);
+            out.reserve(object.size() + EVENT_OVERHEAD_BYTES / 2 + 4);
             object.write_json(out);
         } else if is_metadata(&self.call) {
             table::write_metadata(object, out);
@@ -84,7 +84,7 @@ impl EventRenderer {
 
     /// The shared encoding of an event, if sharing pays. Other watchers get a `live` event at about the same time.
     fn shared(&self, kind: &'static str, object: &Cached, live: bool) -> Option<Bytes> {
-        let pays = object.bytes.len() > MAX_COPIED_BYTES || (live && !self.is_copy());
+        let pays = object.size() > MAX_COPIED_BYTES || (live && !self.is_copy());
         if !pays || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
             return None;
         }
@@ -112,7 +112,7 @@ impl Render for EventRenderer {
                 None => {
                     if out.capacity() == 0 && is_plain(&self.call) {
                         out.reserve(
-                            events.iter().map(|(_, object)| object.bytes.len() + EVENT_OVERHEAD_BYTES).sum(),
+                            events.iter().map(|(_, object)| object.size() + EVENT_OVERHEAD_BYTES).sum(),
                         );
                     }
                     self.write(kind, object, &mut out);

@@ -76,7 +76,7 @@ pub async fn list(
     call: &ResourceCall,
     page: Page,
 ) -> Result<Response<Body>, ApiError> {
-    let total: usize = page.objects.iter().map(|object| object.bytes.len() + 64).sum();
+    let total: usize = page.objects.iter().map(|object| object.size() + 64).sum();
     let items = table::items(&responder.clock, call);
     let mut encoder = ListEncoder::new(call.accept.format, items, responder.memory.clone());
     encoder.untyped_items = call.accept.untyped_items;
@@ -143,7 +143,7 @@ async fn protobuf_size(encoder: &ListEncoder, objects: &[Arc<Cached>]) -> Result
     let (mut total, mut since_yield) = (0, 0);
     for object in objects {
         total += encoder.protobuf_size(object)?;
-        since_yield += object.bytes.len();
+        since_yield += object.size();
         if since_yield > CHUNK_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;

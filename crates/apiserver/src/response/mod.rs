@@ -68,7 +68,7 @@ pub async fn send(
     let mut permit = Some(permit);
     let mut response = match what {
         Content::Object(object) => {
-            if object.bytes.len() > shared::MAX_COPIED_BYTES {
+            if object.size() > shared::MAX_COPIED_BYTES {
                 let waiting = responder.memory.outbox.wait_for_capacity(Tenant::of(&call.user));
                 Box::pin(waiting).await;
             }
@@ -106,11 +106,11 @@ pub async fn send(
 fn one(responder: &Responder, call: &ResourceCall, object: &Arc<Cached>) -> Result<Response<Body>, ApiError> {
     let plain = call.accept.transform == Transform::None && !call.is_view();
     if plain && call.accept.format == Media::Json {
-        let mut out = BytesMut::with_capacity(object.bytes.len() + 64);
+        let mut out = BytesMut::with_capacity(object.size() + 64);
         object.write_json(&mut out);
         return Ok(whole(out.freeze(), call.accept));
     }
-    let _decoding = responder.memory.decoding(&object.bytes);
+    let _decoding = responder.memory.decoding(&object.packed);
     let value = table::view(call, object)?;
     let value = match call.accept.transform {
         Transform::None => value,

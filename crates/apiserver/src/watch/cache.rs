@@ -12,11 +12,10 @@ use std::time::Duration;
 
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
-use async_trait::async_trait;
 use bytes::Bytes;
 use retry::Backoff;
 use serde_json::Value;
-use store::{ListOptions, Store, StoreError};
+use store::{ListOptions, Packer, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -28,17 +27,19 @@ use super::selection::Selection;
 use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
 use crate::storage::store_error;
-use crate::storage_keys::{REGISTRY, key, places, prefix_of};
-use crate::types::{Lookup, UserInfo};
+use crate::storage_keys::{REGISTRY, places, prefix_of};
+use crate::types::UserInfo;
 
 /// How long a read waits for the cache to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Items that are listed from the store at a time.
+/// How long a consistent read of one object waits for the cache before it reads the store.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
+/// Items that are listed from the store at a time. etcd counts all that follow for each page, so pages of a large store
+/// are larger.
 const PAGE_SIZE: usize = 500;
-/// Recently looked-up objects that stay decoded: admission reads the same few on every write.
-const MAX_RECENT_OBJECTS: usize = 64;
-/// The size limit of such an object, in stored bytes.
-const MAX_RECENT_OBJECT_BYTES: usize = 16 << 10;
+const MAX_PAGE_SIZE: usize = 4000;
+/// Larger objects may have to wait until they can be sent.
+const MAX_COPIED_BYTES: usize = 64 << 10;
 /// Backoff after the store could not be listed.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 
@@ -94,18 +95,22 @@ pub struct Cache {
     stale: bool,
     /// Built-in resources, by key prefix.
     built_in: Resources,
+    /// The same by plural, with their group.
+    by_plural: BTreeMap<String, (String, Arc<ResourceCache>)>,
     /// Custom resources, by key prefix.
     custom: RwLock<Resources>,
     catalog: RwLock<Arc<Catalog>>,
     revision: watch::Sender<u64>,
-    recent: Mutex<VecDeque<Arc<Value>>>,
+    /// Packs the values that the store does not share.
+    packer: Mutex<Packer>,
+    pub(super) recent: Mutex<VecDeque<Arc<Value>>>,
     retention: Arc<Retention>,
 }
 
 /// By the prefix of their keys.
 type Resources = BTreeMap<String, Arc<ResourceCache>>;
-/// The objects of each resource, by prefix and key.
-type Listed = BTreeMap<String, BTreeMap<String, Cached>>;
+/// The objects of each resource, by prefix.
+type Listed = BTreeMap<String, Vec<Arc<Cached>>>;
 
 impl Cache {
     /// Fills the caches from the store. `stale` lets consistent reads use the last known state while the store has no
@@ -116,24 +121,21 @@ impl Cache {
         stale: bool,
     ) -> Result<Arc<Cache>, StoreError> {
         let retention = Arc::<Retention>::default();
-        let built_in = catalog
-            .stored()
-            .into_iter()
-            .map(|(name, resource)| {
-                (
-                    prefix_of(&name.group, &name.plural),
-                    Arc::new(ResourceCache::new(resource, retention.clone())),
-                )
-            })
-            .collect();
+        let (mut built_in, mut by_plural) = (Resources::new(), BTreeMap::new());
+        for (name, resource) in catalog.stored() {
+            let cache = Arc::new(ResourceCache::new(resource, retention.clone()));
+            by_plural.insert(name.plural.to_string(), (name.group.to_string(), cache.clone()));
+            built_in.insert(prefix_of(&name.group, &name.plural), cache);
+        }
         let catalog = RwLock::new(Arc::new(catalog));
         let (custom, revision) = (RwLock::default(), watch::Sender::new(0));
-        let recent = Mutex::default();
-        let cache = Cache { store, stale, built_in, custom, catalog, revision, recent, retention };
+        let (packer, recent) = (Mutex::default(), Mutex::default());
+        let cache =
+            Cache { store, stale, built_in, by_plural, custom, catalog, revision, packer, recent, retention };
         let (mut listed, revision) = cache.list_store().await?;
         for (prefix, resource) in cache.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
-            resource.fill(objects.into_values().collect(), revision);
+            resource.fill(objects, revision);
         }
         cache.revision.send_replace(revision);
         Ok(Arc::new(cache))
@@ -184,32 +186,6 @@ impl Cache {
             .collect()
     }
 
-    /// An object. A miss is confirmed after catching up with the store.
-    async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Cached>>, ApiError> {
-        match cache.get(key) {
-            None => self.catch_up().await.map(|()| cache.get(key)),
-            found => Ok(found),
-        }
-    }
-
-    fn values(&self, group: &str, plural: &str, selection: &Selection) -> Vec<Arc<Value>> {
-        let objects = self.by_name(group, plural).map(|cache| cache.list(selection)).unwrap_or_default();
-        objects.iter().filter_map(|object| self.decode_recent(object)).collect()
-    }
-
-    /// Decodes an object, and keeps it decoded while it is among the recent ones.
-    fn decode_recent(&self, object: &Cached) -> Option<Arc<Value>> {
-        let value = object.content()?;
-        if object.bytes.len() <= MAX_RECENT_OBJECT_BYTES {
-            let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-            if !recent.iter().any(|known| Arc::ptr_eq(known, &value)) {
-                recent.truncate(MAX_RECENT_OBJECTS - 1);
-                recent.push_front(value.clone());
-            }
-        }
-        Some(value)
-    }
-
     /// The revision that every resource's cache has reached.
     pub fn revision(&self) -> u64 {
         *self.revision.borrow()
@@ -231,6 +207,9 @@ impl Cache {
     }
 
     pub(crate) fn by_name(&self, group: &str, plural: &str) -> Option<Arc<ResourceCache>> {
+        if let Some((_, cache)) = self.by_plural.get(plural).filter(|(own, _)| own == group) {
+            return Some(cache.clone());
+        }
         let prefix = prefix_of(group, plural);
         let built_in = self.built_in.get(&prefix).cloned();
         built_in.or_else(|| self.custom().get(&prefix).cloned())
@@ -259,6 +238,40 @@ impl Cache {
             Ok(newest) => self.reach(newest).await.map(|()| Freshness::Newest),
             Err(error) => self.despite(error, user),
         }
+    }
+
+    /// An object as of this call or later. `key` is its key below the resource, and `store_key` the whole one.
+    pub async fn newest(
+        &self,
+        resource: &Resource,
+        key: &str,
+        store_key: &str,
+    ) -> Result<Option<Arc<Cached>>, StoreError> {
+        let cached = || self.resource(resource)?.get(key).filter(|object| !object.is_unreadable());
+        // An encrypted object is read with the keys of now.
+        if self.store.has_shared_barrier()
+            && !self.store.is_encrypted(store_key)
+            && cached().is_some()
+            && Box::pin(self.catches_up_quickly()).await
+            && let Some(object) = cached()
+        {
+            return Ok(Some(object));
+        }
+        Ok(self.store.get(store_key).await?.map(|item| {
+            // The cache's buffer is shared, and what etcd sent is a copy.
+            let same = (item.value.len() > MAX_COPIED_BYTES).then(cached).flatten();
+            let same = same.filter(|object| object.revision == item.mod_revision);
+            same.unwrap_or_else(|| Arc::new(Cached::new(key, item.value, item.mod_revision)))
+        }))
+    }
+
+    /// A failure is left to the read of the store that follows.
+    async fn catches_up_quickly(&self) -> bool {
+        let catching_up = async {
+            let Ok(newest) = self.store.newest_revision().await else { return false };
+            self.reach(newest).await.is_ok()
+        };
+        tokio::time::timeout(BARRIER_TIMEOUT, catching_up).await.unwrap_or(false)
     }
 
     /// Whether this user's read may continue with the last known state after the store failed.
@@ -301,12 +314,29 @@ impl Cache {
         let mut listed = Listed::new();
         self.each(REGISTRY, Some(revision), |item| {
             if let Some((prefix, _, key)) = self.place(&item.key) {
-                let object = Cached::new(key, item.value, item.mod_revision);
-                listed.entry(prefix.to_owned()).or_default().insert(key.to_owned(), object);
+                let object = self.packed(&item.key, key, (item.value, item.mod_revision), None);
+                listed.entry(prefix.to_owned()).or_default().push(object);
             }
         })
         .await?;
         Ok((listed, revision))
+    }
+
+    /// An object that shares its memory with the store, or else with similar objects such as its state in `cache`.
+    fn packed(
+        &self,
+        store_key: &str,
+        key: &str,
+        (value, revision): (Bytes, u64),
+        cache: Option<&ResourceCache>,
+    ) -> Arc<Cached> {
+        let shared = self.store.packed(store_key, revision).filter(|packed| packed.is(&value));
+        let packed = shared.unwrap_or_else(|| {
+            let previous = cache.and_then(|cache| cache.get(key));
+            let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
+            packer.pack(store_key, value, previous.as_ref().map(|previous| &previous.packed))
+        });
+        Arc::new(Cached::from_packed(key, packed, revision))
     }
 
     /// Visits every item below a prefix at one revision, which it returns.
@@ -316,10 +346,11 @@ impl Cache {
         mut at: Option<u64>,
         mut visit: impl FnMut(store::Item),
     ) -> Result<u64, StoreError> {
-        let mut after: Option<Arc<str>> = None;
+        let (mut after, mut limit): (Option<Arc<str>>, _) = (None, PAGE_SIZE);
         loop {
-            let options = ListOptions { at, limit: PAGE_SIZE, after: after.as_deref() };
-            let page = self.store.list(prefix, options).await?;
+            let page = self.store.list(prefix, ListOptions { at, limit, after: after.as_deref() }).await?;
+            limit =
+                usize::try_from(page.remaining / 128).unwrap_or(usize::MAX).clamp(PAGE_SIZE, MAX_PAGE_SIZE);
             at = Some(page.revision);
             after = page.items.last().map(|item| item.key.clone());
             page.items.into_iter().for_each(&mut visit);
@@ -354,7 +385,7 @@ impl Cache {
     }
 
     /// Applies a CRD change or deletion. `objects` are the existing objects of a new resource.
-    fn define(&self, name: &str, custom: Option<Arc<Crd>>, objects: Vec<Cached>, revision: u64) {
+    fn define(&self, name: &str, custom: Option<Arc<Crd>>, objects: Vec<Arc<Cached>>, revision: u64) {
         let Some((plural, group)) = name.split_once('.') else { return };
         let prefix = prefix_of(group, plural);
         if self.built_in.contains_key(&prefix) {
@@ -392,7 +423,7 @@ impl Cache {
             let prefix = custom.prefix();
             let add = |item: store::Item| {
                 let key = item.key.strip_prefix(prefix.as_str()).unwrap_or_default();
-                objects.push(Cached::new(key, item.value.clone(), item.mod_revision));
+                objects.push(self.packed(&item.key, key, (item.value, item.mod_revision), None));
             };
             self.each(&prefix, Some(revision), add).await?;
         }
@@ -429,7 +460,9 @@ impl Cache {
                 }
                 if let Some((_, cache, key)) = self.place(&event.key) {
                     match event.value {
-                        Some(value) => cache.put(Cached::new(key, value, event.revision)),
+                        Some(value) => {
+                            cache.put(self.packed(&event.key, key, (value, event.revision), Some(&*cache)))
+                        }
                         None => cache.delete(key, event.revision),
                     }
                 }
@@ -454,7 +487,7 @@ impl Cache {
             let objects = listed.remove(&prefix).unwrap_or_default();
             match cache.oldest() == revision && cache.changed_at() == revision {
                 // The cache was created by this relist.
-                true => cache.fill(objects.into_values().collect(), revision),
+                true => cache.fill(objects, revision),
                 false => cache.catch_up_with(objects, revision),
             }
         }
@@ -479,62 +512,4 @@ fn too_large(asked: u64, current: u64) -> ApiError {
             field: String::new(),
         },
     )
-}
-
-#[async_trait]
-impl Lookup for Cache {
-    async fn get(
-        &self,
-        group: &str,
-        plural: &str,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Option<Arc<Value>>, ApiError> {
-        let Some(cache) = self.by_name(group, plural) else { return Ok(None) };
-        let found = self.find(&cache, &key(namespace, name)).await?;
-        found
-            .map(|found| self.decode_recent(&found).ok_or_else(|| found.read_error(cache.resource())))
-            .transpose()
-    }
-
-    async fn list(
-        &self,
-        group: &str,
-        plural: &str,
-        namespace: Option<&str>,
-    ) -> Result<Vec<Arc<Value>>, ApiError> {
-        let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
-        let objects = cache.list(&Selection::all(namespace.unwrap_or_default()));
-        objects
-            .iter()
-            .map(|object| self.decode_recent(object).ok_or_else(|| object.read_error(cache.resource())))
-            .collect()
-    }
-
-    async fn list_readable(
-        &self,
-        group: &str,
-        plural: &str,
-        namespace: Option<&str>,
-    ) -> Result<Vec<Arc<Value>>, ApiError> {
-        Ok(self.values(group, plural, &Selection::all(namespace.unwrap_or_default())))
-    }
-
-    async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
-        Ok(self.values("", "pods", &Selection::by(namespace, "spec.nodeName", node)))
-    }
-
-    async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
-        let Some(nodes) = self.by_name("", "nodes") else { return Ok(None) };
-        let node = self.find(&nodes, node).await?;
-        Ok(node.and_then(|node| node.selected(nodes.resource()).label(label).map(str::to_owned)))
-    }
-
-    fn changed_at(&self, group: &str, plural: &str) -> u64 {
-        self.by_name(group, plural).map_or(0, |cache| cache.changed_at())
-    }
-
-    async fn fresh(&self) -> Result<(), ApiError> {
-        self.catch_up().await
-    }
 }

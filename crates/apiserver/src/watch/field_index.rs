@@ -1,8 +1,7 @@
-//! Indexes objects by their selectable fields, so that a selector such as `spec.nodeName=x` costs time in proportion to
-//! its result.
+//! Indexes objects by their selectable fields and labels, so that a selector such as `spec.nodeName=x` or `app=y` costs
+//! time in proportion to its result.
 //!
-//! An index is built on first use, and dropped once maintaining it unused has cost more than a rebuild. Labels are not
-//! indexed: a label selector scans its namespace.
+//! An index is built on first use, and dropped once maintaining it unused has cost more than a rebuild.
 
 #![expect(clippy::mutable_key_type, reason = "entries are ordered by their keys, which never change")]
 
@@ -15,10 +14,30 @@ use super::object::{Cached, Entry};
 
 /// The number of changes that an unused index survives at least.
 const MIN_UNUSED_CHANGES: usize = 1024;
+/// The most labels of one resource that are indexed at a time. Selectors of other labels scan their namespace.
+const MAX_LABEL_INDEXES: usize = 8;
 
-/// The indexes of one resource, by the position of their field.
+/// What an index is by.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Attribute {
+    /// The selectable field at this position.
+    Field(usize),
+    /// The label with this key.
+    Label(Box<str>),
+}
+
+impl Attribute {
+    fn of<'a>(&self, resource: &Resource, object: &'a Cached) -> Option<&'a str> {
+        match self {
+            Attribute::Field(at) => object.selected(resource).field(*at),
+            Attribute::Label(key) => object.selected(resource).label(key),
+        }
+    }
+}
+
+/// The indexes of one resource.
 #[derive(Debug, Default)]
-pub(super) struct FieldIndices(BTreeMap<usize, FieldIndex>);
+pub(super) struct FieldIndices(BTreeMap<Attribute, FieldIndex>);
 
 #[derive(Debug, Default)]
 struct FieldIndex {
@@ -28,23 +47,33 @@ struct FieldIndex {
 }
 
 impl FieldIndices {
-    /// The objects among `all` whose field at position `at` has this value.
-    pub(super) fn find(
+    /// Builds or keeps the index of an attribute over `all`, and counts the objects with this value. `None` if there are
+    /// too many indexes.
+    pub(super) fn prepare(
         &mut self,
         resource: &Resource,
         all: &BTreeSet<Entry>,
-        at: usize,
+        attribute: &Attribute,
         value: &str,
-    ) -> Option<&BTreeSet<Entry>> {
-        let index = self.0.entry(at).or_insert_with(|| {
+    ) -> Option<usize> {
+        if !self.0.contains_key(attribute) {
+            let is_label = |attribute: &&Attribute| matches!(attribute, Attribute::Label(_));
+            if is_label(&attribute) && self.0.keys().filter(is_label).count() >= MAX_LABEL_INDEXES {
+                return None;
+            }
             let mut index = FieldIndex::default();
             for entry in all {
-                index.insert(resource, at, &entry.0);
+                index.insert(attribute.of(resource, &entry.0), &entry.0);
             }
-            index
-        });
-        index.unasked = 0;
-        index.by_value.get(value)
+            self.0.insert(attribute.clone(), index);
+        }
+        self.0.get_mut(attribute)?.unasked = 0;
+        Some(self.find(attribute, value).map_or(0, BTreeSet::len))
+    }
+
+    /// The objects with this value in a prepared index.
+    pub(super) fn find(&self, attribute: &Attribute, value: &str) -> Option<&BTreeSet<Entry>> {
+        self.0.get(attribute)?.by_value.get(value)
     }
 
     /// One object was `before` and is `now`. `total` is how many there are.
@@ -56,16 +85,17 @@ impl FieldIndices {
         now: Option<&Arc<Cached>>,
     ) {
         let patience = MIN_UNUSED_CHANGES.max(2 * total);
-        self.0.retain(|at, index| {
+        self.0.retain(|attribute, index| {
             index.unasked += 1;
             if index.unasked > patience {
                 return false;
             }
+            let value = now.and_then(|now| attribute.of(resource, now));
             if let Some(before) = before {
-                index.remove(resource, *at, before);
+                index.remove(attribute.of(resource, before).filter(|old| Some(*old) != value), before);
             }
             if let Some(now) = now {
-                index.insert(resource, *at, now);
+                index.insert(value, now);
             }
             true
         });
@@ -77,17 +107,18 @@ impl FieldIndices {
 }
 
 impl FieldIndex {
-    fn insert(&mut self, resource: &Resource, at: usize, object: &Arc<Cached>) {
-        let Some(value) = object.selected(resource).field(at) else { return };
+    /// Adds an object, or replaces the one with its key.
+    fn insert(&mut self, value: Option<&str>, object: &Arc<Cached>) {
+        let Some(value) = value else { return };
         let entry = Entry(object.clone());
         match self.by_value.get_mut(value) {
-            Some(entries) => drop(entries.insert(entry)),
+            Some(entries) => drop(entries.replace(entry)),
             None => drop(self.by_value.insert(value.into(), BTreeSet::from([entry]))),
         }
     }
 
-    fn remove(&mut self, resource: &Resource, at: usize, object: &Cached) {
-        let Some(value) = object.selected(resource).field(at) else { return };
+    fn remove(&mut self, value: Option<&str>, object: &Cached) {
+        let Some(value) = value else { return };
         let Some(entries) = self.by_value.get_mut(value) else { return };
         entries.remove(&*object.key);
         if entries.is_empty() {
@@ -114,7 +145,7 @@ mod tests {
         let first = pod("a", 1);
         let all = BTreeSet::from([Entry(first.clone())]);
         let found = |indices: &mut FieldIndices, node: &str| {
-            indices.find(&resource, &all, at, node).map_or(0, BTreeSet::len)
+            indices.prepare(&resource, &all, &Attribute::Field(at), node).expect("fields are always indexed")
         };
         assert_eq!((found(&mut indices, "a"), found(&mut indices, "b")), (1, 0));
         let second = pod("b", 2);

@@ -3,8 +3,8 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Range;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::resource::Resource;
@@ -12,8 +12,11 @@ use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::{encode, meta, partial, unreadable};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
+use store::Packed;
 
 const LABELS: &str = "/metadata/labels";
+/// The length of the `resourceVersion` member.
+const MAX_REVISION_BYTES: usize = 41;
 
 /// The labels and fields that selectors read. There is one per revision, so its strings share one allocation.
 #[derive(Debug, Default)]
@@ -54,6 +57,11 @@ impl Index {
         Some(self.part(&self.labels[at].1))
     }
 
+    /// The keys and values of all labels.
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.labels.iter().map(|(key, value)| (self.part(key), self.part(value)))
+    }
+
     /// The value of the selectable field at this position.
     pub fn field(&self, at: usize) -> Option<&str> {
         self.fields.get(at).map(|span| self.part(span))
@@ -66,20 +74,28 @@ pub struct Cached {
     /// The key below the resource's prefix: `namespace/name` or `name`.
     pub key: Box<str>,
     /// The stored bytes, shared with the store.
-    pub bytes: Bytes,
+    pub packed: Packed,
     /// The revision that goes out as `resourceVersion`.
     pub revision: u64,
     index: OnceLock<Box<Index>>,
     content: Mutex<Weak<Value>>,
-    /// Its size as an item of a protobuf list, or 0 if that is not known yet.
-    protobuf_size: AtomicU32,
+    /// Set by the first protobuf list that has it.
+    pub(crate) protobuf: OnceLock<Box<ProtobufMessage>>,
     /// Set once it is superseded.
-    pub(super) retained: OnceLock<RetainedBytes>,
+    pub(super) retained: OnceLock<Box<RetainedBytes>>,
+}
+
+/// An object's protobuf message.
+#[derive(Debug)]
+pub(crate) struct ProtobufMessage {
+    pub size: usize,
+    /// The message itself, if memory allows.
+    pub kept: Option<(Packed, RetainedBytes)>,
 }
 
 /// Adds to a count of bytes until it is dropped.
 #[derive(Debug)]
-pub(super) struct RetainedBytes(Arc<AtomicUsize>, usize);
+pub(crate) struct RetainedBytes(Arc<AtomicUsize>, usize);
 
 impl RetainedBytes {
     pub fn new(total: &Arc<AtomicUsize>, bytes: usize) -> RetainedBytes {
@@ -97,36 +113,40 @@ impl Drop for RetainedBytes {
 impl Cached {
     /// An object as the store holds it.
     pub fn new(key: &str, bytes: Bytes, revision: u64) -> Cached {
+        Cached::from_packed(key, bytes.into(), revision)
+    }
+
+    pub(super) fn from_packed(key: &str, packed: Packed, revision: u64) -> Cached {
         // Stored bytes are copied into responses, so ciphertext must not pass for an object.
-        let is_encrypted = bytes.starts_with(store::PROVIDER_PREFIX);
-        let bytes = if is_encrypted { store::unreadable::marker("it is encrypted at rest") } else { bytes };
+        let is_encrypted = packed.starts_with(store::PROVIDER_PREFIX);
         Cached {
             key: key.into(),
-            bytes,
+            packed: if is_encrypted {
+                store::unreadable::marker("it is encrypted at rest").into()
+            } else {
+                packed
+            },
             revision,
             index: OnceLock::new(),
             content: Mutex::new(Weak::new()),
-            protobuf_size: AtomicU32::new(0),
+            protobuf: OnceLock::new(),
             retained: OnceLock::new(),
         }
     }
 
-    /// Its size as an item of a protobuf list, which `measure` finds out once.
-    pub fn protobuf_size(
-        &self,
-        measure: impl FnOnce() -> Result<usize, ApiError>,
-    ) -> Result<usize, ApiError> {
-        match self.protobuf_size.load(Relaxed) {
-            0 => {
-                measure().inspect(|size| self.protobuf_size.store(u32::try_from(*size).unwrap_or(0), Relaxed))
-            }
-            known => Ok(known as usize),
-        }
+    /// The stored bytes. For most objects of the cache, each call expands a copy.
+    pub fn bytes(&self) -> Bytes {
+        self.packed.bytes()
+    }
+
+    /// The length of the stored bytes.
+    pub fn size(&self) -> usize {
+        self.packed.size()
     }
 
     /// The same state at another revision, which is what a deletion or a departure from a selector shows.
     pub fn at(&self, revision: u64) -> Cached {
-        Cached::new(&self.key, self.bytes.clone(), revision)
+        Cached::from_packed(&self.key, self.packed.clone(), revision)
     }
 
     /// The namespace, empty for cluster-scoped objects.
@@ -141,12 +161,16 @@ impl Cached {
 
     /// Whether the store could not read the value. Only the key and the revision are known then.
     pub fn is_unreadable(&self) -> bool {
-        store::unreadable::reason(&self.bytes).is_some()
+        self.unreadable_reason().is_some()
+    }
+
+    fn unreadable_reason(&self) -> Option<&str> {
+        store::unreadable::reason(self.packed.as_whole()?)
     }
 
     /// The error for a request that needs this object although it cannot be read.
     pub fn read_error(&self, resource: &Resource) -> ApiError {
-        let reason = store::unreadable::reason(&self.bytes).unwrap_or("it does not decode");
+        let reason = self.unreadable_reason().unwrap_or("it does not decode");
         let message = format!(
             "failed to read {} {:?} from the storage: {reason}; a cluster administrator can restore or delete it",
             resource.qualified_plural(),
@@ -172,7 +196,7 @@ impl Cached {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let places: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
-            let read = partial::read(&self.bytes, &places);
+            let read = partial::read(&self.bytes(), &places);
             let read = read.inspect_err(|error| self.log_decode_error(error));
             Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
         })
@@ -197,13 +221,19 @@ impl Cached {
     /// Appends the JSON that clients see. Revision 0 is that of an object that was not stored.
     pub fn write_json(&self, out: &mut BytesMut) {
         if self.revision == 0 {
-            out.extend_from_slice(&self.bytes);
-            return;
+            return self.packed.append_to(out, 0);
         }
         if let Some(placeholder) = self.placeholder() {
             return out.extend_from_slice(placeholder.to_string().as_bytes());
         }
-        self.written(encode::splice_into(out, &self.bytes, self.revision), out);
+        // A delta is expanded straight into the response.
+        let prefix = encode::PREFIX.as_bytes();
+        if !self.packed.starts_with(prefix) {
+            return self.written(Err(encode::EncodeError::NotStored), out);
+        }
+        out.reserve(self.size() + MAX_REVISION_BYTES);
+        self.written(encode::splice_into(out, prefix, self.revision), out);
+        self.packed.append_to(out, prefix.len());
     }
 
     /// Appends its metadata as clients see it; only of what is stored.
@@ -211,7 +241,7 @@ impl Cached {
         if let Some(placeholder) = self.placeholder() {
             return out.extend_from_slice(placeholder["metadata"].to_string().as_bytes());
         }
-        self.written(encode::splice_metadata_into(out, &self.bytes, self.revision), out);
+        self.written(encode::splice_metadata_into(out, &self.bytes(), self.revision), out);
     }
 
     fn written(&self, outcome: Result<(), encode::EncodeError>, out: &mut BytesMut) {
@@ -223,7 +253,7 @@ impl Cached {
 
     fn decode(&self, parse: fn(&[u8], u64) -> Result<Value, encode::EncodeError>) -> Option<Value> {
         let mut value =
-            parse(&self.bytes, self.revision).inspect_err(|error| self.log_decode_error(error)).ok()?;
+            parse(&self.bytes(), self.revision).inspect_err(|error| self.log_decode_error(error)).ok()?;
         if self.revision == 0 {
             api_machinery::meta::set_text(&mut value, "resourceVersion", "");
         }

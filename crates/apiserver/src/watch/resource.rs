@@ -3,43 +3,21 @@
 //! An event goes only to the rings that may want it, so its cost is independent of uninterested watchers. Rings are
 //! bounded; a watcher that falls behind must relist.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::resource::Resource;
 use tokio::sync::watch;
 
-use super::field_index::FieldIndices;
+use super::field_index::{Attribute, FieldIndices};
 use super::object::{Cached, Entry};
-use super::retention::{Retention, batch_length};
+use super::retention::Retention;
+use super::ring::{Capacity, Event, Ring};
 use super::selection::{Interest, Selection};
 
-const RING_EVENTS: usize = 2048;
-/// Events that a ring keeps however large they are, unless memory is short.
-const RING_EVENTS_MIN: usize = 64;
-/// Bytes of objects that the history of one resource keeps alive, beyond the smallest number of events.
-const RING_BYTES: usize = 4 << 20;
-
-/// A change to one object.
-#[derive(Debug)]
-pub struct Event {
-    /// The revision of the change.
-    pub revision: u64,
-    /// The new state, or the last one at the revision of the deletion.
-    pub object: Arc<Cached>,
-    /// The state before; `None` when the object is new.
-    pub previous: Option<Arc<Cached>>,
-    /// Whether the object is gone.
-    pub deleted: bool,
-}
-
-impl Event {
-    /// The size of its larger state.
-    fn size(&self) -> usize {
-        self.object.bytes.len().max(self.previous.as_ref().map_or(0, |previous| previous.bytes.len()))
-    }
-}
+/// Up to so many objects are scanned for a label selector, where an index would not pay.
+const MAX_SCANNED_OBJECTS: usize = 256;
 
 /// The first objects of a list.
 #[derive(Debug)]
@@ -61,52 +39,6 @@ pub struct TooOld {
     pub oldest: u64,
 }
 
-#[derive(Debug, Default)]
-struct Ring {
-    /// Sequence number of the front event.
-    first: u64,
-    events: VecDeque<Arc<Event>>,
-    bytes: usize,
-}
-
-impl Ring {
-    fn push(&mut self, event: Arc<Event>) -> Option<Arc<Event>> {
-        self.bytes += event.size();
-        self.events.push_back(event);
-        let full = self.events.len() > RING_EVENTS
-            || (self.bytes > RING_BYTES && self.events.len() > RING_EVENTS_MIN);
-        if full { self.pop() } else { None }
-    }
-
-    fn pop(&mut self) -> Option<Arc<Event>> {
-        let dropped = self.events.pop_front()?;
-        self.bytes -= dropped.size();
-        self.first += 1;
-        Some(dropped)
-    }
-
-    /// Drops the oldest events until at most `bytes` are left. Returns the revision of the last one dropped.
-    fn trim(&mut self, bytes: usize) -> Option<u64> {
-        let mut last = None;
-        while self.bytes > bytes {
-            last = Some(self.pop()?.revision);
-        }
-        last
-    }
-
-    /// Events from a sequence number on, within the limits of [`Subscription::take`]; `None` if it was dropped.
-    fn read(&self, from: u64, most: usize, bytes: usize) -> Option<Vec<Arc<Event>>> {
-        let start = usize::try_from(from.checked_sub(self.first)?).unwrap_or(usize::MAX);
-        let waiting = self.events.iter().skip(start).take(most);
-        let count = batch_length(waiting.clone().map(|event| event.size()), bytes);
-        Some(waiting.take(count).cloned().collect())
-    }
-
-    fn next(&self) -> u64 {
-        self.first + self.events.len() as u64
-    }
-}
-
 #[derive(Debug)]
 struct Channel {
     ring: Ring,
@@ -122,7 +54,7 @@ impl Channel {
     fn caught_up(&mut self) {
         self.behind -= 1;
         if self.behind == 0 {
-            self.ring = Ring { first: self.ring.next(), ..Ring::default() };
+            self.ring.clear();
         }
     }
 }
@@ -178,13 +110,21 @@ impl ResourceCache {
     pub fn count_and_typical_size(&self) -> (usize, usize) {
         let inner = self.lock();
         let sample = inner.objects.iter().take(4).chain(inner.objects.iter().rev().take(4));
-        let bytes: usize = sample.map(|entry| entry.0.bytes.len()).sum();
+        let bytes: usize = sample.map(|entry| entry.0.size()).sum();
         (inner.objects.len(), bytes / (2 * inner.objects.len().clamp(1, 4)))
     }
 
     /// The revision of the newest change.
     pub fn changed_at(&self) -> u64 {
         self.lock().changed
+    }
+
+    /// The keys of the changes after a revision, oldest first; `None` if the history does not reach back to it.
+    pub fn changed_keys(&self, after: u64) -> Option<Vec<Box<str>>> {
+        let inner = self.lock();
+        let start = inner.history.events.partition_point(|event| event.revision <= after);
+        (after >= inner.oldest)
+            .then(|| inner.history.events.range(start..).map(|event| event.object.key.clone()).collect())
     }
 
     /// How many objects there are.
@@ -247,28 +187,26 @@ impl ResourceCache {
     }
 
     /// Fills an empty cache with what the store listed at `revision`.
-    pub(super) fn fill(&self, objects: Vec<Cached>, revision: u64) {
+    pub(super) fn fill(&self, objects: Vec<Arc<Cached>>, revision: u64) {
         let mut inner = self.lock();
         inner.oldest = revision;
         inner.changed = revision;
         inner.by_field.clear();
-        inner.bytes = objects.iter().map(|object| object.bytes.len()).sum();
-        inner.objects = objects.into_iter().map(|object| Entry(Arc::new(object))).collect();
+        inner.bytes = objects.iter().map(|object| object.size()).sum();
+        inner.objects = objects.into_iter().map(Entry).collect();
         inner.unreadable = inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect();
         inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
     }
 
     /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.
-    pub(super) fn catch_up_with(&self, listed: BTreeMap<String, Cached>, revision: u64) {
+    pub(super) fn catch_up_with(&self, mut changed: Vec<Arc<Cached>>, revision: u64) {
         let gone: Vec<String> = {
+            let listed: BTreeSet<&str> = changed.iter().map(|object| &*object.key).collect();
             let inner = self.lock();
             let keys = inner.objects.iter().map(|entry| &*entry.0.key);
-            keys.filter(|key| !listed.contains_key(*key)).map(str::to_owned).collect()
+            keys.filter(|key| !listed.contains(key)).map(str::to_owned).collect()
         };
-        let mut changed: Vec<Cached> = listed
-            .into_values()
-            .filter(|object| self.get(&object.key).is_none_or(|old| old.revision != object.revision))
-            .collect();
+        changed.retain(|object| self.get(&object.key).is_none_or(|old| old.revision != object.revision));
         changed.sort_by_key(|object| object.revision);
         for object in changed {
             self.put(object);
@@ -288,8 +226,7 @@ impl ResourceCache {
     }
 
     /// An object was written.
-    pub(super) fn put(&self, object: Cached) {
-        let object = Arc::new(object);
+    pub(super) fn put(&self, object: Arc<Cached>) {
         let mut inner = self.lock();
         let previous = inner.objects.replace(Entry(object.clone())).map(|entry| entry.0);
         previous.iter().for_each(|previous| self.retention.retire(previous));
@@ -312,8 +249,8 @@ impl ResourceCache {
         selection: &Selection,
         from: Option<u64>,
     ) -> Result<Subscription, TooOld> {
-        let interest = selection.interest(&self.resource);
         let mut inner = self.lock();
+        let interest = inner.interest(&self.resource, selection);
         let missed = match from {
             Some(from) if from < inner.oldest => return Err(TooOld { asked: from, oldest: inner.oldest }),
             Some(from) => {
@@ -329,8 +266,8 @@ impl ResourceCache {
 
     /// The selected objects and a cursor that continues exactly after them.
     pub fn list_and_subscribe(self: &Arc<Self>, selection: &Selection) -> (Vec<Arc<Cached>>, Subscription) {
-        let interest = selection.interest(&self.resource);
         let mut inner = self.lock();
+        let interest = inner.interest(&self.resource, selection);
         let (found, _) = inner.candidates(&self.resource, selection, usize::MAX);
         let subscription = self.cursor(&mut inner, interest, 0..0);
         drop(inner);
@@ -364,28 +301,70 @@ impl Inner {
         if let Interest::Object(key) = &interest {
             return (Vec::from_iter(self.objects.get(key.as_str()).map(|entry| entry.0.clone())), 0);
         }
-        let among = match &interest {
-            Interest::Field(at, value) => self.by_field.find(resource, &self.objects, *at, value),
-            _ => Some(&self.objects),
-        };
-        // An unreadable object may have any value in the field.
-        let widened = (matches!(interest, Interest::Field(..)) && !self.unreadable.is_empty())
-            .then(|| among.into_iter().flatten().chain(&self.unreadable).cloned().collect::<BTreeSet<_>>());
-        let among = widened.as_ref().or(among);
         let namespace = selection.key_range();
         let range = namespace.as_ref().map_or((Bound::Unbounded, Bound::Unbounded), |[from, to]| {
             (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()))
         });
-        let mut found = among.into_iter().flat_map(|entries| entries.range::<str, _>(range));
-        (found.by_ref().take(most).map(|entry| entry.0.clone()).collect(), found.count())
+        let indexed = match &interest {
+            Interest::Field(at, value) => {
+                let attribute = Attribute::Field(*at);
+                self.by_field
+                    .prepare(resource, &self.objects, &attribute, value)
+                    .map(|_| (attribute, value.as_str()))
+            }
+            _ => self.narrowest_label(resource, selection, range),
+        };
+        let among = match &indexed {
+            Some((attribute, value)) => self.by_field.find(attribute, value),
+            None => Some(&self.objects),
+        };
+        // An unreadable object may have any labels and fields.
+        let widened = (indexed.is_some() && !self.unreadable.is_empty())
+            .then(|| among.into_iter().flatten().chain(&self.unreadable).cloned().collect::<BTreeSet<_>>());
+        let Some(among) = widened.as_ref().or(among) else { return (Vec::new(), 0) };
+        let mut found = among.range::<str, _>(range);
+        let first: Vec<_> = found.by_ref().take(most).map(|entry| entry.0.clone()).collect();
+        let more = if namespace.is_none() { among.len() - first.len() } else { found.count() };
+        (first, more)
+    }
+
+    /// The required label that the fewest objects have, if an index of it pays.
+    fn narrowest_label<'a>(
+        &mut self,
+        resource: &Resource,
+        selection: &'a Selection,
+        range: (Bound<&str>, Bound<&str>),
+    ) -> Option<(Attribute, &'a str)> {
+        selection.required_labels().next()?;
+        self.objects.range::<str, _>(range).nth(MAX_SCANNED_OBJECTS)?;
+        let counted = selection.required_labels().filter_map(|(key, value)| {
+            let attribute = Attribute::Label(key.into());
+            Some((self.by_field.prepare(resource, &self.objects, &attribute, value)?, attribute, value))
+        });
+        counted.min_by_key(|(count, ..)| *count).map(|(_, attribute, value)| (attribute, value))
+    }
+
+    /// The ring for a new watcher. Of several required labels, it takes the one that the fewest others watch, since a
+    /// label that many selectors have in common is on many objects.
+    fn interest(&self, resource: &Resource, selection: &Selection) -> Interest {
+        let wide = selection.interest(resource);
+        if !matches!(wide, Interest::All | Interest::Namespace(_)) {
+            return wide;
+        }
+        let rings = selection.required_labels().map(|label| Interest::label(&selection.namespace, label));
+        rings.min_by_key(|ring| self.channels.get(ring).map_or(0, |channel| channel.watchers)).unwrap_or(wide)
+    }
+
+    fn capacity(&self) -> Capacity {
+        Capacity::of_resource(self.objects.len(), self.bytes)
     }
 
     fn publish(&mut self, resource: &Resource, event: Event) {
         let now = (!event.deleted).then_some(&event.object);
         self.by_field.change(resource, self.objects.len(), event.previous.as_ref(), now);
         self.changed = event.revision;
-        self.bytes += now.map_or(0, |object| object.bytes.len());
-        self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.bytes.len());
+        self.bytes += now.map_or(0, |object| object.size());
+        self.bytes -= event.previous.as_ref().map_or(0, |previous| previous.size());
         let mut fields_unknown = self.unreadable.remove(&*event.object.key);
         if let Some(object) = now.filter(|object| object.is_unreadable()) {
             log_unreadable(resource, object);
@@ -393,9 +372,8 @@ impl Inner {
             fields_unknown = true;
         }
         let event = Arc::new(event);
-        if let Some(dropped) = self.history.push(event.clone()) {
-            self.oldest = dropped.revision;
-        }
+        let capacity = self.capacity();
+        self.oldest = self.history.push(event.clone(), capacity).unwrap_or(self.oldest);
         if self.channels.is_empty() {
             return;
         }
@@ -405,11 +383,18 @@ impl Inner {
             self.deliver(&Interest::Namespace(event.object.namespace().to_owned()), &event);
         }
         if fields_unknown {
-            let by_field = self.channels.keys().filter(|interest| matches!(interest, Interest::Field(..)));
+            let by_field = self
+                .channels
+                .keys()
+                .filter(|interest| matches!(interest, Interest::Field(..) | Interest::Label(_)));
             for interest in by_field.cloned().collect::<Vec<_>>() {
                 self.deliver(&interest, &event);
             }
             return;
+        }
+        self.deliver_by_label(resource, "", &event);
+        if !event.object.namespace().is_empty() {
+            self.deliver_by_label(resource, event.object.namespace(), &event);
         }
         for at in 0..resource.selectable.len() {
             let watched =
@@ -422,10 +407,25 @@ impl Inner {
         }
     }
 
+    /// An event concerns the labels that its object has, and those that it had. `namespace` is that of the rings.
+    fn deliver_by_label(&mut self, resource: &Resource, namespace: &str, event: &Arc<Event>) {
+        let prefix = [namespace, "/"].concat();
+        let next = self.channels.range(Interest::Label(prefix.clone())..).next();
+        if !matches!(next, Some((Interest::Label(label), _)) if label.starts_with(&prefix)) {
+            return;
+        }
+        let now = (!event.deleted).then(|| event.object.selected(resource));
+        let before = event.previous.iter().flat_map(|previous| previous.selected(resource).labels());
+        let removed = before.filter(|(key, value)| now.is_none_or(|now| now.label(key) != Some(*value)));
+        for label in removed.chain(now.into_iter().flat_map(|now| now.labels())) {
+            self.deliver(&Interest::label(namespace, label), event);
+        }
+    }
+
     /// An event concerns the value that a field has, and the one that it had.
     fn deliver_by_field(&mut self, resource: &Resource, at: usize, event: &Arc<Event>) {
         let value = |object: &Cached| object.selected(resource).field(at).map(str::to_owned);
-        let now = value(&event.object);
+        let now = if event.deleted { None } else { value(&event.object) };
         let before = event.previous.as_deref().and_then(value);
         if before != now
             && let Some(before) = before
@@ -438,8 +438,9 @@ impl Inner {
     }
 
     fn deliver(&mut self, interest: &Interest, event: &Arc<Event>) {
+        let capacity = self.capacity();
         if let Some(channel) = self.channels.get_mut(interest) {
-            channel.ring.push(event.clone());
+            channel.ring.push(event.clone(), capacity);
             channel.behind = channel.watchers;
             channel.wake.send_replace(channel.ring.next());
         }
@@ -533,12 +534,90 @@ impl Drop for Subscription {
 mod tests {
     use super::*;
 
+    fn pods() -> Arc<ResourceCache> {
+        let pods = crate::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
+        Arc::new(ResourceCache::new(pods, Arc::default()))
+    }
+
+    fn put_pod(cache: &ResourceCache, key: &str, app: usize, revision: u64) {
+        let pod = format!(r#"{{"metadata":{{"labels":{{"all":"yes","app":"a{app}"}}}}}}"#);
+        cache.put(Arc::new(Cached::new(key, pod.into(), revision)));
+    }
+
+    fn selection(cache: &ResourceCache, namespace: &str, labels: &str) -> Selection {
+        Selection::parse(cache.resource(), namespace, labels, "").expect("a selector")
+    }
+
+    fn revisions(watcher: &mut Subscription) -> Vec<u64> {
+        match watcher.take(usize::MAX, usize::MAX) {
+            Next::Events(events) => events.iter().map(|event| event.revision).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_label_selector_looks_only_at_objects_with_its_rarest_label() {
+        let cache = pods();
+        (0..600).for_each(|at| put_pod(&cache, &format!("n{}/p{at}", at % 2), at / 4, 1));
+        let candidates = |namespace: &str, labels: &str| {
+            let (found, _) =
+                cache.lock().candidates(cache.resource(), &selection(&cache, namespace, labels), usize::MAX);
+            found.iter().map(|object| format!("{}@{}", object.key, object.revision)).collect::<Vec<_>>()
+        };
+        assert_eq!(candidates("", "all=yes,app=a1"), ["n0/p4@1", "n0/p6@1", "n1/p5@1", "n1/p7@1"]);
+        put_pod(&cache, "n1/p5", 1, 2);
+        put_pod(&cache, "n1/p7", 2, 3);
+        put_pod(&cache, "n1/p1", 1, 4);
+        cache.delete("n0/p4", 5);
+        assert_eq!(candidates("", "app=a1"), ["n0/p6@1", "n1/p1@4", "n1/p5@2"]);
+        assert_eq!(candidates("n1", "app in (a1)"), ["n1/p1@4", "n1/p5@2"]);
+        cache.put(Arc::new(Cached::new("n1/x", store::unreadable::marker("why"), 6)));
+        assert_eq!(candidates("", "app=none"), ["n1/x@6"]);
+        let scans = (0..10).filter(|key| candidates("n1", &format!("other{key}=x")).len() > 300);
+        assert_eq!(scans.count(), 4, "the number of indexes is limited");
+    }
+
+    #[test]
+    fn an_event_reaches_only_the_watchers_of_its_labels() {
+        let cache = pods();
+        let watch = |namespace, labels| {
+            cache.subscribe(&selection(&cache, namespace, labels), None).expect("the present")
+        };
+        let mut watchers = [
+            watch("", "all=yes"),
+            watch("", "all=yes,app=a1"),
+            watch("", "all=yes,app=a2"),
+            watch("m", "app=a1"),
+        ];
+        put_pod(&cache, "n/p", 1, 1);
+        put_pod(&cache, "n/p", 1, 2);
+        put_pod(&cache, "n/p", 2, 3);
+        cache.delete("n/p", 4);
+        put_pod(&cache, "m/p", 1, 5);
+        cache.put(Arc::new(Cached::new("m/p", store::unreadable::marker("why"), 6)));
+        let expected = [vec![1, 2, 3, 4, 5, 6], vec![1, 2, 3, 5, 6], vec![3, 4, 6], vec![5, 6]];
+        assert_eq!(watchers.each_mut().map(revisions), expected);
+    }
+
+    #[test]
+    fn a_watcher_of_a_large_resource_may_fall_further_behind() {
+        let cache = pods();
+        (1..=12_000).for_each(|at| put_pod(&cache, &format!("n/p{at}"), 0, at));
+        assert_eq!(cache.oldest(), 9000);
+        assert_eq!(
+            (cache.changed_keys(8999), cache.changed_keys(11_999)),
+            (None, Some(vec!["n/p12000".into()]))
+        );
+        let mut watcher = cache.subscribe(&Selection::all(""), None).expect("the present");
+        (12_001..=15_000).for_each(|at| put_pod(&cache, "n/p1", 0, at));
+        assert_eq!(revisions(&mut watcher).len(), 3000);
+    }
+
     #[test]
     fn a_ring_keeps_an_event_until_all_have_read_it_or_gone() {
-        let pods = crate::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
-        let cache = Arc::new(ResourceCache::new(pods, Arc::default()));
+        let cache = pods();
         let watcher = || cache.subscribe(&Selection::all(""), None).expect("the present");
-        let put = |revision| cache.put(Cached::new("n/p", "{}".into(), revision));
+        let put = |revision| cache.put(Arc::new(Cached::new("n/p", "{}".into(), revision)));
         let kept = || cache.lock().channels[&Interest::All].ring.events.len();
         let read = |watcher: &mut Subscription, most| match watcher.take(most, usize::MAX) {
             Next::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::object::{Cached, RetainedBytes};
 
 /// The memory of a cached object and its event besides the stored bytes.
-const OBJECT_OVERHEAD_BYTES: usize = 256;
+const OBJECT_OVERHEAD_BYTES: usize = 512;
 /// The most objects in one batch of a backlog.
 const MAX_BATCH_OBJECTS: usize = 256;
 
@@ -72,8 +72,8 @@ impl Retention {
 
     /// Counts an object that is not the cache's current one until it is dropped.
     pub fn retire(&self, object: &Cached) {
-        let size = object.bytes.len() + OBJECT_OVERHEAD_BYTES;
-        object.retained.get_or_init(|| RetainedBytes::new(&self.bytes, size));
+        let size = object.packed.footprint() + OBJECT_OVERHEAD_BYTES;
+        object.retained.get_or_init(|| Box::new(RetainedBytes::new(&self.bytes, size)));
     }
 
     /// Whether memory must be freed. After an attempt that fell short, only once usage has grown again.
@@ -127,8 +127,7 @@ impl Backlog {
         let mut unread = lock(&self.unread);
         unread.read_at = Instant::now();
         let objects = unread.objects.as_mut().ok_or(Revoked)?;
-        let count =
-            batch_length(objects.iter().take(MAX_BATCH_OBJECTS).map(|object| object.bytes.len()), bytes);
+        let count = batch_length(objects.iter().take(MAX_BATCH_OBJECTS).map(|object| object.size()), bytes);
         Ok(objects.drain(..count).collect())
     }
 }

@@ -6,6 +6,9 @@ use api_machinery::status::ApiError;
 
 use super::object::Cached;
 
+/// So many requirements of a label selector are considered for an index or a ring.
+const MAX_REQUIRED_LABELS: usize = 4;
+
 /// A namespace or all, a label selector and a field selector, checked against the resource.
 #[derive(Clone, Debug)]
 pub struct Selection {
@@ -125,7 +128,13 @@ impl Selection {
         (!self.namespace.is_empty()).then(|| ["/", "0"].map(|end| format!("{}{end}", self.namespace)))
     }
 
-    /// The narrowest ring that holds every event this selection may want.
+    /// The labels that every selected object has.
+    pub(super) fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let keys = self.labels.requirements().iter().map(|requirement| requirement.key());
+        keys.take(MAX_REQUIRED_LABELS).filter_map(|key| Some((key, self.labels.exact(key)?)))
+    }
+
+    /// The narrowest ring that holds every event this selection may want, without regard to labels.
     pub(super) fn interest(&self, resource: &Resource) -> Interest {
         if let Some(name) = self.name()
             && (!resource.namespaced() || !self.namespace.is_empty())
@@ -186,4 +195,13 @@ pub(super) enum Interest {
     Object(String),
     /// One value of the selectable field at this position, such as the pods of a node.
     Field(usize, String),
+    /// One value of a label in one namespace or all, as `namespace/key=value`.
+    Label(String),
+}
+
+impl Interest {
+    /// `namespace` is empty for all.
+    pub(super) fn label(namespace: &str, (key, value): (&str, &str)) -> Interest {
+        Interest::Label([namespace, "/", key, "=", value].concat())
+    }
 }

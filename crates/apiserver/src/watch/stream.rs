@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::cache::Cache;
 use super::object::Cached;
-use super::resource::{Event, Next, ResourceCache, Subscription, TooOld};
+use super::resource::{Next, ResourceCache, Subscription, TooOld};
 use super::retention::Backlog;
+use super::ring::Event;
 use super::selection::Selection;
 use crate::memory::Claim;
 use crate::types::{Body, BoxError};
@@ -361,6 +362,7 @@ impl Watcher {
                     batch.previous.extend(previous.clone());
                 }
             }
+            (true, false, _) if event.deleted => batch.push("DELETED", event.object.clone()),
             (true, false, Some(previous)) => batch.push("DELETED", Arc::new(previous.at(event.revision))),
             _ => {}
         }

@@ -76,7 +76,11 @@ impl Inner {
     }
 
     /// The request for a transaction, and the key and value that show whether it committed.
-    fn marked_request<'a>(&self, txn: &'a Txn, id: &Bytes) -> Result<(TxnRequest, &'a str, Bytes), StoreError> {
+    fn marked_request<'a>(
+        &self,
+        txn: &'a Txn,
+        id: &Bytes,
+    ) -> Result<(TxnRequest, &'a str, Bytes), StoreError> {
         // A server that sees only its own keys learns its newest revision from the ID key.
         if let Some(key) = txn.unique.as_deref().filter(|_| self.sees_all_keys) {
             let request = txn::without_id(txn, &self.form.cipher)?;
@@ -146,12 +150,12 @@ impl Inner {
 
     /// Writes the fence, and finds out whether the attempt committed before it.
     async fn resolve(&self, mark: &Mark<'_>, attempts: &Attempts<'_>) -> Result<Attempt, StoreError> {
-        let success =
-            vec![Request::Range(txn::get(mark.key)).into(), txn::put(mark.fence, Bytes::new())];
+        let success = vec![Request::Range(txn::get(mark.key)).into(), txn::put(mark.fence, Bytes::new())];
         let request = self.keyspace.txn(TxnRequest { success, ..TxnRequest::default() });
         let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, false).await;
         let response = response.map_err(unknown)?;
-        let (fenced_at, last) = (header_revision(response.header), txn::read(response).into_iter().next().flatten());
+        let (fenced_at, last) =
+            (header_revision(response.header), txn::read(response).into_iter().next().flatten());
         let found = self.find(mark, last, fenced_at, attempts).await.map_err(unknown)?;
         Ok(found.map_or(Attempt::Lost, Attempt::Committed))
     }

@@ -110,7 +110,9 @@ impl Packed {
 
     fn pieces(&self, mut visit: impl FnMut(&[u8]) -> bool) {
         match &*self.0 {
-            Form::Whole(value) => drop(visit(value)),
+            Form::Whole(value) => {
+                visit(value);
+            }
             Form::Delta(base, delta) => delta::expand(base.base_bytes(), delta, visit),
         }
     }
@@ -160,7 +162,8 @@ impl Packer {
         }
         let recent = self.recent.get_mut(resource).expect("it was just added");
         let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
-        let slot = (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
+        let slot =
+            (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
         let relative = self.families[slot].upgrade().map(Packed);
         // Objects in the same state have almost the same size.
         let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
@@ -240,7 +243,8 @@ pub(crate) mod tests {
         let ciphertext = Bytes::from([PROVIDER_PREFIX, &replica(1, 1)[..]].concat());
         let marker = unreadable::marker(&"why ".repeat(100));
         for (prefix, value) in [(SECRETS, replica(1, 1)), ("/a/b/", ciphertext), ("/a/b/", marker)] {
-            let both = ["n/x-1", "n/x-2"].map(|name| packer.pack(&format!("{prefix}{name}"), value.clone(), None));
+            let both =
+                ["n/x-1", "n/x-2"].map(|name| packer.pack(&format!("{prefix}{name}"), value.clone(), None));
             assert!(both.iter().all(|packed| packed.as_whole() == Some(&value)));
         }
     }

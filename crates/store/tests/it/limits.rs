@@ -20,7 +20,14 @@ async fn limited(disk: &SimDisk, capacity: u64, quota_bytes: u64) -> EmbeddedSto
     let store = open(disk, Options::simulated(1)).expect("opened");
     let disk = disk.clone();
     let available = Arc::new(move || Some(capacity.saturating_sub(disk.used())));
-    let limits = Limits { quota_bytes, counting: Counting::Stored, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
+    let limits = Limits {
+        quota_bytes,
+        counting: Counting::Stored,
+        history_bytes: MIB,
+        reserve_bytes: MIB,
+        available,
+        is_terminating,
+    };
     store.set_limits(limits).await.expect("limited");
     store
 }
@@ -97,8 +104,14 @@ fn only_the_resident_quota_counts_similar_values_less() {
             let opened = || open(&SimDisk::new(1), Options::simulated(1)).expect("opened");
             let (embedded, shared) = (opened(), QuotaStore::new(Arc::new(opened()), is_terminating));
             let available = Arc::new(|| None);
-            let limits =
-                Limits { quota_bytes: MIB, counting, history_bytes: MIB, reserve_bytes: MIB, available, is_terminating };
+            let limits = Limits {
+                quota_bytes: MIB,
+                counting,
+                history_bytes: MIB,
+                reserve_bytes: MIB,
+                available,
+                is_terminating,
+            };
             embedded.set_limits(limits).await.expect("limited");
             shared.enforce(MIB, counting);
             for count in [replicas_within(&embedded).await, replicas_within(&shared).await] {

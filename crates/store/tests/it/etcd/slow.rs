@@ -96,7 +96,9 @@ async fn late_responses_fail_no_call() {
 async fn a_create_whose_response_is_lost_does_not_undo_a_later_change() {
     let etcd = Etcd::start(1).await;
     let other = EtcdStore::open(etcd.options("ours")).await.expect("opened");
-    for (key, is_unique, later) in [("/registry/a", false, None), ("/registry/b", true, None), ("/registry/c", true, Some("y"))] {
+    for (key, is_unique, later) in
+        [("/registry/a", false, None), ("/registry/b", true, None), ("/registry/c", true, Some("y"))]
+    {
         let mut options = etcd.options("ours");
         let relay = Relay::to(&options.endpoints[0]).await;
         options.endpoints.insert(0, relay.endpoint.clone());

@@ -1,0 +1,109 @@
+//! A bounded buffer of events, which readers follow by sequence number.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::object::Cached;
+use super::retention::batch_length;
+
+/// The capacity of a ring of a small resource.
+const BASE_CAPACITY: Capacity = Capacity { events: 2048, bytes: 4 << 20 };
+/// Events that a ring keeps however large they are, unless memory is short.
+const MIN_EVENTS: usize = 64;
+/// Upstream's limit.
+const MAX_EVENTS: usize = 100 << 10;
+
+/// How many events a ring keeps, and how many bytes of stored objects.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Capacity {
+    events: usize,
+    bytes: usize,
+}
+
+impl Capacity {
+    /// A quarter of a resource's objects: the longer a relist takes, the further a watcher may fall behind.
+    pub fn of_resource(objects: usize, bytes: usize) -> Capacity {
+        Capacity {
+            events: (objects / 4).clamp(BASE_CAPACITY.events, MAX_EVENTS),
+            bytes: (bytes / 4).max(BASE_CAPACITY.bytes),
+        }
+    }
+}
+
+/// A change to one object.
+#[derive(Debug)]
+pub struct Event {
+    /// The revision of the change.
+    pub revision: u64,
+    /// The new state, or the last one at the revision of the deletion.
+    pub object: Arc<Cached>,
+    /// The state before; `None` when the object is new.
+    pub previous: Option<Arc<Cached>>,
+    /// Whether the object is gone.
+    pub deleted: bool,
+}
+
+impl Event {
+    /// The size of its larger state.
+    fn size(&self) -> usize {
+        self.object.size().max(self.previous.as_ref().map_or(0, |previous| previous.size()))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ring {
+    /// Sequence number of the front event.
+    pub first: u64,
+    pub events: VecDeque<Arc<Event>>,
+    bytes: usize,
+}
+
+impl Ring {
+    /// Adds an event. Returns the revision of the last one that was dropped for it.
+    pub fn push(&mut self, event: Arc<Event>, capacity: Capacity) -> Option<u64> {
+        self.bytes += event.size();
+        self.events.push_back(event);
+        // Dropping two lets a ring shrink with its resource.
+        let first = self.pop_beyond(capacity)?;
+        Some(self.pop_beyond(capacity).unwrap_or(first))
+    }
+
+    fn pop_beyond(&mut self, capacity: Capacity) -> Option<u64> {
+        let length = self.events.len();
+        let is_full = length > capacity.events || (self.bytes > capacity.bytes && length > MIN_EVENTS);
+        if is_full { Some(self.pop()?.revision) } else { None }
+    }
+
+    /// Drops all events and frees their buffer.
+    pub fn clear(&mut self) {
+        *self = Ring { first: self.next(), ..Ring::default() };
+    }
+
+    fn pop(&mut self) -> Option<Arc<Event>> {
+        let dropped = self.events.pop_front()?;
+        self.bytes -= dropped.size();
+        self.first += 1;
+        Some(dropped)
+    }
+
+    /// Drops the oldest events until at most `bytes` are left. Returns the revision of the last one dropped.
+    pub fn trim(&mut self, bytes: usize) -> Option<u64> {
+        let mut last = None;
+        while self.bytes > bytes {
+            last = Some(self.pop()?.revision);
+        }
+        last
+    }
+
+    /// Events from a sequence number on, up to `most` and `bytes` or one larger; `None` if it was dropped.
+    pub fn read(&self, from: u64, most: usize, bytes: usize) -> Option<Vec<Arc<Event>>> {
+        let start = usize::try_from(from.checked_sub(self.first)?).unwrap_or(usize::MAX);
+        let waiting = self.events.iter().skip(start).take(most);
+        let count = batch_length(waiting.clone().map(|event| event.size()), bytes);
+        Some(waiting.take(count).cloned().collect())
+    }
+
+    pub fn next(&self) -> u64 {
+        self.first + self.events.len() as u64
+    }
+}

@@ -14,8 +14,10 @@ use super::text;
 /// Lines of the kernel log printed on failure.
 const CONSOLE_LINES: usize = 60;
 
-/// The first serial port goes to the file `console`; the second carries the report.
-const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on";
+/// The first serial port goes to the file `console`; the second carries the report. Hardening is off because it is slow in
+/// emulation: mitigations flush the emulated TLB, and code at random addresses is translated again for each process.
+const KERNEL_ARGUMENTS: &str =
+    "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on mitigations=off norandmaps init_on_alloc=0";
 
 /// The test results that the VM reported.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -58,7 +60,7 @@ pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> 
     #[expect(clippy::disallowed_methods, reason = "a build chore, not a part of the product")]
     let mut machine = Command::new("timeout")
         .args(["--foreground", "--kill-after=10", &limit, "qemu-system-x86_64"])
-        .args(["-accel", "tcg,thread=multi", "-machine", "q35", "-cpu", "max", "-smp", "2", "-m", "2048"])
+        .args(["-accel", "tcg,thread=multi", "-machine", "q35", "-cpu", "max,la57=off", "-smp", "2", "-m", "2048"])
         .args(["-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot"])
         .args(["-kernel", text(kernel)?, "-initrd", text(initramfs)?, "-append", KERNEL_ARGUMENTS])
         .args(["-serial", &serial, "-serial", "stdio"])

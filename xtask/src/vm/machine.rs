@@ -60,7 +60,18 @@ pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> 
     #[expect(clippy::disallowed_methods, reason = "a build chore, not a part of the product")]
     let mut machine = Command::new("timeout")
         .args(["--foreground", "--kill-after=10", &limit, "qemu-system-x86_64"])
-        .args(["-accel", "tcg,thread=multi", "-machine", "q35", "-cpu", "max,la57=off", "-smp", "2", "-m", "2048"])
+        .args([
+            "-accel",
+            "tcg,thread=multi",
+            "-machine",
+            "q35",
+            "-cpu",
+            "max,la57=off",
+            "-smp",
+            "2",
+            "-m",
+            "2048",
+        ])
         .args(["-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot"])
         .args(["-kernel", text(kernel)?, "-initrd", text(initramfs)?, "-append", KERNEL_ARGUMENTS])
         .args(["-serial", &serial, "-serial", "stdio"])

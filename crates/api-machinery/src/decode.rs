@@ -23,11 +23,11 @@ pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 pub const MAX_DEPTH: usize = 127;
 
 /// The approximate memory limit of a decoded body. A body of many small values takes many times its own size.
-const MAX_DECODED_BYTES: usize = 48 << 20;
+pub const MAX_DECODED_BYTES: usize = 48 << 20;
 /// The memory charged for a list item; lists grow by doubling.
 const ITEM_BYTES: usize = 64;
 /// The memory charged for a field, in a half-empty B-tree node.
-const FIELD_BYTES: usize = 112;
+pub(crate) const FIELD_BYTES: usize = 112;
 /// The memory charged for a non-empty object.
 const OBJECT_BYTES: usize = 600;
 
@@ -111,24 +111,22 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
 /// counted.
 pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     // Counting is vectorized, and most objects have too few brackets.
-    if bytes.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= MAX_DEPTH {
+    let opening = |chunk: &[u8]| {
+        chunk.iter().fold(0_u8, |sum, byte| sum.wrapping_add(u8::from(matches!(byte, b'[' | b'{'))))
+    };
+    if bytes.chunks(224).map(|chunk| usize::from(opening(chunk))).sum::<usize>() <= MAX_DEPTH {
         return false;
     }
-    let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
-    for byte in bytes {
+    let (mut depth, mut at) = (0_usize, 0);
+    while let Some(byte) = bytes.get(at) {
         match byte {
-            _ if escaped => escaped = false,
-            b'\\' if in_string => escaped = true,
-            b'"' => in_string = !in_string,
-            b'[' | b'{' if !in_string => {
-                depth += 1;
-                if depth > MAX_DEPTH {
-                    return true;
-                }
-            }
-            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            b'"' => at = crate::scan::string_end(bytes, at).unwrap_or(bytes.len()) - 1,
+            b'[' | b'{' if depth == MAX_DEPTH => return true,
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
         }
+        at += 1;
     }
     false
 }

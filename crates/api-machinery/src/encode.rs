@@ -30,19 +30,37 @@ pub enum EncodeError {
 
 /// The stored form: metadata first, the rest in order of name, no `resourceVersion`.
 pub fn stored(object: &Value) -> Result<Bytes, EncodeError> {
-    write(object, None)
+    write(object, None, None)
 }
 
 /// The storage encoding with this JSON as `metadata.managedFields`, or with none if it is empty. The object's own list
 /// is ignored.
 pub fn stored_with(object: &Value, managed_fields: &str) -> Result<Bytes, EncodeError> {
-    write(object, Some(managed_fields))
+    spliced(object, managed_fields.as_bytes(), None)
 }
 
-fn write(object: &Value, managed_fields: Option<&str>) -> Result<Bytes, EncodeError> {
+/// The field names that lead to a value of an object, and the JSON that is written in its place.
+pub type Splice<'a> = (&'a [&'a str], &'a [u8]);
+
+/// Like [`stored_with`], for an object of which a section was not decoded.
+pub fn spliced(
+    object: &Value,
+    managed_fields: &[u8],
+    section: Option<Splice<'_>>,
+) -> Result<Bytes, EncodeError> {
+    write(object, Some(managed_fields), section)
+}
+
+fn write(
+    object: &Value,
+    managed_fields: Option<&[u8]>,
+    section: Option<Splice<'_>>,
+) -> Result<Bytes, EncodeError> {
     let fields = object.as_object().ok_or(EncodeError::NoMetadata)?;
     let metadata = fields.get("metadata").and_then(Value::as_object).ok_or(EncodeError::NoMetadata)?;
-    let mut out = Vec::with_capacity(2048 + managed_fields.map_or(0, str::len));
+    let mut out = Vec::with_capacity(
+        4096 + managed_fields.map_or(0, <[u8]>::len) + section.map_or(0, |(_, json)| json.len()),
+    );
     out.extend_from_slice(b"{\"metadata\":{");
     let empty = out.len();
     let kept = |key: &str| key != "resourceVersion" && (managed_fields.is_none() || key != "managedFields");
@@ -50,29 +68,40 @@ fn write(object: &Value, managed_fields: Option<&str>) -> Result<Bytes, EncodeEr
         if out.len() > empty {
             out.push(b',');
         }
-        write_member(&mut out, key, value);
+        write_member(&mut out, key, value, None);
     }
     if out.len() == empty {
         return Err(EncodeError::NoMetadata);
     }
     if let Some(list) = managed_fields.filter(|list| !list.is_empty()) {
         out.extend_from_slice(b",\"managedFields\":");
-        out.extend_from_slice(list.as_bytes());
+        out.extend_from_slice(list);
     }
     out.push(b'}');
     for (key, value) in fields.iter().filter(|(key, _)| *key != "metadata") {
         out.push(b',');
-        write_member(&mut out, key, value);
+        write_member(&mut out, key, value, section);
     }
     out.push(b'}');
     // Copied to drop spare capacity, since the bytes live as long as the object.
     Ok(Bytes::copy_from_slice(&out))
 }
 
-fn write_member(out: &mut Vec<u8>, key: &str, value: &Value) {
+fn write_member(out: &mut Vec<u8>, key: &str, value: &Value, section: Option<Splice<'_>>) {
     serde_json::to_writer(&mut *out, key).expect("writing a string to memory cannot fail");
     out.push(b':');
-    serde_json::to_writer(out, value).expect("a Value has string keys and finite numbers");
+    match (section, value) {
+        (Some(([last], json)), _) if *last == key => out.extend_from_slice(json),
+        (Some(([first, rest @ ..], json)), Value::Object(fields)) if *first == key => {
+            out.push(b'{');
+            for (index, (key, value)) in fields.iter().enumerate() {
+                out.extend((index > 0).then_some(b','));
+                write_member(out, key, value, Some((rest, json)));
+            }
+            out.push(b'}');
+        }
+        _ => serde_json::to_writer(out, value).expect("a Value has string keys and finite numbers"),
+    }
 }
 
 /// The pieces of an object at a revision, to be streamed one after the other.
@@ -112,9 +141,7 @@ pub fn splice_metadata_into(out: &mut BytesMut, stored: &[u8], revision: u64) ->
 /// The metadata of an object in stored form, and what is behind it.
 fn metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
     let metadata = stored.strip_prefix(&PREFIX.as_bytes()[..PREFIX.len() - 1])?;
-    let mut values = serde_json::Deserializer::from_slice(metadata).into_iter::<IgnoredAny>();
-    values.next()?.ok()?;
-    Some(metadata.split_at(values.byte_offset()))
+    Some(metadata.split_at(crate::scan::value_end(metadata, 0)?))
 }
 
 /// The `apiVersion` of a stored object, if it directly follows the metadata, as it does unless a field sorts before it.

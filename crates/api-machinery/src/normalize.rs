@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::quantity::Quantity;
 use crate::resource::Resource;
-use crate::schema::{Field, Format, Kind, NodeId, Presence, View};
+use crate::schema::{Field, Format, Kind, NodeId, Presence, View, find_field};
 use crate::zero_value::{absent_value, is_empty, is_null_when_empty, zero};
 use crate::{structural, timestamp};
 
@@ -86,22 +86,25 @@ impl Normalizer {
     }
 
     fn fields(&mut self, object: &mut Map<String, Value>, fields: &[Field], schema: View<'_>) {
-        let mut written = 0;
-        object.retain(|name, value| {
-            let field = fields.binary_search_by(|field| field.name.cmp(name)).ok().map(|at| &fields[at]);
-            let keep = field.is_some_and(|field| {
+        let (mut written, mut dropped) = (0, Vec::new());
+        for (name, value) in object.iter_mut() {
+            let keep = find_field(fields, name).is_some_and(|field| {
                 let inner = schema.arena.view(field.node);
-                written += usize::from(inner.presence().is_written());
+                written += u32::from(inner.presence().is_written());
                 self.field(value, inner, field.required)
             });
-            self.changed |= !keep;
-            keep
-        });
-        let always = || fields.iter().filter(|field| schema.arena.node(field.node).presence.is_written());
-        if always().count() == written {
+            if !keep {
+                dropped.push(name.clone());
+            }
+        }
+        for name in dropped {
+            object.remove(&name);
+            self.changed = true;
+        }
+        if schema.written_count() == written {
             return;
         }
-        for field in always() {
+        for field in fields.iter().filter(|field| schema.arena.node(field.node).presence.is_written()) {
             let inner = schema.arena.view(field.node);
             if !object.contains_key(&field.name) {
                 let mut value = absent_value(inner).unwrap_or_default();

@@ -3,74 +3,49 @@
 //! No schema, defaulting or field management applies: the caller must write valid values.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::fmt;
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::encode::EncodeError;
+use crate::scan::{self, Cursor};
 
-/// An object with at least what the stored one has at and below these partial, given as JSON pointers.
+/// An object with at least what the stored one has at and below these JSON pointers.
 pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
-    let partial = Pointers(pointers).deserialize(&mut serde_json::Deserializer::from_slice(stored));
-    // Decode everything in the rare case that a pointer passes through a non-object.
-    partial.or_else(|_| serde_json::from_slice(stored)).map_err(not_json)
+    match select(&mut Cursor::new(stored), pointers) {
+        Some(partial) => Ok(partial),
+        // Decode everything in the rare case that a pointer passes through a non-object.
+        None => serde_json::from_slice(stored).map_err(|error| EncodeError::NotJson(error.to_string())),
+    }
 }
 
 /// The stored form with all that `partial` holds: objects are merged, everything else is replaced, nothing is removed.
 pub fn write(stored: &[u8], partial: &Value) -> Result<Bytes, EncodeError> {
     let mut out = Vec::with_capacity(stored.len() + 512);
-    merge(std::str::from_utf8(stored).map_err(not_json)?, partial, Level::Object, &mut out)
-        .map_err(not_json)?;
+    merge(stored, partial, Level::Object, &mut out).ok_or(EncodeError::NotStored)?;
     Ok(Bytes::copy_from_slice(&out))
 }
 
-fn not_json(error: impl fmt::Display) -> EncodeError {
-    EncodeError::NotJson(error.to_string())
-}
-
-/// A JSON key, borrowed unless it has escapes.
-#[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
-
-struct Pointers<'a>(&'a [&'a str]);
-
-impl<'de> DeserializeSeed<'de> for Pointers<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
-        if self.0.contains(&"") { Value::deserialize(reader) } else { reader.deserialize_map(self) }
+fn select(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
+    if pointers.contains(&"") {
+        return serde_json::from_slice(cursor.skip()?).ok();
     }
-}
-
-impl<'de> Visitor<'de> for Pointers<'_> {
-    type Value = Value;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let (mut fields, mut inner) = (Map::new(), Vec::with_capacity(self.0.len()));
-        while let Some(Key(key)) = entries.next_key()? {
-            let step = match key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
-                true => Cow::Owned(key.replace('~', "~0").replace('/', "~1")),
-                false => Cow::Borrowed(&*key),
-            };
-            inner.clear();
-            inner.extend(self.0.iter().filter_map(|pointer| below(pointer, &step)));
-            if inner.is_empty() {
-                entries.next_value::<IgnoredAny>()?;
-            } else {
-                fields.insert(key.into_owned(), entries.next_value_seed(Pointers(&inner))?);
-            }
+    let (mut fields, mut inner) = (Map::new(), Vec::with_capacity(pointers.len()));
+    cursor.members(|key, cursor| {
+        let key = scan::text(key)?;
+        let step = match key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
+            true => Cow::Owned(key.replace('~', "~0").replace('/', "~1")),
+            false => Cow::Borrowed(&*key),
+        };
+        inner.clear();
+        inner.extend(pointers.iter().filter_map(|pointer| below(pointer, &step)));
+        if inner.is_empty() {
+            return cursor.skip().map(drop);
         }
-        Ok(Value::Object(fields))
-    }
+        fields.insert(key.into_owned(), select(cursor, &inner)?);
+        Some(())
+    })?;
+    Some(Value::Object(fields))
 }
 
 /// The rest of a pointer that starts with this step.
@@ -98,28 +73,31 @@ impl Level {
     }
 }
 
-fn merge(text: &str, partial: &Value, level: Level, out: &mut Vec<u8>) -> serde_json::Result<()> {
-    let Some(changed) = partial.as_object().filter(|_| text.starts_with('{')) else {
-        return serde_json::to_writer(out, partial);
+fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Option<()> {
+    let Some(changed) = partial.as_object().filter(|_| text.starts_with(b"{")) else {
+        return serde_json::to_writer(out, partial).ok();
     };
-    let mut members: BTreeMap<Key<'_>, &RawValue> = serde_json::from_str(text)?;
-    for key in changed.keys() {
-        members.entry(Key(key.into())).or_insert(RawValue::NULL);
-    }
-    let mut members = Vec::from_iter(members);
-    members.sort_by_key(|(Key(key), _)| level.of(key).0);
+    let mut members: Vec<(Cow<'_, str>, &[u8])> = Vec::with_capacity(16);
+    Cursor::new(text).members(|key, cursor| {
+        members.push((scan::text(key)?, cursor.skip()?));
+        Some(())
+    })?;
+    members.extend(changed.keys().map(|key| (Cow::Borrowed(key.as_str()), &b"null"[..])));
+    // The sort is stable, so the stored value of a key comes first and stays.
+    members.sort_by(|(a, _), (b, _)| level.of(a).0.cmp(&level.of(b).0).then_with(|| a.cmp(b)));
+    members.dedup_by(|(a, _), (b, _)| a == b);
     out.push(b'{');
-    for (at, (Key(key), text)) in members.iter().enumerate() {
+    for (at, (key, text)) in members.iter().enumerate() {
         out.extend((at > 0).then_some(b','));
-        serde_json::to_writer(&mut *out, key)?;
+        serde_json::to_writer(&mut *out, &**key).ok()?;
         out.push(b':');
         match changed.get(&**key) {
-            Some(partial) => merge(text.get(), partial, level.of(key).1, out)?,
-            None => out.extend_from_slice(text.get().as_bytes()),
+            Some(partial) => merge(text, partial, level.of(key).1, out)?,
+            None => out.extend_from_slice(text),
         }
     }
     out.push(b'}');
-    Ok(())
+    Some(())
 }
 
 #[cfg(test)]

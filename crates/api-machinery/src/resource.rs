@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::field::Errors;
 use crate::names::{self, NameRule};
+use crate::outline::Section;
 use crate::schema::SchemaRef;
 pub use crate::table::{Cell, Column};
 
@@ -327,7 +328,8 @@ pub enum Propagation {
     Unsupported,
 }
 
-/// The strategy of a kind: pure functions for defaulting, preparation and validation. Each sees whole objects.
+/// The strategy of a kind: pure functions for defaulting, preparation and validation.
+/// Each sees whole objects, unless the kind declares a [`Section`].
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// Applies defaults that the schema cannot express. Runs after schema defaults, on every write.
@@ -375,6 +377,8 @@ pub struct Rules {
     pub qualified_finalizers: bool,
     /// Subresources other than `status` through which a part of the object itself is changed, such as `approval`.
     pub parts: &'static [Part],
+    /// The part of an object that is not decoded by the writes that leave it unchanged.
+    pub section: Option<&'static Section>,
 }
 
 /// When upstream's validation of a kind includes `metadata`, with the kind's name rule.
@@ -459,6 +463,7 @@ impl Default for Rules {
             return_deleted_object: false,
             qualified_finalizers: false,
             parts: &[],
+            section: None,
         }
     }
 }

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use serde::{Deserialize, Serialize};
@@ -23,23 +25,34 @@ pub struct Arena {
     nodes: Vec<Node>,
     definitions: BTreeMap<String, NodeId>,
     #[serde(skip)]
-    defaulted: Defaulted,
+    derived: Derived,
 }
 
-/// For each node, whether it or a descendant has a default. Computed on first use; it lets defaulting skip most of an
-/// object.
+/// What traversals would otherwise compute for each value, by node. It is filled on first use.
 #[derive(Clone, Debug, Default)]
-struct Defaulted(OnceLock<Box<[bool]>>);
+struct Derived {
+    /// Whether the node or a descendant has a default, which lets defaulting skip most of an object.
+    defaulted: OnceLock<Box<[bool]>>,
+    /// How many of its fields Go always writes.
+    written: OnceLock<Box<[u32]>>,
+}
 
 /// The cache is derived from the nodes.
-impl PartialEq for Defaulted {
-    fn eq(&self, _: &Defaulted) -> bool {
+impl PartialEq for Derived {
+    fn eq(&self, _: &Derived) -> bool {
         true
     }
 }
 
-impl Defaulted {
-    fn of(nodes: &[Node]) -> Box<[bool]> {
+impl Derived {
+    fn count_written(arena: &Arena) -> Box<[u32]> {
+        let is_written = |field: &Field| u32::from(arena.node(field.node).presence.is_written());
+        (0..arena.len() as u32)
+            .map(|id| arena.view(NodeId(id)).fields().iter().map(is_written).sum())
+            .collect()
+    }
+
+    fn find_defaulted(nodes: &[Node]) -> Box<[bool]> {
         let mut found = vec![false; nodes.len()];
         let mut changed = true;
         // Schemas may hold themselves, so until nothing is new.
@@ -230,6 +243,23 @@ pub struct Field {
     pub required: bool,
 }
 
+/// The field with this name. Every traversal of an object does this for every key, so where a name was last found is
+/// tried before the binary search. That is only a hint: names that share a slot cost time, and change no result.
+pub(crate) fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
+    const SLOT_BITS: u32 = 14;
+    static POSITIONS: [AtomicU8; 1 << SLOT_BITS] = [const { AtomicU8::new(0) }; 1 << SLOT_BITS];
+    let bytes = name.as_bytes();
+    let byte = |at: usize| u64::from(bytes.get(at).copied().unwrap_or(0));
+    let sample = byte(0) | (byte(bytes.len() / 2) << 8) | (byte(bytes.len().wrapping_sub(1)) << 16);
+    let key = ((fields.as_ptr().addr() as u64) << 29) ^ ((bytes.len() as u64) << 24) ^ sample;
+    let position = &POSITIONS[(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS)) as usize];
+    fields.get(usize::from(position.load(Relaxed))).filter(|field| field.name == name).or_else(|| {
+        let at = fields.binary_search_by(|field| field.name.as_str().cmp(name)).ok()?;
+        position.store(u8::try_from(at).unwrap_or(0), Relaxed);
+        Some(&fields[at])
+    })
+}
+
 fn is_false(flag: &bool) -> bool {
     !flag
 }
@@ -261,7 +291,7 @@ impl Arena {
         if let Kind::Object(fields) = &mut node.kind {
             fields.sort_by(|a, b| a.name.cmp(&b.name));
         }
-        self.defaulted = Defaulted::default();
+        self.derived = Derived::default();
         self.nodes.push(node);
         NodeId(u32::try_from(self.nodes.len() - 1).expect("an arena holds fewer than 2^32 nodes"))
     }
@@ -271,13 +301,13 @@ impl Arena {
         if let Kind::Object(fields) = &mut node.kind {
             fields.sort_by(|a, b| a.name.cmp(&b.name));
         }
-        self.defaulted = Defaulted::default();
+        self.derived = Derived::default();
         self.nodes[id.0 as usize] = node;
     }
 
     /// Changes a node in place, for facts that are known later.
     pub fn node_mut(&mut self, id: NodeId) -> &mut Node {
-        self.defaulted = Defaulted::default();
+        self.derived = Derived::default();
         &mut self.nodes[id.0 as usize]
     }
 
@@ -385,8 +415,13 @@ impl<'a> View<'a> {
 
     /// Whether this node or a descendant has a default.
     pub fn is_defaulted(self) -> bool {
-        let all = self.arena.defaulted.0.get_or_init(|| Defaulted::of(&self.arena.nodes));
+        let all = self.arena.derived.defaulted.get_or_init(|| Derived::find_defaulted(&self.arena.nodes));
         all[self.id.0 as usize]
+    }
+
+    /// How many of its fields Go always writes.
+    pub(crate) fn written_count(self) -> u32 {
+        self.arena.derived.written.get_or_init(|| Derived::count_written(self.arena))[self.id.0 as usize]
     }
 
     /// The default value.
@@ -457,10 +492,7 @@ impl<'a> View<'a> {
     /// The schema of a field or of a map's entry.
     pub fn field(self, name: &str) -> Option<View<'a>> {
         match self.kind() {
-            Kind::Object(fields) => fields
-                .binary_search_by(|field| field.name.as_str().cmp(name))
-                .ok()
-                .map(|index| self.arena.view(fields[index].node)),
+            Kind::Object(fields) => find_field(fields, name).map(|field| self.arena.view(field.node)),
             Kind::Map(values) => Some(self.arena.view(*values)),
             _ => None,
         }

@@ -127,6 +127,56 @@ pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
     }
 }
 
+/// The sum of `size_of` over the defaults that [`apply_defaults`] would add. A default in the items of a list is added
+/// once for each, so the sum can be huge; counting stops soon after `limit`.
+pub fn size_of_defaults(
+    value: &Value,
+    schema: View<'_>,
+    size_of: fn(&Value) -> usize,
+    limit: usize,
+) -> usize {
+    let mut counter = DefaultsCounter { size_of, limit, total: 0 };
+    counter.add(value, schema);
+    counter.total
+}
+
+struct DefaultsCounter {
+    size_of: fn(&Value) -> usize,
+    limit: usize,
+    total: usize,
+}
+
+impl DefaultsCounter {
+    fn add(&mut self, value: &Value, schema: View<'_>) {
+        if self.total > self.limit || !schema.is_defaulted() {
+            return;
+        }
+        match (value, schema.kind()) {
+            (Value::Object(object), Kind::Object(fields)) => {
+                for field in fields.iter().filter(|field| schema.arena.view(field.node).is_defaulted()) {
+                    let inner = schema.arena.view(field.node);
+                    match (object.get(&field.name), inner.default()) {
+                        (Some(value), _) if !zero_value::is_unset(value, inner) => self.add(value, inner),
+                        (_, Some(default)) => {
+                            self.total +=
+                                crate::decode::FIELD_BYTES + field.name.len() + (self.size_of)(default);
+                            self.add(default, inner);
+                        }
+                        (_, None) => {}
+                    }
+                }
+            }
+            (Value::Object(entries), Kind::Map(inner)) => {
+                entries.values().for_each(|entry| self.add(entry, schema.arena.view(*inner)));
+            }
+            (Value::Array(items), Kind::Array(inner)) => {
+                items.iter().for_each(|item| self.add(item, schema.arena.view(*inner)));
+            }
+            _ => {}
+        }
+    }
+}
+
 /// The checks that [`validate`] runs besides types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {

@@ -52,6 +52,7 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
         columns: daemon_set::table(),
         rules: Rules {
             default: daemon_set::default,
+            section: Some(&pod::section::TEMPLATE),
             validate: daemon_set::validate,
             validate_update: validate_selector_update,
             validate_status_update: |new, old, e| counts(new, old, &daemon_set::COUNTS, &[], "", e),
@@ -73,6 +74,7 @@ fn deployment(apps: &GroupVersion) -> Resource {
         columns: deployment::table(),
         rules: Rules {
             default: deployment::default,
+            section: Some(&pod::section::REPLICA_TEMPLATE),
             validate: deployment::validate,
             validate_update: validate_selector_update,
             validate_status_update: |new, old, e| {
@@ -98,6 +100,7 @@ fn replica_set(apps: &GroupVersion) -> Resource {
         selectable: selectable(&["status.replicas"]),
         rules: Rules {
             default: replica_set::default,
+            section: Some(&pod::section::REPLICA_TEMPLATE),
             validate: replica_set::validate,
             validate_update: validate_selector_update,
             validate_status_update: replica_set::validate_status,
@@ -139,6 +142,7 @@ fn stateful_set(apps: &GroupVersion) -> Resource {
         columns: stateful_set::table(),
         rules: Rules {
             default: stateful_set::default,
+            section: Some(&pod::section::TEMPLATE),
             validate: stateful_set::validate,
             validate_create: stateful_set::validate_create,
             validate_update: stateful_set::validate_update,

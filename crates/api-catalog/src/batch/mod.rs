@@ -40,6 +40,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             selectable: selectable(&["status.successful"]),
             rules: Rules {
                 default: job::default,
+                section: Some(&crate::core::pod::section::TEMPLATE),
                 validate: job::validate,
                 validate_update: job::validate_update,
                 validate_status_update: job_status::validate,

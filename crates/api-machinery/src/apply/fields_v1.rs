@@ -40,7 +40,7 @@ pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
     Ok(FieldSet { member: steps.contains_key("."), inner: in_order(places) })
 }
 
-fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
+pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
     if step.len() < 2 {
         return Err(FieldsError::TooShort);
     }
@@ -85,32 +85,35 @@ fn write(set: &FieldSet<'_>, itself: bool, scratch: &mut String, out: &mut Strin
 }
 
 fn write_step(element: &Element<'_>, scratch: &mut String, out: &mut String) {
+    scratch.clear();
     match element {
-        Element::Field(name) if name.bytes().all(|byte| byte >= 0x20 && byte != b'"' && byte != b'\\') => {
-            out.push_str("\"f:");
-            out.push_str(name);
-            out.push('"');
-        }
-        Element::Field(name) => out.push_str(&quoted(&format!("f:{name}"))),
-        Element::Index(index) => out.push_str(&format!("\"i:{index}\"")),
-        Element::Value(value) => out.push_str(&quoted(&format!("v:{value}"))),
+        Element::Field(name) => scratch.extend(["f:", &**name]),
+        Element::Index(index) => scratch.push_str(&format!("i:{index}")),
+        Element::Value(value) => scratch.push_str(&format!("v:{value}")),
         Element::Key(fields) => {
-            scratch.clear();
             scratch.push_str("k:{");
             for (at, (name, value)) in fields.iter().enumerate() {
                 if at > 0 {
                     scratch.push(',');
                 }
-                scratch.push_str(&quoted(name));
+                push_quoted(name, scratch);
                 scratch.push(':');
-                scratch.push_str(&value.to_string());
+                match &**value {
+                    Value::String(text) => push_quoted(text, scratch),
+                    other => scratch.push_str(&other.to_string()),
+                }
             }
             scratch.push('}');
-            out.push_str(&quoted(scratch));
         }
     }
+    push_quoted(scratch, out);
 }
 
-pub(super) fn quoted(text: &str) -> String {
-    serde_json::to_string(text).expect("writing a string to memory cannot fail")
+/// Appends a JSON string.
+pub(super) fn push_quoted(text: &str, out: &mut String) {
+    if text.bytes().all(|byte| byte >= 0x20 && byte != b'"' && byte != b'\\') {
+        out.extend(["\"", text, "\""]);
+    } else {
+        out.push_str(&serde_json::to_string(text).expect("writing a string to memory cannot fail"));
+    }
 }

@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::fields_v1::{self, FieldsError, quoted};
+use super::fields_v1::{self, FieldsError, push_quoted};
 use super::set::FieldSet;
 use crate::clock;
 
@@ -15,7 +15,7 @@ const MAX_ENTRIES: usize = 1000;
 /// Upstream's length limit for a manager's name.
 const MAX_NAME_BYTES: usize = 128;
 /// The limit on `Update` entries; the oldest beyond it are merged.
-const MAX_UPDATERS: usize = 10;
+pub(super) const MAX_UPDATERS: usize = 10;
 /// The manager of merged `Update` entries.
 const MERGED_MANAGER: &str = "ancient-changes";
 
@@ -47,6 +47,8 @@ pub(super) struct Entry<'a> {
     pub time: Option<Timestamp>,
     pub subresource: Cow<'a, str>,
     pub fields: FieldSet<'a>,
+    /// The stored text of fields that the write does not affect, in place of `fields`.
+    pub unchanged_fields: Option<&'a str>,
 }
 
 impl Entry<'_> {
@@ -153,6 +155,7 @@ impl<'a> Managed<'a> {
                 time: clock::parse(text("time")).filter(crate::timestamp::is_in_range),
                 subresource: Cow::Borrowed(text("subresource")),
                 fields,
+                unchanged_fields: None,
             };
             managed.0.retain(|known| !known.is_same(&entry));
             managed.0.push(entry);
@@ -170,21 +173,25 @@ impl<'a> Managed<'a> {
             let order = a.operation.cmp(&b.operation).then_with(|| seconds(a).cmp(&seconds(b)));
             order.then_with(|| a.order(b)).then_with(|| a.api_version.cmp(&b.api_version))
         });
-        let mut out = String::with_capacity(1024);
+        let unchanged: usize = self.0.iter().filter_map(|entry| entry.unchanged_fields).map(str::len).sum();
+        let mut out = String::with_capacity(1024 + unchanged);
         for (at, entry) in self.0.iter().enumerate() {
             out.push(if at == 0 { '[' } else { ',' });
             out.push_str("{\"apiVersion\":");
-            out.push_str(&quoted(&entry.api_version));
+            push_quoted(&entry.api_version, &mut out);
             out.push_str(",\"fieldsType\":\"FieldsV1\",\"fieldsV1\":");
-            fields_v1::encode(&entry.fields, &mut out);
+            match entry.unchanged_fields {
+                Some(text) => out.push_str(text),
+                None => fields_v1::encode(&entry.fields, &mut out),
+            }
             out.push_str(",\"manager\":");
-            out.push_str(&quoted(&entry.manager));
+            push_quoted(&entry.manager, &mut out);
             out.push_str(",\"operation\":\"");
             out.push_str(entry.operation.as_str());
             out.push('"');
             if !entry.subresource.is_empty() {
                 out.push_str(",\"subresource\":");
-                out.push_str(&quoted(&entry.subresource));
+                push_quoted(&entry.subresource, &mut out);
             }
             if let Some(time) = entry.time {
                 out.push_str(",\"time\":\"");

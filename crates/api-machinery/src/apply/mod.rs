@@ -13,6 +13,7 @@ mod last_applied;
 mod managed;
 mod merge;
 mod set;
+mod stored;
 mod typed;
 mod versions;
 
@@ -25,6 +26,7 @@ pub use self::fields_v1::FieldsError;
 pub use self::managed::ManagedError;
 use self::managed::{Entry, Managed, Operation, list_of};
 use self::set::{Element, FieldSet};
+pub use self::stored::track_stored;
 use self::typed::difference;
 use self::versions::Converted;
 pub use self::versions::OtherVersion;
@@ -259,28 +261,38 @@ fn updated<'a>(
     new: &'a Value,
     write: &Write<'a>,
 ) -> bool {
-    let mut changed = forget_versions(managed, write);
+    let forgot = forget_versions(managed, write);
     let changes = Changes::of_update(live, new, write, |fields| {
         managed.0.iter().any(|entry| !entry.fields.intersection(fields).is_empty())
     });
     let converted = Converted::of(managed, live, new, write);
     let in_other = converted.as_ref().map(Converted::changes);
-    let me = entry(write, Operation::Update);
+    assign(managed, changes, in_other.as_ref(), write) || forgot
+}
+
+/// Moves the changed fields from their managers to the updating one. Returns whether any ownership changed.
+fn assign<'a>(
+    managed: &mut Managed<'a>,
+    changes: Changes<'a>,
+    in_other: Option<&Changes<'_>>,
+    write: &Write<'a>,
+) -> bool {
+    let (me, mut changed) = (entry(write, Operation::Update), false);
     for other in &mut managed.0 {
-        let changes = changes.seen_by(other, in_other.as_ref());
+        let changes = changes.seen_by(other, in_other);
         if !other.is_same(&me) {
             changed |= other.fields.subtract(&changes.taken);
         }
         changed |= other.fields.subtract(&changes.removed);
     }
-    managed.0.retain(|entry| !entry.fields.is_empty());
+    managed.0.retain(|entry| entry.unchanged_fields.is_some() || !entry.fields.is_empty());
     let taken = changes.taken;
     if taken.is_empty() {
         return changed;
     }
     match managed.0.iter_mut().find(|entry| entry.is_same(&me)) {
         Some(mine) => {
-            changed |= mine.fields.add(taken);
+            changed |= mine.unchanged_fields.is_none() && mine.fields.add(taken);
             mine.time = Some(write.now);
         }
         None => {
@@ -299,6 +311,7 @@ fn entry<'a>(write: &Write<'a>, operation: Operation) -> Entry<'a> {
         time: Some(write.now),
         subresource: Cow::Borrowed(write.subresource),
         fields: FieldSet::default(),
+        unchanged_fields: None,
     }
 }
 

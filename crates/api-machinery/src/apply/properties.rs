@@ -133,6 +133,26 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 192, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    fn tracking_on_the_stored_text_equals_tracking_on_the_list(
+        applied in spec(),
+        updates in prop::collection::vec((prop::sample::select(vec!["a", "b\""]), spec(), any::<bool>()), 1..6),
+    ) {
+        let first = apply(None, &thing_of(applied), &write("a", 1), false).expect("free");
+        let (mut live, mut list) = (first.object, first.tracked.json);
+        for (second, (manager, spec, is_small)) in (2..).zip(updates) {
+            let Ok(entries) = serde_json::from_str::<Value>(&list) else { break };
+            let mut new = if is_small { live.clone() } else { thing_of(spec) };
+            new["spec"]["replicas"] = second.into();
+            let mut whole = live.clone();
+            whole["metadata"]["managedFields"] = entries;
+            let expected = track(Some(&whole), &new, &write(manager, second));
+            let found = track_stored(list.as_bytes(), &live, &new, &write(manager, second));
+            prop_assert_eq!(found.as_ref(), Some(&expected));
+            (live, list) = (new, expected.json);
+        }
+    }
+
+    #[test]
     fn apply_is_idempotent(live in spec(), applied in spec()) {
         let live = put(None, thing_of(live), &write("maker", 1));
         let applied = thing_of(applied);

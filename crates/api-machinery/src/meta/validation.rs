@@ -1,5 +1,7 @@
 //! `ObjectMeta` validation on create and update.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value};
 
 use super::{finalizers, generate_name, metadata, name, namespace, owner_references};
@@ -172,7 +174,7 @@ fn validate_finalizers(object: &Value, path: &Path<'_>, errors: &mut Errors) {
 pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
     let path = Path::new("metadata");
     if super::is_deleting(old) {
-        let before = finalizers(old);
+        let before = BTreeSet::from_iter(finalizers(old));
         let mut added: Vec<&str> =
             finalizers(new).into_iter().filter(|finalizer| !before.contains(finalizer)).collect();
         added.sort_unstable();

@@ -208,7 +208,7 @@ fn set_order(
         (Some(old), Some(new)) if merges(inner) => merge_list(old.clone(), new, name, inner)?,
         (Some(_), Some(new)) => clean_list(new),
     };
-    let merged = in_order(merged, order, old.as_deref().unwrap_or(&[]), key)?;
+    let merged = in_order(merged, &positions(order, key)?, &positions(old.iter().flatten(), key)?, key)?;
     fields.insert(name.to_owned(), Value::Array(merged));
     Ok(())
 }
@@ -245,9 +245,12 @@ fn identity(item: &Value, key: &str) -> Result<String, PatchError> {
     found.map(Value::to_string).ok_or_else(missing)
 }
 
-fn positions(list: &[Value], key: &str) -> Result<BTreeMap<String, usize>, PatchError> {
+/// The first position of each identity in a list.
+type Positions = BTreeMap<String, usize>;
+
+fn positions<'a>(list: impl IntoIterator<Item = &'a Value>, key: &str) -> Result<Positions, PatchError> {
     let mut positions = BTreeMap::new();
-    for (position, item) in list.iter().enumerate() {
+    for (position, item) in list.into_iter().enumerate() {
         positions.entry(identity(item, key)?).or_insert(position);
     }
     Ok(positions)
@@ -268,11 +271,11 @@ fn merge_list(
         return Err(PatchError::ListOfLists);
     }
     if !objects {
-        let server = old.clone();
+        let server = positions(&old, "")?;
         let mut seen = BTreeSet::new();
         let merged = old.into_iter().chain(patch.iter().cloned());
         let merged = merged.filter(|item| seen.insert(item.to_string())).collect();
-        return in_order(merged, patch, &server, "");
+        return in_order(merged, &positions(patch, "")?, &server, "");
     }
     let key = merge_key(schema);
     if key.is_empty() {
@@ -308,14 +311,14 @@ fn merge_objects(
             merged.push(item);
         }
     }
-    let server = merged.clone();
-    let mut known = positions(&merged, key)?;
+    let server = positions(&merged, key)?;
+    let mut known = server.clone();
     let items = schema.and_then(View::items);
     for change in &changes {
         let id = identity(change, key)?;
         match (known.get(&id), change) {
             (Some(position), Value::Object(change)) => {
-                let old = merged[*position].as_object().cloned().unwrap_or_default();
+                let old = merged[*position].as_object_mut().map(std::mem::take).unwrap_or_default();
                 merged[*position] = Value::Object(merge_object(old, change, items)?);
             }
             _ => {
@@ -324,19 +327,17 @@ fn merge_objects(
             }
         }
     }
-    let order: Vec<Value> = changes.into_iter().cloned().collect();
-    in_order(merged, &order, &server, key)
+    in_order(merged, &positions(changes, key)?, &server, key)
 }
 
 /// Puts a merged list in order: items that `order` names in that order, the others as the server had them; where the
 /// two meet, a server's item comes first only if the server had both and in that order.
 fn in_order(
     merged: Vec<Value>,
-    order: &[Value],
-    server: &[Value],
+    order: &Positions,
+    server: &Positions,
     key: &str,
 ) -> Result<Vec<Value>, PatchError> {
-    let (order, server) = (positions(order, key)?, positions(server, key)?);
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in merged {
         let id = identity(&item, key)?;

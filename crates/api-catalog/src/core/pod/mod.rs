@@ -13,6 +13,7 @@ mod pod_resources;
 mod resize;
 pub(crate) mod scheduling;
 mod seccomp_annotations;
+pub(crate) mod section;
 pub(crate) mod security;
 pub(crate) mod status;
 mod status_update;
@@ -45,6 +46,7 @@ pub(crate) fn rules() -> Rules {
         prepare_status: status_update::prepare,
         prepare_create,
         derive: &DERIVED,
+        section: Some(&section::SPEC),
         graceful_delete: Some(grace_period),
         parts: &[ephemeral::PART, resize::PART],
         ..Rules::default()

@@ -1,0 +1,102 @@
+//! Tracks an update on the stored text of `managedFields`. Only the entries whose fields change are decoded.
+
+use serde_json::Value;
+
+use super::managed::{Entry, MAX_UPDATERS, Managed, Operation};
+use super::set::FieldSet;
+use super::{Changes, Tracked, Write, assign, entry, fields_v1};
+use crate::clock;
+use crate::scan::{self, Cursor};
+
+/// The result of [`super::track`] for a live object that has `list` as its `managedFields`, and a request that sends no
+/// other list. `None` in the rare cases that need the decoded list.
+pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -> Option<Tracked> {
+    let mut entries = Vec::new();
+    Cursor::new(list).items(|cursor| read_entry(cursor).map(|entry| entries.push(entry)))?;
+    let is_comparable = |entry: &Entry<'_>| entry.api_version == write.api_version;
+    let is_served = write.versions.iter().any(|version| version == write.api_version);
+    let is_simple = (1..MAX_UPDATERS).contains(&entries.len()) && entries.iter().all(is_comparable);
+    if !is_simple || !is_served || write.subresource == "scale" {
+        return None;
+    }
+    let (changes, me) = (Changes::between(Some(live), new, write), entry(write, Operation::Update));
+    let mut decoded = Vec::with_capacity(entries.len());
+    for entry in &entries {
+        let text = entry.unchanged_fields?.as_bytes();
+        let common = |set: &FieldSet<'_>| match set.is_empty() {
+            true => Some(0),
+            false => count_common(&mut Cursor::new(text), set),
+        };
+        let taken_already = if entry.is_same(&me) { count(&changes.taken) } else { 0 };
+        let is_unchanged = common(&changes.taken)? == taken_already && common(&changes.removed)? == 0;
+        decoded.push(if is_unchanged { None } else { Some(serde_json::from_slice::<Value>(text).ok()?) });
+    }
+    let mut managed = Managed(Vec::with_capacity(entries.len() + 1));
+    for (entry, fields) in entries.into_iter().zip(&decoded) {
+        managed.0.push(match fields {
+            Some(fields) => {
+                let fields = FieldSet { member: false, ..fields_v1::decode(fields).ok()? };
+                Entry { fields, unchanged_fields: None, ..entry }
+            }
+            None => entry,
+        });
+    }
+    let changed = assign(&mut managed, changes, None, write);
+    Some(Tracked { json: managed.encode(), changed })
+}
+
+/// An entry whose fields stay text; `None` if it is invalid or has no fields.
+fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
+    const KEYS: [&str; 7] =
+        ["apiVersion", "fieldsType", "fieldsV1", "manager", "operation", "subresource", "time"];
+    let mut values: [&'a [u8]; 7] = [b"\"\""; 7];
+    cursor.members(|key, cursor| {
+        values[KEYS.iter().position(|known| known.as_bytes() == scan::unquoted(key))?] = cursor.skip()?;
+        Some(())
+    })?;
+    let [api_version, fields_type, fields, manager, operation, subresource, time] = values;
+    let operation = match scan::unquoted(operation) {
+        b"Apply" => Operation::Apply,
+        b"Update" => Operation::Update,
+        _ => return None,
+    };
+    if scan::unquoted(fields_type) != b"FieldsV1" || !fields.starts_with(b"{\"f:") {
+        return None;
+    }
+    Some(Entry {
+        manager: scan::text(manager)?,
+        operation,
+        api_version: scan::text(api_version)?,
+        time: clock::parse(&scan::text(time)?).filter(crate::timestamp::is_in_range),
+        subresource: scan::text(subresource)?,
+        fields: FieldSet::default(),
+        unchanged_fields: Some(std::str::from_utf8(fields).ok()?),
+    })
+}
+
+/// The number of paths in a set.
+fn count(set: &FieldSet<'_>) -> usize {
+    usize::from(set.member) + set.inner.iter().map(|(_, inner)| count(inner)).sum::<usize>()
+}
+
+/// How many paths of `set` are also in the `FieldsV1` value at the cursor.
+fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
+    let (mut common, mut has_children, mut is_marked) = (0, false, false);
+    cursor.members(|key, cursor| {
+        if key == b"\".\"" {
+            is_marked = true;
+            return cursor.skip().map(drop);
+        }
+        has_children = true;
+        if set.inner.is_empty() {
+            return cursor.skip().map(drop);
+        }
+        let step = scan::text(key)?;
+        let element = fields_v1::element(&step).ok()??;
+        match set.get(&element) {
+            Some(inner) => count_common(cursor, inner).map(|below| common += below),
+            None => cursor.skip().map(drop),
+        }
+    })?;
+    Some(common + usize::from(set.member && (is_marked || !has_children)))
+}

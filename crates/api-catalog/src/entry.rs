@@ -108,6 +108,16 @@ pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {
     Cell::Fn(cell)
 }
 
+/// The same columns, whose computed cells read no fields but these.
+pub(crate) fn reading(fields: &'static [&'static str], mut columns: Vec<Column>) -> Vec<Column> {
+    for column in &mut columns {
+        if let Cell::Fn(compute) = column.cell {
+            column.cell = Cell::Reading(fields, compute);
+        }
+    }
+    columns
+}
+
 pub(crate) fn with_status() -> Subresources {
     Subresources { status: true, ..Subresources::default() }
 }

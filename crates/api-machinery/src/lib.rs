@@ -22,6 +22,7 @@ pub mod partial;
 pub mod patch;
 pub mod quantity;
 pub mod range;
+pub mod reprint;
 pub mod resource;
 pub mod scan;
 pub mod schema;

@@ -3,11 +3,14 @@
 //! The catalog defines each kind's columns. Cells use a subset of JSONPath: fields, indices, `[*]` and equality
 //! filters. An unsupported path matches nothing.
 
+mod stored;
+
 use std::borrow::Cow;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+pub use self::stored::RowWriter;
 use crate::meta;
 
 /// One column of a table.
@@ -34,8 +37,10 @@ pub enum Cell {
     Path(Cow<'static, str>),
     /// The age of the object.
     Age,
-    /// Anything else, computed.
+    /// Anything else, computed from the object without its `managedFields`.
     Fn(fn(&Value, Timestamp) -> Value),
+    /// The same from only these fields, such as `spec.containers.name`, so that the rest need not be decoded.
+    Reading(&'static [&'static str], fn(&Value, Timestamp) -> Value),
 }
 
 /// The `includeObject` parameter: what a row contains besides its cells.
@@ -111,7 +116,7 @@ pub fn row(
 pub fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
     match &column.cell {
         Cell::Age => age(object, now).into(),
-        Cell::Fn(compute) => compute(object, now),
+        Cell::Fn(compute) | Cell::Reading(_, compute) => compute(object, now),
         Cell::Path(path) => shown(&find(object, path), &column.kind, now),
     }
 }
@@ -190,13 +195,17 @@ pub fn human_duration(seconds: i64) -> String {
 /// All values that a simple JSON path leads to.
 pub fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![object];
-    let mut rest = path.trim().trim_start_matches('{').trim_end_matches('}').trim_start_matches('$');
+    let mut rest = steps_of(path);
     while !rest.is_empty() {
         let Some((step, after)) = Step::parse(rest) else { return Vec::new() };
         found = found.into_iter().flat_map(|value| step.follow(value)).collect();
         rest = after;
     }
     found
+}
+
+fn steps_of(path: &str) -> &str {
+    path.trim().trim_start_matches('{').trim_end_matches('}').trim_start_matches('$')
 }
 
 /// One step of a path.

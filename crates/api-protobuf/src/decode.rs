@@ -123,8 +123,10 @@ fn message(
     if at.depth > MAX_DEPTH {
         return Err(DecodeError::TooDeep.into());
     }
-    let numbers =
-        MESSAGES.get(name).ok_or_else(|| Malformed(format!("{name} has no protobuf field numbers")))?;
+    // Searching by name compares long strings, and is only needed for inlined messages.
+    let own = tags::numbers(schema).filter(|(own, _)| *own == name).map(|(_, numbers)| numbers);
+    let numbers = own.or_else(|| MESSAGES.get(name));
+    let numbers = numbers.ok_or_else(|| Malformed(format!("{name} has no protobuf field numbers")))?;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match numbers.get(&number) {

@@ -17,6 +17,9 @@ use crate::tags::{self, Entry, MESSAGES};
 use crate::unions::{SCHEMA, Union};
 use crate::wire::{MAGIC, Writer};
 
+/// What follows the message in an envelope: the empty `contentEncoding` and `contentType`.
+pub const ENVELOPE_END: &[u8] = b"\x1a\x00\x22\x00";
+
 /// Encodes an object, a `Status` or a review.
 pub fn answer(object: &Value) -> Result<Bytes, ApiError> {
     let raw = known_kind(object)?;
@@ -52,21 +55,24 @@ fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
 
 /// `runtime.Unknown` around a message, which has all of the object but its version and kind.
 fn envelope(object: &Value, raw: &[u8]) -> Bytes {
-    let mut whole = envelope_start(object);
+    let mut whole = envelope_of(object);
     whole.0.reserve_exact(raw.len() + 16);
     whole.bytes(2, raw);
-    whole.bytes(3, b"");
-    whole.bytes(4, b"");
+    whole.0.extend_from_slice(ENVELOPE_END);
     whole.0.into()
 }
 
-/// An envelope up to its message.
-pub(crate) fn envelope_start(object: &Value) -> Writer {
-    let (mut start, mut kind) = (Writer(MAGIC.to_vec()), Writer::default());
-    for (number, field) in [(1, "apiVersion"), (2, "kind")] {
-        kind.bytes(number, object[field].as_str().unwrap_or_default().as_bytes());
-    }
-    start.bytes(1, &kind.0);
+/// The envelope of an object up to its message.
+pub(crate) fn envelope_of(object: &Value) -> Writer {
+    let text = |field: &str| object[field].as_str().unwrap_or_default();
+    envelope_start(text("apiVersion"), text("kind"))
+}
+
+pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
+    let (mut start, mut type_meta) = (Writer(MAGIC.to_vec()), Writer::default());
+    type_meta.bytes(1, api_version.as_bytes());
+    type_meta.bytes(2, kind.as_bytes());
+    start.bytes(1, &type_meta.0);
     start
 }
 

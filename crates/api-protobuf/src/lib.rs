@@ -1,4 +1,4 @@
-//! The Kubernetes protobuf encoding (`application/vnd.kubernetes.protobuf`), converted from and to JSON values.
+//! The Kubernetes protobuf encoding (`application/vnd.kubernetes.protobuf`), converted from and to JSON.
 //!
 //! The schema of a kind and a table of field numbers drive the conversion: there is no generated code. A field without a
 //! number is an error, because dropping it could lose data.
@@ -6,12 +6,15 @@
 mod decode;
 mod encode;
 pub mod list;
+mod plan;
 mod tags;
+mod transcode;
 mod unions;
 mod wire;
 
 pub use decode::{any, api_version, object};
-pub use encode::{answer, events};
+pub use encode::{ENVELOPE_END, answer, events};
+pub use transcode::Transcoder;
 
 #[cfg(test)]
 mod tests;

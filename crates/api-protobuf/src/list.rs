@@ -4,20 +4,27 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::encode::{envelope_start, known_kind, named};
+use crate::encode::{ENVELOPE_END, envelope_of, known_kind, named};
 use crate::wire::Writer;
 
-/// What follows the items: the envelope's empty `contentEncoding` and `contentType`.
-pub const TAIL: &[u8] = b"\x1a\x00\x22\x00";
+/// What follows the items.
+pub const TAIL: &[u8] = ENVELOPE_END;
 
 /// What precedes items that have `item_bytes` together. `list` is all of it but its items.
 pub fn head(list: &Value, item_bytes: usize) -> Result<Bytes, ApiError> {
     let mut metadata = Writer::default();
     metadata.bytes(1, &named("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", &list["metadata"])?);
-    let mut head = envelope_start(list);
+    let mut head = envelope_of(list);
     head.length(2, metadata.0.len() + item_bytes);
     head.0.extend_from_slice(&metadata.0);
     Ok(head.0.into())
+}
+
+/// What precedes an item's message of this length.
+pub fn item_head(message_bytes: usize) -> Vec<u8> {
+    let mut head = Writer::default();
+    head.length(2, message_bytes);
+    head.0
 }
 
 /// One item, with its field number and length.

@@ -50,24 +50,34 @@ fn message(package: &str, fields: &'static str) -> Message {
     message
 }
 
-/// The names of the built-in definitions by their nodes.
-static NAMES: LazyLock<BTreeMap<NodeId, String>> = LazyLock::new(|| {
+/// The names of the built-in definitions by their nodes, with the numbers of those that are messages.
+static DEFINITIONS: LazyLock<BTreeMap<NodeId, (&str, Option<&Message>)>> = LazyLock::new(|| {
     let arena = api_catalog::catalog().arena();
-    arena.definitions().map(|(name, id)| (id, name.to_owned())).collect()
+    arena.definitions().map(|(name, id)| (id, (name, MESSAGES.get(name)))).collect()
 });
 
-/// The name of the definition that a schema is, or refers to.
-pub fn definition(schema: View<'_>) -> Option<&'static str> {
+fn lookup(schema: View<'_>) -> Option<(&'static str, Option<&'static Message>)> {
     let mut id = schema.id;
     loop {
-        if let Some(name) = NAMES.get(&id) {
-            return Some(name);
+        if let Some(found) = DEFINITIONS.get(&id) {
+            return Some(*found);
         }
         match schema.arena.node(id).kind {
             Kind::Ref(next) => id = next,
             _ => return None,
         }
     }
+}
+
+/// The name of the definition that a schema is, or refers to.
+pub fn definition(schema: View<'_>) -> Option<&'static str> {
+    Some(lookup(schema)?.0)
+}
+
+/// The same name, and the numbers of its message.
+pub fn numbers(schema: View<'_>) -> Option<(&'static str, &'static Message)> {
+    let (name, numbers) = lookup(schema)?;
+    Some((name, numbers?))
 }
 
 /// The fields of a message that have a number.

@@ -227,6 +227,67 @@ fn zero_values_mean_the_same_in_json_and_protobuf() {
     }
 }
 
+/// Checks that stored bytes are encoded like their decoded value. Returns whether that took one pass.
+fn transcodes(object: &Value) -> bool {
+    let mut object = object.clone();
+    object["metadata"]["name"] = "a".into();
+    let stored = api_machinery::encode::stored(&object).expect("has metadata");
+    let json = api_machinery::encode::splice_revision(&stored, 7).expect("stored");
+    object["metadata"]["resourceVersion"] = "7".into();
+    let text = |field: &str| object[field].as_str().expect("a type");
+    let transcoder = Transcoder::new(text("apiVersion"), text("kind"));
+    let message = transcoder.message(&json);
+    let around = |head: Vec<u8>, message: &[u8]| [&head[..], message, ENVELOPE_END].concat();
+    let response = message.as_ref().map(|message| around(transcoder.response_head(message.len()), message));
+    assert_eq!(response, answer(&object).ok().map(Vec::from), "{object}");
+    if let Some(message) = &message {
+        let line = json!({"type": "ADDED", "object": object}).to_string();
+        assert_eq!(around(transcoder.event_head("ADDED", message.len()), message), events(line.as_bytes()));
+        assert_eq!(Ok([list::item_head(message.len()), message.clone()].concat()), list::item(&object));
+    }
+    transcoder.in_one_pass(&json).is_some()
+}
+
+#[test]
+fn every_kind_is_transcoded_to_the_bytes_of_its_decoded_value() {
+    let mut decoded = std::collections::BTreeSet::new();
+    for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
+        let schema = resource.schema.view();
+        let all = full(schema, &[]);
+        for mut object in [zeroed(&all, schema), all, json!({})] {
+            object["apiVersion"] = resource.api_version().into();
+            object["kind"] = resource.kind.as_ref().into();
+            if !transcodes(&object) {
+                decoded.insert(resource.group.to_string());
+            }
+        }
+    }
+    // Admission policies inline a message within an inlined one, and CRDs have unions.
+    assert_eq!(Vec::from_iter(decoded), ["admissionregistration.k8s.io", "apiextensions.k8s.io"]);
+}
+
+#[test]
+fn unusual_values_are_transcoded_like_decoded_ones() {
+    let long = |length: usize| json!({"nodeName": "x".repeat(length)});
+    for (spec, in_one_pass) in [
+        (json!({"nodeName": "\"é\n\u{1}", "nodeSelector": {"\"": "", "A": null, "\\": "a"}, "affinity": null}), true),
+        (json!({"volumes": [{}, {"configMap": {}}], "containers": [{"livenessProbe": {"tcpSocket": {"port": -80}}}]}), true),
+        (long(125), true),
+        (long(126), true),
+        (long(20_000), true),
+        (long(3 << 20), true),
+        (json!({"containers": [null], "priority": 1.5, "nodeName": 1, "overhead": {"cpu": 1}}), false),
+        (json!({"future": 1}), false),
+    ] {
+        assert_eq!(transcodes(&json!({"apiVersion": "v1", "kind": "Pod", "spec": spec})), in_one_pass);
+    }
+    let unordered = br#"{"metadata":{"labels":{"b":"1","a":"2"},"managedFields":[{"fieldsV1":{"k:80":{},"k:443":{}}}]},"apiVersion":"v1","kind":"Pod"}"#;
+    let expected = encode::known_kind(&serde_json::from_slice(unordered).expect("JSON")).expect("has numbers").0;
+    assert_eq!(Transcoder::new("v1", "Pod").message(unordered), Some(expected));
+    assert_eq!(Transcoder::new("v1", "Node").message(unordered), None);
+    assert!((0..unordered.len()).all(|end| Transcoder::new("v1", "Pod").message(&unordered[..end]).is_none()));
+}
+
 #[test]
 fn lists_events_and_errors() {
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "x"}});

@@ -137,6 +137,22 @@ impl Writer {
         self.varint(length as u64);
     }
 
+    /// Starts a field whose length is not known yet. Returns where its bytes start.
+    pub fn open(&mut self, field: u32) -> usize {
+        self.length(field, 0);
+        self.0.len()
+    }
+
+    /// Ends the field whose bytes start here.
+    pub fn close(&mut self, start: usize) {
+        let end = self.0.len();
+        self.varint((end - start) as u64);
+        // The first byte of the length replaces the placeholder, and any others move in behind it.
+        self.0[start - 1] = self.0.remove(end);
+        let more = self.0.len() - end;
+        self.0[start..].rotate_right(more);
+    }
+
     fn key(&mut self, field: u32, wire: u64) {
         self.varint(u64::from(field) << 3 | wire);
     }

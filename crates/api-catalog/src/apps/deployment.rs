@@ -8,12 +8,12 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{columns, computed, reading};
 use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
 use crate::print::{container_names, images, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
+    let columns = columns(&[
         ("Ready", "string", 0, computed(ready)),
         ("Up-to-date", "string", 0, computed(|d, _| Value::from(number(&d["status"]["updatedReplicas"])))),
         ("Available", "string", 0, computed(|d, _| Value::from(number(&d["status"]["availableReplicas"])))),
@@ -21,7 +21,8 @@ pub(crate) fn table() -> Vec<Column> {
         ("Containers", "string", 1, computed(|d, _| container_names(&d["spec"]["template"]["spec"]))),
         ("Images", "string", 1, computed(|d, _| images(&d["spec"]["template"]["spec"]))),
         ("Selector", "string", 1, computed(|d, _| selector(&d["spec"]["selector"]))),
-    ])
+    ]);
+    reading(&["spec.replicas", "spec.selector", "spec.template.spec.containers.image", "spec.template.spec.containers.name", "status.availableReplicas", "status.readyReplicas", "status.updatedReplicas"], columns)
 }
 
 fn ready(deployment: &Value, _: Timestamp) -> Value {

@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{columns, computed};
+use crate::entry::{columns, computed, reading};
 use crate::fill::{Fill, fill, get, object_at, set};
 use crate::print::{container_names, images, number};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
+    let columns = columns(&[
         ("Desired", "integer", 0, computed(|r, _| Value::from(number(&r["spec"]["replicas"])))),
         ("Current", "integer", 0, computed(|r, _| Value::from(number(&r["status"]["replicas"])))),
         ("Ready", "integer", 0, computed(|r, _| Value::from(number(&r["status"]["readyReplicas"])))),
@@ -19,7 +19,8 @@ pub(crate) fn table() -> Vec<Column> {
         ("Containers", "string", 1, computed(|r, _| container_names(&r["spec"]["template"]["spec"]))),
         ("Images", "string", 1, computed(|r, _| images(&r["spec"]["template"]["spec"]))),
         ("Selector", "string", 1, computed(|r, _| selector(&r["spec"]["selector"]))),
-    ])
+    ]);
+    reading(&["spec.replicas", "spec.selector", "spec.template.spec.containers.image", "spec.template.spec.containers.name", "status.readyReplicas", "status.replicas"], columns)
 }
 
 fn selector(selector: &Value) -> Value {

@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check::{self, resources};
-use crate::entry::{columns, computed};
+use crate::entry::{columns, computed, reading};
 use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     let info = |field: &'static str| Cell::Path(format!(".status.nodeInfo.{field}").into());
-    columns(&[
+    let columns = columns(&[
         ("Status", "string", 0, computed(state)),
         ("Roles", "string", 0, computed(roles)),
         ("Age", "string", 0, Cell::Age),
@@ -26,7 +26,8 @@ pub(crate) fn table() -> Vec<Column> {
         ("OS-Image", "string", 1, computed(|node, _| known(node, "osImage"))),
         ("Kernel-Version", "string", 1, computed(|node, _| known(node, "kernelVersion"))),
         ("Container-Runtime", "string", 1, computed(|node, _| known(node, "containerRuntimeVersion"))),
-    ])
+    ]);
+    reading(&["metadata.labels", "spec.unschedulable", "status.addresses", "status.conditions.status", "status.conditions.type", "status.nodeInfo"], columns)
 }
 
 fn known(node: &Value, field: &str) -> Value {

@@ -2,8 +2,11 @@
 //!
 //! Each file is a list of YAML documents, with an `object` and its expected `cells` by column.
 
-use api_machinery::table;
+use api_machinery::resource::Resource;
+use api_machinery::table::{self, IncludeObject, RowWriter};
+use api_machinery::{encode, meta};
 use jiff::Timestamp;
+use serde_json::Value;
 
 use crate::fixture::{files, resource_of, yaml};
 
@@ -23,7 +26,20 @@ fn cells_are_what_kubectl_shows() {
                     .unwrap_or_else(|| panic!("no column {name}"));
                 assert_eq!(&table::cell(column, object, now), expected, "{file}: {name} of {object}");
             }
+            assert_stored_row(resource, object, now);
         }
+    }
+}
+
+/// A row that is written from stored bytes must be that of the whole object.
+fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp) {
+    let mut object = object.clone();
+    meta::set_text(&mut object, "uid", "u");
+    meta::set_resource_version(&mut object, 7);
+    let (columns, stored) = (&resource.columns, encode::stored(&object).expect("has metadata"));
+    for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
+        let row = RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now).expect("a row");
+        assert_eq!(String::from_utf8_lossy(&row), table::row(columns, &object, "v1", include, now).to_string());
     }
 }
 

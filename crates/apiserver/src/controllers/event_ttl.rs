@@ -3,12 +3,15 @@
 //! Upstream uses etcd leases. Here every server sweeps for expired Events, which works with both stores; concurrent
 //! sweeps are harmless.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::partial;
 use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::loopback::ControllerContext;
 use crate::storage::{self, Committed, StorageBackend};
@@ -18,21 +21,45 @@ use crate::watch::{Cached, Selection};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 /// Concurrent deletions, which the store batches into few writes.
 const MAX_CONCURRENT_DELETES: usize = 64;
+/// The timestamps of an Event.
+const TIMES: [&str; 4] = ["/metadata/creationTimestamp", "/eventTime", "/lastTimestamp", "/series/lastObservedTime"];
+
+/// The revisions at the sweeps within the TTL, oldest first.
+#[derive(Default)]
+struct Sweeps(VecDeque<(Instant, u64)>);
+
+impl Sweeps {
+    /// Records a sweep. Returns a revision after which all writes are too recent to expire, so that a sweep reads about as
+    /// many Events as it deletes.
+    fn begin(&mut self, now: Instant, revision: u64, ttl: Duration) -> u64 {
+        self.0.retain(|(time, _)| now - *time < ttl);
+        self.0.push_back((now, revision));
+        self.0[0].1
+    }
+}
 
 /// Deletes expired Events until shutdown.
 pub async fn run(context: ControllerContext, backend: Arc<StorageBackend>, ttl: Duration) {
     let mut due = tokio::time::interval(SWEEP_INTERVAL);
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut sweeps = Sweeps::default();
     while context.lifecycle.shutdown.run_until_cancelled(due.tick()).await.is_some() {
-        sweep(&context, &backend, ttl).await;
+        let until = sweeps.begin(Instant::now(), context.cache.revision(), ttl);
+        sweep(&context, &backend, ttl, until).await;
     }
 }
 
-async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Duration) {
+async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Duration, until: u64) {
     let Some(cache) = context.cache.by_name("", "events") else { return };
     let (prefix, now) = (storage_keys::prefix(cache.resource()), context.clock.now());
-    let old = cache.list(&Selection::all("")).into_iter().filter(|event| is_expired(event, ttl, now));
-    let removals = old.map(|event| {
+    let mut old = Vec::new();
+    for event in cache.list(&Selection::all("")).into_iter().filter(|event| event.revision <= until) {
+        tokio::task::coop::consume_budget().await;
+        if is_expired(&event, ttl, now) {
+            old.push(event);
+        }
+    }
+    let removals = old.into_iter().map(|event| {
         let txn = storage::removal(&format!("{prefix}{}", event.key), event.revision);
         async move { backend.commit(txn).await }
     });
@@ -51,14 +78,13 @@ async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Durat
 
 fn is_expired(event: &Cached, ttl: Duration, now: Timestamp) -> bool {
     let Ok(ttl) = SignedDuration::try_from(ttl) else { return false };
-    let written = event.content().and_then(|value| last_written(&value));
+    let written = partial::read(&event.bytes(), &TIMES).ok().and_then(|value| last_written(&value));
     written.is_some_and(|written| now.duration_since(written) > ttl)
 }
 
 /// The latest timestamp in an Event.
 fn last_written(event: &Value) -> Option<Timestamp> {
-    let fields = ["/metadata/creationTimestamp", "/eventTime", "/lastTimestamp", "/series/lastObservedTime"];
-    let times = fields.iter().filter_map(|field| event.pointer(field)?.as_str()?.parse().ok());
+    let times = TIMES.iter().filter_map(|field| event.pointer(field)?.as_str()?.parse().ok());
     times.max()
 }
 
@@ -86,6 +112,13 @@ mod tests {
         assert!(old(
             json!({"metadata": {"creationTimestamp": created}, "lastTimestamp": null, "eventTime": null})
         ));
+    }
+
+    #[test]
+    fn a_sweep_skips_what_was_written_within_the_ttl() {
+        let (start, mut sweeps) = (Instant::now(), Sweeps::default());
+        let until = |sweep: u32| sweeps.begin(start + sweep * SWEEP_INTERVAL, 100 + u64::from(sweep), 3 * SWEEP_INTERVAL);
+        assert_eq!(Vec::from_iter((0..6).map(until)), [100, 100, 100, 101, 102, 103]);
     }
 
     #[test]

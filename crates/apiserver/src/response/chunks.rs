@@ -7,6 +7,7 @@ use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
+use super::protobuf::Protobuf;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::Items;
 use super::{type_meta, yaml};
@@ -49,6 +50,8 @@ pub struct ListEncoder {
     pub untyped_items: bool,
     /// For large items, with the time that their encoding depends on.
     pub sharing: Option<(Sharing, i64)>,
+    /// For protobuf items that need no decoding.
+    pub protobuf: Option<Protobuf>,
     buffers: BufferPool,
     is_first: bool,
 }
@@ -56,7 +59,7 @@ pub struct ListEncoder {
 impl ListEncoder {
     pub fn new(format: Media, items: Items, memory: Arc<MemoryBudgets>) -> ListEncoder {
         let buffers = BufferPool::default();
-        ListEncoder { format, items, memory, untyped_items: false, sharing: None, buffers, is_first: true }
+        ListEncoder { format, items, memory, untyped_items: false, sharing: None, protobuf: None, buffers, is_first: true }
     }
 
     /// Whether items are encoded without being decoded.
@@ -88,13 +91,13 @@ impl ListEncoder {
         }
     }
 
-    /// The size of an item in protobuf. A stored object remembers it, so only its first list encodes it twice.
+    /// The size of an item in protobuf.
     pub fn protobuf_size(&self, object: &Cached) -> Result<usize, ApiError> {
-        let measure = || {
-            let _decoding = self.memory.decoding(&object.packed);
-            api_protobuf::list::item(&self.items.value(object)).map(|item| item.len())
-        };
-        measure()
+        let _decoding = self.memory.decoding(&object.packed);
+        match self.protobuf.as_ref().and_then(|protobuf| protobuf.item_size(object)) {
+            Some(size) => Ok(size),
+            None => Ok(api_protobuf::list::item(&self.items.value(object))?.len()),
+        }
     }
 
     /// Appends items.
@@ -115,7 +118,7 @@ impl ListEncoder {
             self.is_first = false;
             return encoded;
         }
-        if self.is_copy() && (CHUNK_BYTES / 2..=CHUNK_BYTES).contains(&stored) {
+        if (self.is_copy() || self.protobuf.is_some()) && (CHUNK_BYTES / 2..=CHUNK_BYTES).contains(&stored) {
             let mut out = self.buffers.take();
             self.write_all(objects, &mut out)?;
             return Ok(self.buffers.chunk(out));
@@ -142,7 +145,11 @@ impl ListEncoder {
                 let item = Value::Array(vec![self.items.value(object)]);
                 out.extend_from_slice(yaml::to_string(&item).as_bytes());
             }
-            Media::Protobuf => out.extend_from_slice(&api_protobuf::list::item(&self.items.value(object))?),
+            Media::Protobuf => {
+                if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_item(object, out)).is_none() {
+                    out.extend_from_slice(&api_protobuf::list::item(&self.items.value(object))?);
+                }
+            }
         }
         Ok(())
     }

@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::{Media, Transform};
+use api_machinery::table::RowWriter;
 use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 
+use super::protobuf::Protobuf;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::{self, is_metadata, is_plain};
 use crate::call::ResourceCall;
@@ -26,6 +28,8 @@ pub struct EventRenderer {
     pub clock: Clock,
     pub call: ResourceCall,
     pub sharing: Sharing,
+    pub protobuf: Option<Box<Protobuf>>,
+    pub rows: Option<RowWriter>,
     /// Of the tables in a watch, only the first has column definitions.
     pub sent_columns: AtomicBool,
 }
@@ -40,11 +44,17 @@ impl EventRenderer {
         self.call.accept.format == Media::Json && (is_plain(&self.call) || is_metadata(&self.call))
     }
 
-    fn write(&self, kind: &str, object: &Cached, out: &mut BytesMut) {
+    fn write(&self, kind: &str, object: &Cached, live: bool, out: &mut BytesMut) {
         if self.is_copy() {
             return self.write_line(kind, object, out);
         }
         let _decoding = self.memory.decoding(&object.packed);
+        if self.call.accept.format == Media::Json {
+            return self.write_line(kind, object, out);
+        }
+        if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_event(kind, object, live, out)).is_some() {
+            return;
+        }
         let mut line = BytesMut::new();
         self.write_line(kind, object, &mut line);
         out.extend_from_slice(&self.frame(line.freeze()));
@@ -59,10 +69,22 @@ impl EventRenderer {
             object.write_json(out);
         } else if is_metadata(&self.call) {
             table::write_metadata(object, out);
+        } else if let Some(row) = self.later_row(object) {
+            let (version, revision) = (self.call.accept.meta_version, object.revision);
+            let head = format!(
+                r#"{{"apiVersion":"meta.k8s.io/{version}","columnDefinitions":null,"kind":"Table","metadata":{{"resourceVersion":"{revision}"}},"rows":["#
+            );
+            [head.as_bytes(), &row[..], &b"]}"[..]].iter().for_each(|part| out.extend_from_slice(part));
         } else {
             out.extend_from_slice(self.shaped(object).to_string().as_bytes());
         }
         out.extend_from_slice(b"}\n");
+    }
+
+    /// The row of a table that is not the first.
+    fn later_row(&self, object: &Cached) -> Option<Vec<u8>> {
+        let rows = self.rows.as_ref().filter(|_| self.sent_columns.load(Ordering::Relaxed))?;
+        table::stored_row(rows, &self.call.resource, object, self.clock.now())
     }
 
     fn shaped(&self, object: &Cached) -> Value {
@@ -90,7 +112,7 @@ impl EventRenderer {
         }
         let time = if self.is_table() { self.clock.now().as_second() } else { 0 };
         let mut encode = |out: &mut BytesMut| {
-            self.write(kind, object, out);
+            self.write(kind, object, live, out);
             Ok(())
         };
         self.sharing.get(object, (kind, time), &mut encode).ok()
@@ -115,7 +137,7 @@ impl Render for EventRenderer {
                             events.iter().map(|(_, object)| object.size() + EVENT_OVERHEAD_BYTES).sum(),
                         );
                     }
-                    self.write(kind, object, &mut out);
+                    self.write(kind, object, live, &mut out);
                 }
             }
         }

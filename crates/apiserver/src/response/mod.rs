@@ -1,7 +1,7 @@
 //! The last stage: encodes the result of a verb in the shape and format that the client negotiated.
 //!
-//! Plain JSON is sent as stored, with the `resourceVersion` spliced in. Only other shapes and formats decode the
-//! object.
+//! Plain JSON is sent as stored, with the `resourceVersion` spliced in. Protobuf and tables are written from the
+//! stored bytes too. Only other versions and YAML decode the object.
 
 mod audited;
 mod chunks;
@@ -9,6 +9,7 @@ pub mod encode;
 mod error_limits;
 mod events;
 mod list;
+mod protobuf;
 mod shared;
 mod table;
 mod type_meta;
@@ -29,6 +30,7 @@ use http::{Response, StatusCode};
 use self::encode::{head, value_response, warn, whole};
 use self::events::EventRenderer;
 pub use self::list::LongListLimiter;
+use self::protobuf::Protobuf;
 use self::shared::SharedEncodings;
 use crate::body::held;
 use crate::call::ResourceCall;
@@ -54,6 +56,12 @@ pub struct Responder {
     pub memory: Arc<MemoryBudgets>,
     pub clock: Clock,
     pub lifecycle: Arc<Lifecycle>,
+}
+
+impl Responder {
+    fn protobuf(&self, call: &ResourceCall) -> Option<Protobuf> {
+        Protobuf::for_call(call, &self.encodings.messages, &self.memory)
+    }
 }
 
 /// Encodes a result. The permit is released once the headers are ready, since clients read bodies at their own pace.
@@ -111,6 +119,9 @@ fn one(responder: &Responder, call: &ResourceCall, object: &Arc<Cached>) -> Resu
         return Ok(whole(out.freeze(), call.accept));
     }
     let _decoding = responder.memory.decoding(&object.packed);
+    if let Some(bytes) = responder.protobuf(call).and_then(|protobuf| protobuf.response(object)) {
+        return Ok(whole(bytes, call.accept));
+    }
     let value = table::view(call, object)?;
     let value = match call.accept.transform {
         Transform::None => value,
@@ -137,6 +148,8 @@ fn watch(responder: &Responder, call: &ResourceCall, plan: WatchPlan) -> Result<
         clock: responder.clock.clone(),
         call: kept,
         sharing: responder.encodings.for_call(call),
+        protobuf: responder.protobuf(call).map(Box::new),
+        rows: table::row_writer(call),
         sent_columns: AtomicBool::new(false),
     });
     let state = WATCH_STATE_BYTES + call.target.query().map_or(0, str::len) * QUERY_GROWTH;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use api_machinery::status::ApiError;
 use bytes::{Bytes, BytesMut};
 
+use super::protobuf::KeptMessages;
 use crate::call::ResourceCall;
 use crate::watch::Cached;
 
@@ -37,7 +38,10 @@ struct Entries {
 
 /// The encodings that all responses of a server share.
 #[derive(Default)]
-pub struct SharedEncodings(Mutex<Entries>);
+pub struct SharedEncodings {
+    entries: Mutex<Entries>,
+    pub(super) messages: Arc<KeptMessages>,
+}
 
 /// The access of one response to the shared encodings.
 pub struct Sharing {
@@ -47,7 +51,7 @@ pub struct Sharing {
 
 impl SharedEncodings {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn for_call(self: &Arc<Self>, call: &ResourceCall) -> Sharing {

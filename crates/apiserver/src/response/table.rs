@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::Transform;
+use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
-use api_machinery::table::{self, IncludeObject};
+use api_machinery::table::{self, IncludeObject, RowWriter};
 use bytes::BytesMut;
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::call::ResourceCall;
@@ -31,6 +33,17 @@ pub fn table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option
     };
     let now = clock.now();
     table::table(&call.resource.columns, objects, metadata, call.accept.meta_version, include(call), now)
+}
+
+/// `None` unless the response is a table of objects in their stored version.
+pub fn row_writer(call: &ResourceCall) -> Option<RowWriter> {
+    let is_wanted = call.accept.transform == Transform::Table && !call.is_view();
+    is_wanted.then(|| RowWriter::new(&call.resource.columns, call.accept.meta_version, include(call)))
+}
+
+/// An object's row in JSON, unless that takes the whole decoded object.
+pub fn stored_row(rows: &RowWriter, resource: &Resource, object: &Cached, now: Timestamp) -> Option<Vec<u8>> {
+    (object.revision > 0).then(|| rows.row(&resource.columns, &object.bytes(), object.revision, now))?
 }
 
 /// An object as a value in the version of the path.
@@ -67,6 +80,8 @@ pub struct Items {
     /// The field of the list that holds them.
     pub field: &'static str,
     shown: ItemForm,
+    /// For JSON rows, with their resource and the time of their ages.
+    rows: Option<(RowWriter, Arc<Resource>, Timestamp)>,
 }
 
 enum ItemForm {
@@ -77,7 +92,7 @@ enum ItemForm {
 
 impl Items {
     pub fn stored() -> Items {
-        Items { field: "items", shown: ItemForm::Stored }
+        Items { field: "items", shown: ItemForm::Stored, rows: None }
     }
 
     /// Whether items are the stored objects as they are.
@@ -95,6 +110,9 @@ impl Items {
     }
 
     pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
+        if let Some(row) = self.rows.as_ref().and_then(|(rows, resource, now)| stored_row(rows, resource, object, *now)) {
+            return out.extend_from_slice(&row);
+        }
         match &self.shown {
             ItemForm::Stored => object.write_json(out),
             ItemForm::Metadata => write_metadata(object, out),
@@ -108,9 +126,10 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
         return Items::stored();
     }
     if is_metadata(call) {
-        return Items { field: "items", shown: ItemForm::Metadata };
+        return Items { field: "items", shown: ItemForm::Metadata, rows: None };
     }
     let (call, now) = (call.clone(), clock.now());
+    let rows = row_writer(&call).map(|rows| (rows, call.resource.clone(), now));
     let field = if call.accept.transform == Transform::Table { ROWS } else { "items" };
     let shown = move |object: &Cached| {
         let value = view(&call, object).unwrap_or_else(|error| error.to_value());
@@ -124,7 +143,7 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
             }
         }
     };
-    Items { field, shown: ItemForm::Made(Box::new(shown)) }
+    Items { field, shown: ItemForm::Made(Box::new(shown)), rows }
 }
 
 pub fn is_plain(call: &ResourceCall) -> bool {

@@ -1,7 +1,7 @@
 //! Removes `apiVersion` and `kind` from an encoded list item.
 
+use api_machinery::scan;
 use bytes::BytesMut;
-use serde::de::IgnoredAny;
 
 /// Removes both members from the compact JSON object that starts at `start` and ends the buffer. Nothing behind the
 /// second one is parsed, and `spec` and `status` sort behind both.
@@ -24,9 +24,7 @@ pub fn remove(out: &mut BytesMut, start: usize) {
 }
 
 fn value_length(json: &[u8], at: usize) -> Option<usize> {
-    let mut values = serde_json::Deserializer::from_slice(json.get(at..)?).into_iter::<IgnoredAny>();
-    values.next()?.ok()?;
-    Some(values.byte_offset())
+    Some(scan::value_end(json, at)? - at)
 }
 
 #[cfg(test)]

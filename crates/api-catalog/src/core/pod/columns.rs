@@ -5,12 +5,12 @@ use api_machinery::resource::{Cell, Column};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{columns, computed};
+use crate::entry::{columns, computed, reading};
 use crate::fill::{get, text};
 use crate::print::{NONE, number, or_none, since};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
+    let columns = columns(&[
         ("Ready", "string", 0, computed(|pod, now| Summary::of(pod, now).ready())),
         ("Status", "string", 0, computed(|pod, now| Value::from(Summary::of(pod, now).reason))),
         ("Restarts", "string", 0, computed(|pod, now| Summary::of(pod, now).restarts(now))),
@@ -24,7 +24,8 @@ pub(crate) fn table() -> Vec<Column> {
             computed(|pod, _| or_none(text(&pod["status"], "nominatedNodeName"))),
         ),
         ("Readiness Gates", "string", 1, computed(readiness_gates)),
-    ])
+    ]);
+    reading(&["metadata.deletionTimestamp", "spec.containers.name", "spec.initContainers.name", "spec.initContainers.restartPolicy", "spec.nodeName", "spec.readinessGates", "status.conditions.reason", "status.conditions.status", "status.conditions.type", "status.containerStatuses.lastState", "status.containerStatuses.ready", "status.containerStatuses.restartCount", "status.containerStatuses.state", "status.initContainerStatuses", "status.nominatedNodeName", "status.phase", "status.podIPs", "status.reason"], columns)
 }
 
 fn ip(pod: &Value, _: Timestamp) -> Value {

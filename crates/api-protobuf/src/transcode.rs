@@ -1,0 +1,229 @@
+//! Encodes compact JSON as protobuf in one pass, without decoding it.
+//!
+//! The bytes are those of `encode`, which defines the format and takes over for anything unusual.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use api_machinery::encode::parse_nested;
+use api_machinery::reprint;
+use api_machinery::scan::{self, Cursor};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+
+use crate::encode::{ENVELOPE_END, envelope_start, known_kind};
+use crate::plan::{Plan, Type};
+use crate::tags;
+use crate::wire::Writer;
+
+/// Encodes the objects of one kind.
+#[derive(Debug)]
+pub struct Transcoder {
+    api_version: String,
+    kind: String,
+    plan: Option<&'static Plan>,
+    envelope: Vec<u8>,
+}
+
+impl Transcoder {
+    /// For objects with this `apiVersion` and `kind`.
+    pub fn new(api_version: &str, kind: &str) -> Transcoder {
+        let id = api_catalog::catalog().arena().definition(&tags::kind_definition(api_version, kind));
+        let (plan, envelope) = (id.and_then(Plan::of), envelope_start(api_version, kind).0);
+        Transcoder { api_version: api_version.to_owned(), kind: kind.to_owned(), plan, envelope }
+    }
+
+    /// The message of an object, without an envelope. `None` if it is of another kind, or if [`answer`](crate::answer)
+    /// fails for it.
+    pub fn message(&self, json: &[u8]) -> Option<Vec<u8>> {
+        self.in_one_pass(json).or_else(|| {
+            let object = parse_nested(json).ok()?;
+            (object["apiVersion"] == self.api_version && object["kind"] == self.kind).then_some(())?;
+            Some(known_kind(&object).ok()?.0)
+        })
+    }
+
+    pub(crate) fn in_one_pass(&self, json: &[u8]) -> Option<Vec<u8>> {
+        let out = Writer(Vec::with_capacity(json.len()));
+        let mut pass = Pass { json, out, parts: Vec::with_capacity(64), scratch: Vec::new() };
+        let mut found = [None; 2];
+        pass.fields(self.plan?, &mut Cursor::new(json), &mut found)?;
+        (found == [Some(self.api_version.as_bytes()), Some(self.kind.as_bytes())]).then_some(pass.out.0)
+    }
+
+    /// What precedes a message of this length in a response. [`ENVELOPE_END`] follows it.
+    pub fn response_head(&self, message_bytes: usize) -> Vec<u8> {
+        let mut head = Writer(self.envelope.clone());
+        head.length(2, message_bytes);
+        head.0
+    }
+
+    /// The same in a watch event of this type.
+    pub fn event_head(&self, kind: &str, message_bytes: usize) -> Vec<u8> {
+        let (response, mut extension) = (self.response_head(message_bytes), Writer::default());
+        let response_bytes = response.len() + message_bytes + ENVELOPE_END.len();
+        extension.length(1, response_bytes);
+        let mut head = Writer(Vec::with_capacity(response.len() + 32));
+        head.0.extend_from_slice(&[0; 4]);
+        head.bytes(1, kind.as_bytes());
+        head.length(2, extension.0.len() + response_bytes);
+        head.0.extend_from_slice(&extension.0);
+        let frame_bytes = u32::try_from(head.0.len() - 4 + response_bytes).unwrap_or(u32::MAX);
+        head.0[..4].copy_from_slice(&frame_bytes.to_be_bytes());
+        head.0.extend_from_slice(&response);
+        head.0
+    }
+}
+
+struct Pass<'a> {
+    json: &'a [u8],
+    out: Writer,
+    /// The rank and the bytes of each field of the messages that are open.
+    parts: Vec<(usize, Range<usize>)>,
+    scratch: Vec<u8>,
+}
+
+impl<'a> Pass<'a> {
+    /// The fields of a message. An `apiVersion` and a `kind` that have no number go to `type_meta`.
+    fn fields(&mut self, plan: &Plan, cursor: &mut Cursor<'a>, type_meta: &mut [Option<&'a [u8]>; 2]) -> Option<()> {
+        let (start, first_part, mut next) = (self.out.0.len(), self.parts.len(), 0);
+        cursor.members(|key, cursor| {
+            let name = scan::unquoted(key);
+            let is_named = |at: &usize| plan.fields[*at].name.as_bytes() == name;
+            let Some(at) = (next..plan.fields.len()).chain(0..next).find(is_named) else {
+                let which = [&b"apiVersion"[..], &b"kind"[..]].iter().position(|known| *known == name)?;
+                type_meta[which] = Some(scan::unquoted(cursor.skip()?));
+                return Some(());
+            };
+            let (field, from) = (&plan.fields[at], self.out.0.len() - start);
+            next = at + 1;
+            self.field(&field.kind, field.number, cursor)?;
+            self.parts.push((field.rank, from..self.out.0.len() - start));
+            Some(())
+        })?;
+        if !plan.inlined.is_empty() || !self.parts[first_part..].is_sorted_by(|a, b| a.0 < b.0) {
+            self.reorder(plan, start, first_part)?;
+        }
+        self.parts.truncate(first_part);
+        Some(())
+    }
+
+    /// Puts the fields behind `start` in the order of their numbers, and wraps those of inlined messages.
+    fn reorder(&mut self, plan: &Plan, start: usize, first_part: usize) -> Option<()> {
+        let Pass { out, parts, scratch, .. } = self;
+        parts[first_part..].sort_unstable_by_key(|(rank, _)| *rank);
+        let mut rest = &parts[first_part..];
+        rest.is_sorted_by(|a, b| a.0 < b.0).then_some(())?;
+        scratch.clear();
+        scratch.extend_from_slice(&out.0[start..]);
+        out.0.truncate(start);
+        let copy = |parts: &[(usize, Range<usize>)], out: &mut Writer| {
+            parts.iter().for_each(|(_, bytes)| out.0.extend_from_slice(&scratch[bytes.clone()]));
+        };
+        for (number, ranks) in &plan.inlined {
+            let (before, behind) = rest.split_at(rest.partition_point(|(rank, _)| *rank < ranks.start));
+            let (inner, behind) = behind.split_at(behind.partition_point(|(rank, _)| *rank < ranks.end));
+            copy(before, out);
+            out.length(*number, inner.iter().map(|(_, bytes)| bytes.len()).sum());
+            copy(inner, out);
+            rest = behind;
+        }
+        copy(rest, out);
+        Some(())
+    }
+
+    /// A field that holds what `write` appends.
+    fn nested(&mut self, number: u32, write: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
+        let start = self.out.open(number);
+        write(self)?;
+        self.out.close(start);
+        Some(())
+    }
+
+    /// A field. Lists and maps are repeated fields.
+    fn field(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+        match kind {
+            _ if self.json.get(cursor.position()) == Some(&b'n') => (cursor.skip()? == b"null").then_some(()),
+            Type::List(items) => cursor.items(|cursor| self.one(items, number, cursor)),
+            Type::Map(values) => {
+                let mut previous = None;
+                cursor.members(|key, cursor| {
+                    previous.replace(key).is_none_or(|previous| reprint::is_ascending(previous, key)).then_some(())?;
+                    self.nested(number, |pass| {
+                        pass.out.bytes(1, &text(key)?);
+                        match **values {
+                            // Lists in maps are wrapped in a message.
+                            Type::List(_) => pass.nested(2, |pass| pass.field(values, 1, cursor)),
+                            _ => pass.field(values, 2, cursor),
+                        }
+                    })
+                })
+            }
+            _ => self.one(kind, number, cursor),
+        }
+    }
+
+    fn one(&mut self, kind: &Type, number: u32, cursor: &mut Cursor<'a>) -> Option<()> {
+        if let Type::Message(id) = kind {
+            return self.nested(number, |pass| pass.fields(Plan::of(*id)?, cursor, &mut [None; 2]));
+        }
+        scalar(kind, number, cursor.skip()?, &mut self.out)
+    }
+}
+
+/// A value that is not encoded member by member.
+fn scalar(kind: &Type, number: u32, json: &[u8], out: &mut Writer) -> Option<()> {
+    match kind {
+        Type::Text => out.bytes(number, &text(json)?),
+        Type::Base64 => out.bytes(number, &STANDARD.decode(text(json)?).ok()?),
+        Type::Integer => out.integer(number, integer(json)?),
+        Type::Boolean => out.integer(number, (json == b"true").into()),
+        Type::Number => out.double(number, serde_json::from_slice(json).ok()?),
+        _ => {
+            let start = out.open(number);
+            wrapped(kind, json, out)?;
+            out.close(start);
+        }
+    }
+    Some(())
+}
+
+/// The fields of a message that is a single value in JSON.
+fn wrapped(kind: &Type, json: &[u8], out: &mut Writer) -> Option<()> {
+    match kind {
+        Type::Time => {
+            let time: Timestamp = scan::text(json)?.parse().ok()?;
+            out.integer(1, time.as_second());
+            out.integer(2, time.subsec_nanosecond().into());
+        }
+        Type::Quantity => out.bytes(1, &text(json)?),
+        Type::IntOrString => {
+            let name = text(json);
+            out.integer(1, name.is_some().into());
+            out.integer(2, if name.is_some() { 0 } else { integer(json)? });
+            out.bytes(3, &name.unwrap_or_default());
+        }
+        Type::Json => {
+            let start = out.open(1);
+            reprint::write(json, &mut out.0)?;
+            out.close(start);
+        }
+        Type::Empty => {}
+        _ => return None,
+    }
+    Some(())
+}
+
+/// The bytes of a string; `None` for another value.
+fn text(json: &[u8]) -> Option<Cow<'_, [u8]>> {
+    match json {
+        [b'"', text @ .., b'"'] if !text.contains(&b'\\') => Some(Cow::Borrowed(text)),
+        [b'"', ..] => Some(Cow::Owned(scan::text(json)?.into_owned().into_bytes())),
+        _ => None,
+    }
+}
+
+fn integer(json: &[u8]) -> Option<i64> {
+    std::str::from_utf8(json).ok()?.parse().ok()
+}

@@ -1,0 +1,154 @@
+//! Encodes stored objects as protobuf without decoding them.
+//!
+//! An object keeps its message after its first list, packed against similar ones, so later lists only copy. What cannot
+//! be encoded here goes through a decoded value, which also gives the errors.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use api_machinery::negotiate::Media;
+use api_protobuf::{ENVELOPE_END, Transcoder};
+use bytes::{Bytes, BytesMut};
+use store::{Packed, Packer};
+
+use super::shared::MAX_COPIED_BYTES;
+use super::table::{is_metadata, is_plain, write_metadata};
+use crate::call::ResourceCall;
+use crate::memory::MemoryBudgets;
+use crate::watch::{Cached, ProtobufMessage, RetainedBytes};
+
+/// Kept messages may take this fraction of the memory limit.
+const MEMORY_DIVISOR: usize = 16;
+/// The memory of a kept message besides its bytes.
+const MESSAGE_OVERHEAD_BYTES: usize = 96;
+
+/// The account of the messages that objects keep.
+#[derive(Default)]
+pub struct KeptMessages {
+    packer: Mutex<Packer>,
+    bytes: Arc<AtomicUsize>,
+}
+
+/// The protobuf encoder of one response.
+pub struct Protobuf {
+    transcoder: Transcoder,
+    /// Whether the response has only the metadata of objects. Such messages are not kept.
+    is_metadata: bool,
+    /// Groups the keys of one resource for the packer.
+    prefix: String,
+    kept: Arc<KeptMessages>,
+    max_kept_bytes: usize,
+}
+
+impl Protobuf {
+    /// `None` unless the response is protobuf, of stored objects or their metadata.
+    pub fn for_call(call: &ResourceCall, kept: &Arc<KeptMessages>, memory: &MemoryBudgets) -> Option<Protobuf> {
+        let transcoder = match call.accept.format {
+            Media::Protobuf if is_plain(call) => Transcoder::new(&call.resource.api_version(), &call.resource.kind),
+            Media::Protobuf if is_metadata(call) => Transcoder::new("meta.k8s.io/v1", "PartialObjectMetadata"),
+            _ => return None,
+        };
+        Some(Protobuf {
+            transcoder,
+            is_metadata: is_metadata(call),
+            prefix: format!("/protobuf/{}/", call.resource.plural),
+            kept: kept.clone(),
+            max_kept_bytes: memory.share(MEMORY_DIVISOR),
+        })
+    }
+
+    /// The body of a response with one object.
+    pub fn response(&self, object: &Cached) -> Option<Bytes> {
+        let (message, mut out) = (self.message(object, false)?, BytesMut::new());
+        write(&self.transcoder.response_head(message.size()), &message, ENVELOPE_END, &mut out);
+        Some(out.freeze())
+    }
+
+    /// Appends a watch event. Initial events are like a list.
+    pub fn write_event(&self, kind: &str, object: &Cached, is_live: bool, out: &mut BytesMut) -> Option<()> {
+        let message = self.message(object, !is_live)?;
+        write(&self.transcoder.event_head(kind, message.size()), &message, ENVELOPE_END, out);
+        Some(())
+    }
+
+    /// Appends an item of a list.
+    pub fn write_item(&self, object: &Cached, out: &mut BytesMut) -> Option<()> {
+        let message = self.message(object, true)?;
+        write(&api_protobuf::list::item_head(message.size()), &message, &[], out);
+        Some(())
+    }
+
+    /// The length of what [`Protobuf::write_item`] appends.
+    pub fn item_size(&self, object: &Cached) -> Option<usize> {
+        let size = self.known(object).map(|known| known.size).or_else(|| Some(self.message(object, true)?.size()))?;
+        Some(api_protobuf::list::item_head(size).len() + size)
+    }
+
+    fn known<'a>(&self, object: &'a Cached) -> Option<&'a ProtobufMessage> {
+        object.protobuf.get().map(|known| &**known).filter(|_| !self.is_metadata)
+    }
+
+    fn message(&self, object: &Cached, keep: bool) -> Option<Packed> {
+        if let Some((kept, _)) = self.known(object).and_then(|known| known.kept.as_ref()) {
+            return Some(kept.clone());
+        }
+        let mut json = BytesMut::new();
+        match self.is_metadata {
+            _ if object.is_unreadable() => return None,
+            true if object.revision == 0 => return None,
+            true => write_metadata(object, &mut json),
+            false => object.write_json(&mut json),
+        }
+        let message = self.transcoder.message(&json)?;
+        if keep && !self.is_metadata {
+            object.protobuf.get_or_init(|| Box::new(ProtobufMessage { size: message.len(), kept: self.keep(object, &message) }));
+        }
+        Some(Bytes::from(message).into())
+    }
+
+    fn keep(&self, object: &Cached, message: &[u8]) -> Option<(Packed, RetainedBytes)> {
+        if message.len() > MAX_COPIED_BYTES || self.kept.bytes.load(Ordering::Relaxed) > self.max_kept_bytes {
+            return None;
+        }
+        let (key, message) = ([self.prefix.as_str(), &*object.key].concat(), Bytes::copy_from_slice(message));
+        let packed = self.kept.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&key, message, None);
+        let counted = RetainedBytes::new(&self.kept.bytes, packed.footprint() + MESSAGE_OVERHEAD_BYTES);
+        Some((packed, counted))
+    }
+}
+
+fn write(head: &[u8], message: &Packed, tail: &[u8], out: &mut BytesMut) {
+    out.reserve(head.len() + message.size() + tail.len());
+    out.extend_from_slice(head);
+    message.append_to(out, 0);
+    out.extend_from_slice(tail);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn messages_are_kept_within_their_budget_and_until_their_object_goes() {
+        let (transcoder, kept) = (Transcoder::new("v1", "ConfigMap"), Arc::<KeptMessages>::default());
+        let prefix = "/protobuf/configmaps/".to_owned();
+        let protobuf = Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
+        let objects = Vec::from_iter((1..=6).map(|revision| {
+            let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"a": "b".repeat(1000)}});
+            Cached::new("n/a", crate::storage::encode(&object).expect("stored"), revision)
+        }));
+        for object in objects.iter().chain(&objects) {
+            let (value, mut item) = (object.value().expect("decoded"), BytesMut::new());
+            assert_eq!(protobuf.response(object), api_protobuf::answer(&value).ok());
+            protobuf.write_item(object, &mut item).expect("encoded");
+            assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));
+            assert_eq!(protobuf.item_size(object), Some(item.len()));
+        }
+        let is_kept = |object: &&Cached| protobuf.known(object).is_some_and(|known| known.kept.is_some());
+        assert_eq!(objects.iter().filter(is_kept).count(), 3);
+        drop(objects);
+        assert_eq!(kept.bytes.load(Ordering::Relaxed), 0);
+    }
+}

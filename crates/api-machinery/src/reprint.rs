@@ -88,7 +88,10 @@ mod tests {
     fn the_text_is_that_of_the_decoded_value() {
         let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
         for (json, is_copied) in [
-            (r#"{".":{},"f:a":{"k:{\"name\":\"a\"}":{},"k:{\"name\":\"a-b\"}":{}},"f:ab":[0,-12,true,null,"é\n"]}"#, true),
+            (
+                r#"{".":{},"f:a":{"k:{\"name\":\"a\"}":{},"k:{\"name\":\"a-b\"}":{}},"f:ab":[0,-12,true,null,"é\n"]}"#,
+                true,
+            ),
             (r#"{"\"":1,"A":2,"\\":3}"#, true),
             (r#"{"A":1,"\"":2}"#, false),
             (r#"{"k:{\"port\":80}":{},"k:{\"port\":443}":{}}"#, false),
@@ -103,8 +106,16 @@ mod tests {
         ] {
             let (mut out, bytes) = (Vec::new(), json.as_bytes());
             write(bytes, &mut out).expect(json);
-            assert_eq!(out, serde_json::from_str::<Value>(json).expect(json).to_string().as_bytes(), "{json}");
-            assert_eq!(printed_end(bytes, 0, 0) == Some(bytes.len()) && has_short_escapes(bytes), is_copied, "{json}");
+            assert_eq!(
+                out,
+                serde_json::from_str::<Value>(json).expect(json).to_string().as_bytes(),
+                "{json}"
+            );
+            assert_eq!(
+                printed_end(bytes, 0, 0) == Some(bytes.len()) && has_short_escapes(bytes),
+                is_copied,
+                "{json}"
+            );
         }
         for json in ["", "{", "[1,]", r#"{"a"}"#, r#"{"a":1,}"#, "{1:1}", "tru", "01", "[1}"] {
             assert_eq!(write(json.as_bytes(), &mut Vec::new()), None, "{json}");

@@ -56,7 +56,10 @@ static PLANS: LazyLock<Vec<Slot>> =
 impl Plan {
     /// The plan of a built-in schema; `None` if it can only be encoded from a decoded value.
     pub fn of(id: NodeId) -> Option<&'static Plan> {
-        PLANS.get(id.0 as usize)?.get_or_init(|| Plan::compile(api_catalog::catalog().arena().view(id))).as_deref()
+        PLANS
+            .get(id.0 as usize)?
+            .get_or_init(|| Plan::compile(api_catalog::catalog().arena().view(id)))
+            .as_deref()
     }
 
     fn compile(schema: View<'_>) -> Option<Box<Plan>> {

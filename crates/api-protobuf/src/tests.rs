@@ -270,8 +270,14 @@ fn every_kind_is_transcoded_to_the_bytes_of_its_decoded_value() {
 fn unusual_values_are_transcoded_like_decoded_ones() {
     let long = |length: usize| json!({"nodeName": "x".repeat(length)});
     for (spec, in_one_pass) in [
-        (json!({"nodeName": "\"é\n\u{1}", "nodeSelector": {"\"": "", "A": null, "\\": "a"}, "affinity": null}), true),
-        (json!({"volumes": [{}, {"configMap": {}}], "containers": [{"livenessProbe": {"tcpSocket": {"port": -80}}}]}), true),
+        (
+            json!({"nodeName": "\"é\n\u{1}", "nodeSelector": {"\"": "", "A": null, "\\": "a"}, "affinity": null}),
+            true,
+        ),
+        (
+            json!({"volumes": [{}, {"configMap": {}}], "containers": [{"livenessProbe": {"tcpSocket": {"port": -80}}}]}),
+            true,
+        ),
         (long(125), true),
         (long(126), true),
         (long(20_000), true),
@@ -282,10 +288,13 @@ fn unusual_values_are_transcoded_like_decoded_ones() {
         assert_eq!(transcodes(&json!({"apiVersion": "v1", "kind": "Pod", "spec": spec})), in_one_pass);
     }
     let unordered = br#"{"metadata":{"labels":{"b":"1","a":"2"},"managedFields":[{"fieldsV1":{"k:80":{},"k:443":{}}}]},"apiVersion":"v1","kind":"Pod"}"#;
-    let expected = encode::known_kind(&serde_json::from_slice(unordered).expect("JSON")).expect("has numbers").0;
+    let expected =
+        encode::known_kind(&serde_json::from_slice(unordered).expect("JSON")).expect("has numbers").0;
     assert_eq!(Transcoder::new("v1", "Pod").message(unordered), Some(expected));
     assert_eq!(Transcoder::new("v1", "Node").message(unordered), None);
-    assert!((0..unordered.len()).all(|end| Transcoder::new("v1", "Pod").message(&unordered[..end]).is_none()));
+    assert!(
+        (0..unordered.len()).all(|end| Transcoder::new("v1", "Pod").message(&unordered[..end]).is_none())
+    );
 }
 
 #[test]

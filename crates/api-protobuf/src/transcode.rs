@@ -86,7 +86,12 @@ struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     /// The fields of a message. An `apiVersion` and a `kind` that have no number go to `type_meta`.
-    fn fields(&mut self, plan: &Plan, cursor: &mut Cursor<'a>, type_meta: &mut [Option<&'a [u8]>; 2]) -> Option<()> {
+    fn fields(
+        &mut self,
+        plan: &Plan,
+        cursor: &mut Cursor<'a>,
+        type_meta: &mut [Option<&'a [u8]>; 2],
+    ) -> Option<()> {
         let (start, first_part, mut next) = (self.out.0.len(), self.parts.len(), 0);
         cursor.members(|key, cursor| {
             let name = scan::unquoted(key);
@@ -149,7 +154,10 @@ impl<'a> Pass<'a> {
             Type::Map(values) => {
                 let mut previous = None;
                 cursor.members(|key, cursor| {
-                    previous.replace(key).is_none_or(|previous| reprint::is_ascending(previous, key)).then_some(())?;
+                    previous
+                        .replace(key)
+                        .is_none_or(|previous| reprint::is_ascending(previous, key))
+                        .then_some(())?;
                     self.nested(number, |pass| {
                         pass.out.bytes(1, &text(key)?);
                         match **values {

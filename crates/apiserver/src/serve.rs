@@ -34,7 +34,7 @@ use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
 use crate::tls::{Tls, TlsError};
 
-/// Connections on which no request has authenticated yet.
+/// Connections on which no request has authenticated yet, besides one for each node that exists at start.
 const MAX_UNAUTHENTICATED: usize = 1024;
 /// The open files that connections leave for the store and for outgoing connections, unless that is over a quarter.
 const RESERVED_FILES: u64 = 4096;
@@ -73,7 +73,7 @@ pub async fn listen_reloading(
     tls: impl Fn() -> Tls,
     shutdown: CancellationToken,
 ) {
-    let limit = connection_limit(server.config());
+    let limit = connection_limit(server.config(), server.node_count());
     let mut connections = JoinSet::new();
     let (mut stopping, shutdown) = (pin!(delay(&server, shutdown)), CancellationToken::new());
     let mut restricted = None;
@@ -115,8 +115,8 @@ pub async fn listen_reloading(
     }
 }
 
-/// Limits connections to what the process can keep open.
-fn connection_limit(config: &Config) -> FairConnectionLimit {
+/// Limits connections to what the process can keep open. After a restart, all `nodes` are in their handshakes at once.
+fn connection_limit(config: &Config, nodes: usize) -> FairConnectionLimit {
     let affordable = usize::try_from(config.memory_limit / CONNECTION_BYTES).unwrap_or(usize::MAX);
     let wanted = config.max_connections.min(affordable);
     let files = raise_open_file_limit(wanted as u64 + RESERVED_FILES);
@@ -128,7 +128,7 @@ fn connection_limit(config: &Config) -> FairConnectionLimit {
             "the limit on open files allows few connections; raise it"
         );
     }
-    FairConnectionLimit::with_unauthenticated(total, (total / 2).clamp(2, MAX_UNAUTHENTICATED))
+    FairConnectionLimit::with_unauthenticated(total, (total / 2).clamp(2, MAX_UNAUTHENTICATED + nodes))
 }
 
 /// Returns when the listener has to close.

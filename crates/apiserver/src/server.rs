@@ -201,6 +201,11 @@ impl ApiServer {
         self.handler.registry.cache.catalog()
     }
 
+    /// How many Node objects there are.
+    pub(crate) fn node_count(&self) -> usize {
+        self.handler.registry.cache.by_name("", "nodes").map_or(0, |nodes| nodes.object_count())
+    }
+
     /// Reads objects from the watch cache.
     pub fn lookup(&self) -> Arc<dyn Lookup> {
         self.handler.registry.cache.clone()

@@ -22,7 +22,18 @@ pub(crate) fn table() -> Vec<Column> {
         ("Images", "string", 1, computed(|d, _| images(&d["spec"]["template"]["spec"]))),
         ("Selector", "string", 1, computed(|d, _| selector(&d["spec"]["selector"]))),
     ]);
-    reading(&["spec.replicas", "spec.selector", "spec.template.spec.containers.image", "spec.template.spec.containers.name", "status.availableReplicas", "status.readyReplicas", "status.updatedReplicas"], columns)
+    reading(
+        &[
+            "spec.replicas",
+            "spec.selector",
+            "spec.template.spec.containers.image",
+            "spec.template.spec.containers.name",
+            "status.availableReplicas",
+            "status.readyReplicas",
+            "status.updatedReplicas",
+        ],
+        columns,
+    )
 }
 
 fn ready(deployment: &Value, _: Timestamp) -> Value {

@@ -20,7 +20,17 @@ pub(crate) fn table() -> Vec<Column> {
         ("Images", "string", 1, computed(|r, _| images(&r["spec"]["template"]["spec"]))),
         ("Selector", "string", 1, computed(|r, _| selector(&r["spec"]["selector"]))),
     ]);
-    reading(&["spec.replicas", "spec.selector", "spec.template.spec.containers.image", "spec.template.spec.containers.name", "status.readyReplicas", "status.replicas"], columns)
+    reading(
+        &[
+            "spec.replicas",
+            "spec.selector",
+            "spec.template.spec.containers.image",
+            "spec.template.spec.containers.name",
+            "status.readyReplicas",
+            "status.replicas",
+        ],
+        columns,
+    )
 }
 
 fn selector(selector: &Value) -> Value {

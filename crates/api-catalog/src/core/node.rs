@@ -27,7 +27,17 @@ pub(crate) fn table() -> Vec<Column> {
         ("Kernel-Version", "string", 1, computed(|node, _| known(node, "kernelVersion"))),
         ("Container-Runtime", "string", 1, computed(|node, _| known(node, "containerRuntimeVersion"))),
     ]);
-    reading(&["metadata.labels", "spec.unschedulable", "status.addresses", "status.conditions.status", "status.conditions.type", "status.nodeInfo"], columns)
+    reading(
+        &[
+            "metadata.labels",
+            "spec.unschedulable",
+            "status.addresses",
+            "status.conditions.status",
+            "status.conditions.type",
+            "status.nodeInfo",
+        ],
+        columns,
+    )
 }
 
 fn known(node: &Value, field: &str) -> Value {

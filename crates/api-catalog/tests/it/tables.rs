@@ -39,7 +39,10 @@ fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp) {
     let (columns, stored) = (&resource.columns, encode::stored(&object).expect("has metadata"));
     for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
         let row = RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now).expect("a row");
-        assert_eq!(String::from_utf8_lossy(&row), table::row(columns, &object, "v1", include, now).to_string());
+        assert_eq!(
+            String::from_utf8_lossy(&row),
+            table::row(columns, &object, "v1", include, now).to_string()
+        );
     }
 }
 

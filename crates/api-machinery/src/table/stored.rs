@@ -29,7 +29,9 @@ impl Part {
                 cursor.members(|key, cursor| {
                     let decoded = key.contains(&b'\\').then(|| scan::text(key)).flatten();
                     match self.fields.get(decoded.as_deref().map_or(scan::unquoted(key), str::as_bytes)) {
-                        Some(part) => drop(fields.insert(scan::text(key)?.into_owned(), part.read(json, cursor)?)),
+                        Some(part) => {
+                            drop(fields.insert(scan::text(key)?.into_owned(), part.read(json, cursor)?))
+                        }
                         None => _ = cursor.skip()?,
                     }
                     Some(())
@@ -162,12 +164,26 @@ mod tests {
             "metadata": {"name": "a", "uid": "u", "labels": {"a.b/c": "x"}, "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"list": [{"name": "a", "n": 1}, {"name": "b", "n": 2}, 3], "none": null, "q\"": "quoted"},
         });
-        let stored = encode::stored_with(&object, r#"[{"fieldsV1":{"k:80":{},"k:443":{}},"manager":"m"}]"#).expect("stored");
+        let stored = encode::stored_with(&object, r#"[{"fieldsV1":{"k:80":{},"k:443":{}},"manager":"m"}]"#)
+            .expect("stored");
         let (decoded, now) = (encode::parse(&stored, 7).expect("JSON"), Timestamp::UNIX_EPOCH);
         let paths = [
-            "", ".spec", ".spec.list.name", ".spec.list[*].name", ".spec.list[?(@.name==\"b\")].n", ".spec.none.x",
-            ".data.x", ".spec.q\"", ".metadata.labels.a\\.b/c", ".metadata.resourceVersion", ".metadata", ".*.name",
-            ".metadata.managedFields[0].manager", "{.spec.list[1].n}", ".spec.list[", "spec",
+            "",
+            ".spec",
+            ".spec.list.name",
+            ".spec.list[*].name",
+            ".spec.list[?(@.name==\"b\")].n",
+            ".spec.none.x",
+            ".data.x",
+            ".spec.q\"",
+            ".metadata.labels.a\\.b/c",
+            ".metadata.resourceVersion",
+            ".metadata",
+            ".*.name",
+            ".metadata.managedFields[0].manager",
+            "{.spec.list[1].n}",
+            ".spec.list[",
+            "spec",
         ];
         let others = [
             Cell::Age,
@@ -176,9 +192,12 @@ mod tests {
         ];
         for cell in paths.map(|path| Cell::Path(path.into())).into_iter().chain(others) {
             let (name, kind) = ("A".into(), "string".into());
-            let columns = [Column { name, kind, format: "".into(), description: "".into(), priority: 0, cell }];
+            let columns =
+                [Column { name, kind, format: "".into(), description: "".into(), priority: 0, cell }];
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
-                let row = RowWriter::new(&columns, "v1beta1", include).row(&columns, &stored, 7, now).expect("a row");
+                let row = RowWriter::new(&columns, "v1beta1", include)
+                    .row(&columns, &stored, 7, now)
+                    .expect("a row");
                 let expected = super::super::row(&columns, &decoded, "v1beta1", include, now).to_string();
                 assert_eq!(String::from_utf8_lossy(&row), expected, "{:?}", columns[0].cell);
             }

@@ -22,7 +22,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 /// Concurrent deletions, which the store batches into few writes.
 const MAX_CONCURRENT_DELETES: usize = 64;
 /// The timestamps of an Event.
-const TIMES: [&str; 4] = ["/metadata/creationTimestamp", "/eventTime", "/lastTimestamp", "/series/lastObservedTime"];
+const TIMES: [&str; 4] =
+    ["/metadata/creationTimestamp", "/eventTime", "/lastTimestamp", "/series/lastObservedTime"];
 
 /// The revisions at the sweeps within the TTL, oldest first.
 #[derive(Default)]
@@ -117,7 +118,9 @@ mod tests {
     #[test]
     fn a_sweep_skips_what_was_written_within_the_ttl() {
         let (start, mut sweeps) = (Instant::now(), Sweeps::default());
-        let until = |sweep: u32| sweeps.begin(start + sweep * SWEEP_INTERVAL, 100 + u64::from(sweep), 3 * SWEEP_INTERVAL);
+        let until = |sweep: u32| {
+            sweeps.begin(start + sweep * SWEEP_INTERVAL, 100 + u64::from(sweep), 3 * SWEEP_INTERVAL)
+        };
         assert_eq!(Vec::from_iter((0..6).map(until)), [100, 100, 100, 101, 102, 103]);
     }
 

@@ -59,7 +59,16 @@ pub struct ListEncoder {
 impl ListEncoder {
     pub fn new(format: Media, items: Items, memory: Arc<MemoryBudgets>) -> ListEncoder {
         let buffers = BufferPool::default();
-        ListEncoder { format, items, memory, untyped_items: false, sharing: None, protobuf: None, buffers, is_first: true }
+        ListEncoder {
+            format,
+            items,
+            memory,
+            untyped_items: false,
+            sharing: None,
+            protobuf: None,
+            buffers,
+            is_first: true,
+        }
     }
 
     /// Whether items are encoded without being decoded.

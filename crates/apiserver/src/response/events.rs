@@ -52,7 +52,8 @@ impl EventRenderer {
         if self.call.accept.format == Media::Json {
             return self.write_line(kind, object, out);
         }
-        if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_event(kind, object, live, out)).is_some() {
+        if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_event(kind, object, live, out)).is_some()
+        {
             return;
         }
         let mut line = BytesMut::new();

@@ -42,10 +42,18 @@ pub struct Protobuf {
 
 impl Protobuf {
     /// `None` unless the response is protobuf, of stored objects or their metadata.
-    pub fn for_call(call: &ResourceCall, kept: &Arc<KeptMessages>, memory: &MemoryBudgets) -> Option<Protobuf> {
+    pub fn for_call(
+        call: &ResourceCall,
+        kept: &Arc<KeptMessages>,
+        memory: &MemoryBudgets,
+    ) -> Option<Protobuf> {
         let transcoder = match call.accept.format {
-            Media::Protobuf if is_plain(call) => Transcoder::new(&call.resource.api_version(), &call.resource.kind),
-            Media::Protobuf if is_metadata(call) => Transcoder::new("meta.k8s.io/v1", "PartialObjectMetadata"),
+            Media::Protobuf if is_plain(call) => {
+                Transcoder::new(&call.resource.api_version(), &call.resource.kind)
+            }
+            Media::Protobuf if is_metadata(call) => {
+                Transcoder::new("meta.k8s.io/v1", "PartialObjectMetadata")
+            }
             _ => return None,
         };
         Some(Protobuf {
@@ -80,7 +88,10 @@ impl Protobuf {
 
     /// The length of what [`Protobuf::write_item`] appends.
     pub fn item_size(&self, object: &Cached) -> Option<usize> {
-        let size = self.known(object).map(|known| known.size).or_else(|| Some(self.message(object, true)?.size()))?;
+        let size = self
+            .known(object)
+            .map(|known| known.size)
+            .or_else(|| Some(self.message(object, true)?.size()))?;
         Some(api_protobuf::list::item_head(size).len() + size)
     }
 
@@ -101,7 +112,9 @@ impl Protobuf {
         }
         let message = self.transcoder.message(&json)?;
         if keep && !self.is_metadata {
-            object.protobuf.get_or_init(|| Box::new(ProtobufMessage { size: message.len(), kept: self.keep(object, &message) }));
+            object.protobuf.get_or_init(|| {
+                Box::new(ProtobufMessage { size: message.len(), kept: self.keep(object, &message) })
+            });
         }
         Some(Bytes::from(message).into())
     }
@@ -111,7 +124,8 @@ impl Protobuf {
             return None;
         }
         let (key, message) = ([self.prefix.as_str(), &*object.key].concat(), Bytes::copy_from_slice(message));
-        let packed = self.kept.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&key, message, None);
+        let packed =
+            self.kept.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&key, message, None);
         let counted = RetainedBytes::new(&self.kept.bytes, packed.footprint() + MESSAGE_OVERHEAD_BYTES);
         Some((packed, counted))
     }
@@ -134,7 +148,8 @@ mod tests {
     fn messages_are_kept_within_their_budget_and_until_their_object_goes() {
         let (transcoder, kept) = (Transcoder::new("v1", "ConfigMap"), Arc::<KeptMessages>::default());
         let prefix = "/protobuf/configmaps/".to_owned();
-        let protobuf = Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
+        let protobuf =
+            Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
         let objects = Vec::from_iter((1..=6).map(|revision| {
             let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"a": "b".repeat(1000)}});
             Cached::new("n/a", crate::storage::encode(&object).expect("stored"), revision)

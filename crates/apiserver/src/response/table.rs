@@ -110,7 +110,9 @@ impl Items {
     }
 
     pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
-        if let Some(row) = self.rows.as_ref().and_then(|(rows, resource, now)| stored_row(rows, resource, object, *now)) {
+        if let Some(row) =
+            self.rows.as_ref().and_then(|(rows, resource, now)| stored_row(rows, resource, object, *now))
+        {
             return out.extend_from_slice(&row);
         }
         match &self.shown {

@@ -25,7 +25,29 @@ pub(crate) fn table() -> Vec<Column> {
         ),
         ("Readiness Gates", "string", 1, computed(readiness_gates)),
     ]);
-    reading(&["metadata.deletionTimestamp", "spec.containers.name", "spec.initContainers.name", "spec.initContainers.restartPolicy", "spec.nodeName", "spec.readinessGates", "status.conditions.reason", "status.conditions.status", "status.conditions.type", "status.containerStatuses.lastState", "status.containerStatuses.ready", "status.containerStatuses.restartCount", "status.containerStatuses.state", "status.initContainerStatuses", "status.nominatedNodeName", "status.phase", "status.podIPs", "status.reason"], columns)
+    reading(
+        &[
+            "metadata.deletionTimestamp",
+            "spec.containers.name",
+            "spec.initContainers.name",
+            "spec.initContainers.restartPolicy",
+            "spec.nodeName",
+            "spec.readinessGates",
+            "status.conditions.reason",
+            "status.conditions.status",
+            "status.conditions.type",
+            "status.containerStatuses.lastState",
+            "status.containerStatuses.ready",
+            "status.containerStatuses.restartCount",
+            "status.containerStatuses.state",
+            "status.initContainerStatuses",
+            "status.nominatedNodeName",
+            "status.phase",
+            "status.podIPs",
+            "status.reason",
+        ],
+        columns,
+    )
 }
 
 fn ip(pod: &Value, _: Timestamp) -> Value {

@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 /// The path as errors show it, relative to the rule's place; `None` if it is malformed or leads to no field.
-pub(crate) fn resolve(schema: &Json, path: &str) -> Option<String> {
+pub fn resolve(schema: &Json, path: &str) -> Option<String> {
     let (mut at, mut rest, mut shown) = (schema, path, String::new());
     while !rest.is_empty() {
         let name;

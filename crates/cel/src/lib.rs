@@ -14,7 +14,7 @@ pub mod conditions;
 mod cost;
 mod estimate;
 mod eval;
-mod field_path;
+pub mod field_path;
 pub mod library;
 mod meter;
 pub mod mutation;

@@ -90,12 +90,15 @@ pub struct FailedValidation {
 }
 
 /// The variables of a policy, apart from those that it defines itself. Messages may not use the authorizer.
-pub(crate) fn environment(params: bool, authorizer: bool) -> Environment {
-    let environment = if authorizer { conditions::environment() } else { conditions::objects() };
-    // Each variable is declared by its dotted name; this makes any other one an undefined field.
-    let variables = Object { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new() };
-    let environment = environment.with_type("variables", Type::Object(Arc::new(variables)));
-    if params { environment.with_type("params", Type::Dyn) } else { environment }
+pub(crate) fn environment(spec: &Json, authorizer: bool) -> Environment {
+    let mut environment = if authorizer { conditions::environment() } else { conditions::objects() };
+    // Upstream does not declare `variables` in a validating policy that has none.
+    if items(spec, "variables").chain(items(spec, "mutations")).next().is_some() {
+        // Each variable is declared by its dotted name; this makes any other one an undefined field.
+        let variables = Object { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new() };
+        environment = environment.with_type("variables", Type::Object(Arc::new(variables)));
+    }
+    if spec["paramKind"].is_object() { environment.with_type("params", Type::Dyn) } else { environment }
 }
 
 /// The name by which expressions refer to an item of `spec.variables`.
@@ -133,9 +136,8 @@ pub(crate) fn text<'a>(value: &'a Json, field: &str) -> &'a str {
 impl Policy {
     /// Compiles the expressions of the policy spec at `path`, adding to `errors`. Absent expressions are skipped.
     pub fn compile(spec: &Json, path: &Path<'_>, errors: &mut Errors) -> Policy {
-        let params = spec["paramKind"].is_object();
-        let mut full = environment(params, true);
-        let mut bare = environment(params, false);
+        let mut full = environment(spec, true);
+        let mut bare = environment(spec, false);
         let conditions =
             Conditions::compile(&spec["matchConditions"], &full, &path.child("matchConditions"), errors);
         let mut variables = Vec::new();
@@ -451,7 +453,7 @@ mod tests {
         assert_eq!(complaints, [FailedValidation::failure(2, why.to_owned())]);
         let mut errors = Errors::new();
         Policy::compile(
-            &json!({"validations": [{"expression": "has(variables.two)"}]}),
+            &json!({"variables": [spec["variables"][0]], "validations": [{"expression": "has(variables.two)"}]}),
             &Path::root(),
             &mut errors,
         );

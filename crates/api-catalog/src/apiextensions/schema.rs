@@ -30,11 +30,18 @@ pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
     if schema.get("nullable").flag() {
         schema.get("nullable").forbidden(&mut wrong, "nullable cannot be true at the root");
     }
-    structural::validate(&schema, &mut wrong);
-    if wrong.is_empty() {
-        defaults(&schema, &mut wrong);
+    let is_supported = !has_unsupported(&schema);
+    if is_supported {
+        structural::validate(&schema, &mut wrong);
+        if wrong.is_empty() {
+            defaults(&schema, &mut wrong);
+        }
     }
     walk(&schema, Context { root: true, ..Context::default() }, &mut wrong);
+    // The other unsupported keywords have errors of their own.
+    if wrong.is_empty() && !is_supported {
+        schema.invalid_as(&mut wrong, "", "OpenAPIV3Schema 'schema' is not supported");
+    }
     if wrong.is_empty() {
         rules::compile(value, &Path::new(&schema.path()), &mut wrong);
     }
@@ -43,7 +50,9 @@ pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
 
 fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
     let kind = schema.get("type");
-    if kind.is_set() && kind.text() != "object" {
+    // Upstream reports the first keyword that is not allowed, and these precede `type`.
+    let precedes = ["id", "$schema", "$ref"].iter().any(|field| schema.get(field).is_set());
+    if kind.is_set() && kind.text() != "object" && !precedes {
         let only = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
         return kind.invalid(e, only);
     }
@@ -52,7 +61,7 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
         let words = extension.unwrap_or_else(|| field.to_owned());
         words.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect()
     };
-    let mut fields = schema.object().into_iter().flatten().filter(|(_, value)| !is_zero(value));
+    let mut fields = schema.object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     if fields.any(|(field, _)| !ROOT_KEYWORDS.split_whitespace().any(|known| known == inner(field))) {
         let known: Vec<&str> = ROOT_KEYWORDS.split_whitespace().collect();
         let detail = format!(
@@ -63,8 +72,15 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
     }
 }
 
-fn is_zero(value: &Value) -> bool {
-    matches!(value, Value::Null | Value::Bool(false)) || value == "" || value == 0
+/// Whether the schema or one below it has a keyword for which upstream skips its structural validation.
+fn has_unsupported(schema: &At) -> bool {
+    let keywords = ["id", "$schema", "$ref", "patternProperties", "dependencies", "definitions"];
+    let mut found = keywords.iter().any(|keyword| !schema.get(keyword).is_empty())
+        || schema.get("additionalItems").is_set()
+        || !schema.get("items").array().is_empty()
+        || schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false));
+    below(schema, &mut |inner, _| found = found || has_unsupported(inner));
+    found
 }
 
 /// What a schema node inherits from its ancestors.
@@ -140,7 +156,7 @@ fn unsupported(schema: &At, place: Context, e: &mut Errors) {
         schema.get("default").forbidden(e, &format!("must not be set {reason}"));
     }
     for field in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
-        if !schema.get(field).is_empty() {
+        if schema.get(field).is_set() {
             schema.get(field).forbidden(e, &format!("{field} is not supported"));
         }
     }
@@ -217,7 +233,10 @@ fn set_items(items: &At, e: &mut Errors) {
     let (list, map) = (items.get("x-kubernetes-list-type"), items.get("x-kubernetes-map-type"));
     match items.get("type").text() {
         "array" if list.is_set() && list.text() != "atomic" => list.invalid(e, whole),
-        "object" if map.text() != "atomic" => map.invalid(e, whole),
+        "object" if map.text() != "atomic" => {
+            // Upstream shows the list type here.
+            map.invalid_as(e, list.value().cloned().unwrap_or_default(), whole);
+        }
         _ => {}
     }
 }
@@ -289,6 +308,10 @@ fn validations(schema: &At, e: &mut Errors) {
         }
         if path.text().contains(['\n', '\r']) {
             path.invalid(e, "must not contain line breaks");
+        }
+        let resolves = schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
+        if !resolves && !has_unsupported(schema) {
+            path.invalid(e, "must be a valid path");
         }
     }
 }

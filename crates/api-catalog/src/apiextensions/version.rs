@@ -66,7 +66,9 @@ fn each(versions: &At, old: Option<&Value>, (field, top, check): Part, e: &mut E
         let before = old.and_then(Value::as_array).into_iter().flatten();
         let before =
             before.filter(|old| old["name"] == value["name"]).find(|old| old["schema"] == value["schema"]);
-        if before.is_some_and(|old| old[field] == value[field]) {
+        // The status subresource restricts the schema.
+        let has_status = |version: &Value| version["subresources"]["status"].is_object();
+        if before.is_some_and(|old| old[field] == value[field] && (has_status(old) || !has_status(value))) {
             continue;
         }
         if alike {

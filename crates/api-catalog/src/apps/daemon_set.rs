@@ -47,8 +47,8 @@ pub(crate) fn table() -> Vec<Column> {
 }
 
 pub(crate) fn default(set: &mut Value) {
-    // Upstream's conversion adds the annotation to a new object, so that its creator owns it.
-    if meta::uid(set).is_empty() && meta::annotation(set, TEMPLATE_GENERATION).is_none() {
+    // Upstream's conversion adds the annotation wherever it is missing, so that the writer owns it.
+    if meta::annotation(set, TEMPLATE_GENERATION).is_none() {
         meta::set_annotation(set, TEMPLATE_GENERATION, "0");
     }
     super::template_defaults(set);
@@ -96,10 +96,9 @@ pub(crate) fn validate_create(object: &Value, e: &mut Errors) {
 pub(crate) const DERIVED: DerivedFields =
     DerivedFields { on_update: count_template_change, ..DerivedFields::NONE };
 
-/// A DaemonSet that was stored without the annotation gets it with the next change of its template.
 fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     let stored = meta::annotation(old, TEMPLATE_GENERATION);
-    if !check::same(new.pointer("/spec/template"), old.pointer("/spec/template")) {
+    if !check::unchanged(new.pointer("/spec/template"), old.pointer("/spec/template")) {
         let generation: i64 = stored.and_then(|value| value.parse().ok()).unwrap_or(1);
         meta::set_annotation(new, TEMPLATE_GENERATION, &generation.saturating_add(1).to_string());
     } else if let Some(stored) = stored {

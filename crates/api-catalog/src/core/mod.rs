@@ -155,8 +155,7 @@ fn node(v1: &GroupVersion) -> Resource {
             validate_status_update: node::validate_status_update,
             // A kubelet registers with its status.
             prepare_create: node::drop_dynamic_config,
-            prepare_update: node::prepare_update,
-            prepare_status: node::prepare_status,
+            derive: &node::DERIVED,
             ..Rules::default()
         },
         ..v1.kind("Node", "nodes")

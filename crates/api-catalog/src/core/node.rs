@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
-use api_machinery::resource::{Cell, Column, keep_all_but_status, keep_status};
+use api_machinery::resource::{Cell, Column, DerivedFields};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -120,15 +120,9 @@ fn drop_unused_config(node: &mut Value, old: &Value) {
     }
 }
 
-pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
-    keep_status(new, old);
-    drop_unused_config(new, old);
-}
-
-pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
-    keep_all_but_status(new, old);
-    drop_unused_config(new, old);
-}
+/// As upstream, the fields are dropped after their manager is recorded.
+pub(crate) const DERIVED: DerivedFields =
+    DerivedFields { on_update: |new, old, _| drop_unused_config(new, old), ..DerivedFields::NONE };
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 

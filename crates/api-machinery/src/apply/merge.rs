@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::set::{Element, FieldSet};
-use super::typed::{Shape, child, element_of, elements, shape};
+use super::typed::{Shape, child, element_of, elements, is_empty, shape};
 use crate::schema::View;
 
 /// The live object with everything that the applied one states.
 pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> Value {
     if applied.is_null() {
         // Nothing is stated about what is inside, only that the rest is none.
-        return if matches!(shape(schema, live), Shape::Leaf) { Value::Null } else { live.clone() };
+        return if is_empty(live) || matches!(shape(schema, live), Shape::Leaf) { Value::Null } else { live.clone() };
     }
     match (shape(schema, applied), live, applied) {
         (Shape::Fields, Value::Object(live), Value::Object(applied)) => {
@@ -139,8 +139,4 @@ impl Pruner {
         // A field that pruning emptied is removed too.
         !(had_some && is_empty(value))
     }
-}
-
-fn is_empty(value: &Value) -> bool {
-    value.as_object().is_some_and(Map::is_empty) || value.as_array().is_some_and(Vec::is_empty)
 }

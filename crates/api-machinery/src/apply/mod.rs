@@ -36,6 +36,8 @@ use crate::status::{ApiError, Cause, Reason};
 /// The manager of the fields that were unmanaged when an object was first applied.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
+const SCALE: &str = "scale";
+
 /// Metadata that identifies the object or that the server sets. No manager owns it.
 const UNOWNED_METADATA: [&str; 8] = [
     "creationTimestamp",
@@ -233,7 +235,7 @@ impl<'a> Changes<'a> {
         is_managed: impl FnOnce(&FieldSet<'a>) -> bool,
     ) -> Changes<'a> {
         let mut changes = Changes::between(live, new, write);
-        if write.subresource == "scale" && (is_zero(&changes.taken, new) || !is_managed(&changes.taken)) {
+        if write.subresource == SCALE && (is_zero(&changes.taken, new) || !is_managed(&changes.taken)) {
             changes.removed.add(std::mem::take(&mut changes.taken));
         }
         changes
@@ -293,7 +295,7 @@ fn assign<'a>(
     match managed.0.iter_mut().find(|entry| entry.is_same(&me)) {
         Some(mine) => {
             changed |= mine.unchanged_fields.is_none() && mine.fields.add(taken);
-            mine.time = Some(write.now);
+            mine.time = me.time.or(mine.time);
         }
         None => {
             changed = true;
@@ -308,7 +310,8 @@ fn entry<'a>(write: &Write<'a>, operation: Operation) -> Entry<'a> {
         manager: Cow::Borrowed(write.manager),
         operation,
         api_version: Cow::Borrowed(write.api_version),
-        time: Some(write.now),
+        // Upstream copies the entry of a Scale to its object without the time.
+        time: (write.subresource != SCALE).then_some(write.now),
         subresource: Cow::Borrowed(write.subresource),
         fields: FieldSet::default(),
         unchanged_fields: None,

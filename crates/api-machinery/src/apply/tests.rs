@@ -489,3 +489,36 @@ fn fields_that_go_omits_when_empty() {
     let added = difference(None, Some(&new), arena.view(root)).added;
     assert_eq!(added.paths(), [".secrets", ".secrets[name=\"\"]"]);
 }
+
+#[test]
+fn null_conflicts_with_the_manager_of_an_empty_struct() {
+    let live = put(None, thing_of(json!({"strategy": {}})), &write("first", 1));
+    let error = put_applied(Some(&live), &thing_of(json!({"strategy": null})), &write("me", 2), false);
+    let conflict = ("\"first\" using apps/v1".to_owned(), vec![".spec.strategy".to_owned()]);
+    assert_eq!(error, Err(ApplyError::Conflicts(vec![conflict])));
+}
+
+#[test]
+fn duplicated_items_are_owned_without_their_fields() {
+    let item = json!({"name": "a", "image": "i"});
+    let single = put(None, thing_of(json!({"items": [item]})), &write("first", 1));
+    let mut new = single.clone();
+    new["spec"]["items"] = json!([item, item]);
+    let doubled = put(Some(&single), new, &write("second", 2));
+    assert_eq!(fields_of(&doubled, "first"), Value::Null);
+    assert_eq!(fields_of(&doubled, "second"), json!({"f:spec": {"f:items": {"k:{\"name\":\"a\"}": {}}}}));
+    let mut new = doubled.clone();
+    new["spec"]["items"] = json!([item]);
+    let fields = fields_of(&put(Some(&doubled), new, &write("third", 3)), "third");
+    assert_eq!(fields["f:spec"]["f:items"]["k:{\"name\":\"a\"}"], json!({".": {}, "f:image": {}, "f:name": {}}));
+}
+
+#[test]
+fn a_scale_records_no_time() {
+    let live = put(None, thing_of(json!({"replicas": 1})), &write("first", 1));
+    let mut new = live.clone();
+    new["spec"]["replicas"] = json!(3);
+    let scaled = put(Some(&live), new, &Write { subresource: "scale", part: Part::Whole, ..write("hpa", 2) });
+    let entry = &list_of(Some(&scaled))[0];
+    assert_eq!((&entry["manager"], entry.get("time")), (&json!("hpa"), None));
+}

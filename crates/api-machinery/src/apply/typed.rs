@@ -276,6 +276,17 @@ impl<'a> Difference<'a> {
                 _ if lefts.iter().map(|(_, item)| item).eq(rights.iter().map(|(_, item)| item)) => {
                     Difference::default()
                 }
+                // A single item and its duplicates have no fields in common.
+                ([(_, single)], _) => {
+                    let mut below = Difference::of(Some(*single), None, schema);
+                    below.added.member = true;
+                    below
+                }
+                (_, [(_, single)]) => {
+                    let mut below = Difference::of(None, Some(*single), schema);
+                    below.removed.member = true;
+                    below
+                }
                 _ => Difference::leaf(!lefts.is_empty(), !rights.is_empty()),
             };
             self.push(element.clone(), below);
@@ -284,20 +295,24 @@ impl<'a> Difference<'a> {
     }
 }
 
-/// A null list or map is an empty one beside another state that is owned in parts.
+/// A null list or map is an empty one beside another state that has parts. Beside an empty one, it is a change.
 fn null_as_empty<'a>(
     value: Option<&'a Value>,
     other: Option<&Value>,
     schema: Option<View<'_>>,
 ) -> Option<&'a Value> {
     match (value, other) {
-        (Some(Value::Null), Some(other)) => match shape(schema, other) {
+        (Some(Value::Null), Some(other)) if !is_empty(other) => match shape(schema, other) {
             Shape::Fields => Some(&NO_FIELDS),
             Shape::Items => Some(&NO_ITEMS),
             Shape::Leaf => value,
         },
         _ => value,
     }
+}
+
+pub(super) fn is_empty(value: &Value) -> bool {
+    value.as_object().is_some_and(Map::is_empty) || value.as_array().is_some_and(Vec::is_empty)
 }
 
 /// The zero value of a field that always exists: one that Go always writes, or a required list.

@@ -135,7 +135,8 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
             .filter(|replicas| i32::try_from(*replicas).is_ok())
             .ok_or_else(|| invalid("must be a 32-bit integer".to_owned()))?,
     };
-    if replicas < 0 {
+    // The validation of a custom resource reports this at its own path.
+    if replicas < 0 && is_built_in(old) {
         return Err(invalid("must be greater than or equal to 0".to_owned()));
     }
     let mut new = old.clone();
@@ -146,6 +147,12 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
     }
     set_pointer(&mut new, &paths.spec_replicas, replicas.into());
     Ok(new)
+}
+
+fn is_built_in(object: &Value) -> bool {
+    let api_version = meta::api_version(object);
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    api_catalog::catalog().get_kind(group, version, meta::kind(object)).is_some()
 }
 
 /// Sets a field by JSON pointer; parents that are missing are made.
@@ -190,6 +197,7 @@ mod tests {
     #[test]
     fn scale_there_and_back() {
         let object = json!({
+            "apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": "a", "namespace": "b", "resourceVersion": "7", "labels": {"x": "y"}},
             "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "a"}}, "other": 1},
             "status": {"replicas": 1},
@@ -206,6 +214,7 @@ mod tests {
         assert_eq!(lens.put(scale.clone(), &object).expect("a good scale"), expected);
         scale["spec"]["replicas"] = json!(-1);
         assert_eq!(lens.put(scale.clone(), &object).expect_err("negative").code(), 422);
+        assert_eq!(lens.put(scale.clone(), &custom).expect("validated later")["spec"]["replicas"], -1);
         scale["spec"]["replicas"] = json!("5");
         assert_eq!(lens.put(scale, &object).expect_err("text").code(), 422);
     }

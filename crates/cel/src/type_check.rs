@@ -20,9 +20,8 @@ pub struct Mismatch {
 
 /// Compiles a policy's validations with `object` and `oldObject` of one type, and `params` of another if that is known.
 pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) -> Vec<Mismatch> {
-    let mut environment = environment(spec, true)
-        .with("object", Arc::clone(object))
-        .with("oldObject", Arc::clone(object));
+    let mut environment =
+        environment(spec, true).with("object", Arc::clone(object)).with("oldObject", Arc::clone(object));
     if let Some(params) = params {
         environment = environment.with("params", Arc::clone(params));
     }

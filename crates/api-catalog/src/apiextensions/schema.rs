@@ -309,7 +309,8 @@ fn validations(schema: &At, e: &mut Errors) {
         if path.text().contains(['\n', '\r']) {
             path.invalid(e, "must not contain line breaks");
         }
-        let resolves = schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
+        let resolves =
+            schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
         if !resolves && !has_unsupported(schema) {
             path.invalid(e, "must be a valid path");
         }

@@ -190,7 +190,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     let suspended = before.get("suspend").flag() && !started;
     let (template, template_before) = (spec.get("template"), before.get("template"));
     let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
-    if !check::same(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
+    if !check::unchanged(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
         template.invalid(e, check::IMMUTABLE);
     }
 }

@@ -122,29 +122,40 @@ pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
 }
 
 pub(crate) fn immutable(new: &At, old: &At, e: &mut Errors) {
-    if !same(new.value(), old.value()) {
+    if !unchanged(new.value(), old.value()) {
         new.invalid(e, IMMUTABLE);
     }
 }
 
-/// Semantic equality: absent, null and empty are equal.
+/// Equality of values in their normal form, where an empty object is a struct that is set, such as `emptyDir: {}`.
+pub(crate) fn unchanged(new: Option<&Value>, old: Option<&Value>) -> bool {
+    equal(new, old, false)
+}
+
+/// Equality of values that were derived from objects: absent, null and empty are equal.
 pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
+    equal(new, old, true)
+}
+
+fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -> bool {
     let blank = |v: &Value| match v {
         Value::Null => true,
         Value::Array(a) => a.is_empty(),
-        Value::Object(o) => o.is_empty(),
+        Value::Object(o) => ignore_empty_objects && o.is_empty(),
         _ => false,
     };
     match (new.filter(|v| !blank(v)), old.filter(|v| !blank(v))) {
         (None, None) => true,
+        (Some(new), Some(old)) if new == old => true,
         (Some(Value::Object(new)), Some(Value::Object(old))) => {
             let keys: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
-            keys.into_iter().all(|key| same(new.get(key), old.get(key)))
+            keys.into_iter().all(|key| equal(new.get(key), old.get(key), ignore_empty_objects))
         }
         (Some(Value::Array(new)), Some(Value::Array(old))) => {
-            new.len() == old.len() && new.iter().zip(old).all(|(n, o)| same(Some(n), Some(o)))
+            new.len() == old.len()
+                && new.iter().zip(old).all(|(n, o)| equal(Some(n), Some(o), ignore_empty_objects))
         }
-        (new, old) => new == old,
+        _ => false,
     }
 }
 

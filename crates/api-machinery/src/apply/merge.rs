@@ -12,7 +12,11 @@ use crate::schema::View;
 pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> Value {
     if applied.is_null() {
         // Nothing is stated about what is inside, only that the rest is none.
-        return if is_empty(live) || matches!(shape(schema, live), Shape::Leaf) { Value::Null } else { live.clone() };
+        return if is_empty(live) || matches!(shape(schema, live), Shape::Leaf) {
+            Value::Null
+        } else {
+            live.clone()
+        };
     }
     match (shape(schema, applied), live, applied) {
         (Shape::Fields, Value::Object(live), Value::Object(applied)) => {

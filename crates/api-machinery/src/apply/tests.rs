@@ -510,7 +510,10 @@ fn duplicated_items_are_owned_without_their_fields() {
     let mut new = doubled.clone();
     new["spec"]["items"] = json!([item]);
     let fields = fields_of(&put(Some(&doubled), new, &write("third", 3)), "third");
-    assert_eq!(fields["f:spec"]["f:items"]["k:{\"name\":\"a\"}"], json!({".": {}, "f:image": {}, "f:name": {}}));
+    assert_eq!(
+        fields["f:spec"]["f:items"]["k:{\"name\":\"a\"}"],
+        json!({".": {}, "f:image": {}, "f:name": {}})
+    );
 }
 
 #[test]

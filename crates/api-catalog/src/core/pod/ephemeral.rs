@@ -31,7 +31,7 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
             None => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be removed\n"))
             }
-            Some(new) if !check::same(new.value(), old.value()) => {
+            Some(new) if !check::unchanged(new.value(), old.value()) => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be changed\n"));
             }
             Some(_) => {}

@@ -1,11 +1,13 @@
 //! Validation of pod updates: few fields of the spec are mutable.
 
+use std::collections::BTreeMap;
+
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::fill::{each_mut, keep_old, set, text};
+use crate::fill::{each_mut, keep_old, remove, set, text};
 
 const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -28,7 +30,7 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     if !before.get("schedulingGates").is_empty() {
         narrowed(&mut unchanged, &spec, &before, e);
     }
-    if !check::same(Some(&unchanged), old.get("spec")) {
+    if !check::unchanged(Some(&unchanged), old.get("spec")) {
         let changed = changed_fields(&unchanged, &old["spec"]);
         spec.forbidden(e, &format!("{MUTABLE_FIELDS_DETAIL}\n{changed}"));
     }
@@ -71,7 +73,7 @@ fn deadline(new: &At, old: &At, e: &mut Errors) -> bool {
 fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
     let essence = |toleration: &Value| {
         let mut toleration = toleration.clone();
-        crate::fill::remove(&mut toleration, "tolerationSeconds");
+        remove(&mut toleration, "tolerationSeconds");
         toleration
     };
     let now: Vec<Value> = new.array().iter().map(essence).collect();
@@ -82,9 +84,12 @@ fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
 }
 
 fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
-    for gate in new.items() {
+    // A name that is added twice is reported at its last index.
+    let last: BTreeMap<&str, usize> =
+        new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect();
+    for (index, gate) in new.items().enumerate() {
         let name = gate.get("name").text();
-        if !old.array().iter().any(|old| text(old, "name") == name) {
+        if last.get(name) == Some(&index) && !old.array().iter().any(|old| text(old, "name") == name) {
             let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
             gate.get("name").forbidden(e, &detail);
         }
@@ -125,7 +130,11 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     narrowed_affinity(&affinity.get("nodeAffinity"), &affinity_before.get("nodeAffinity"), e);
     let mut affinity = affinity.value().cloned().unwrap_or_else(|| json!({}));
     keep_old(&mut affinity, old.get("affinity").unwrap_or(&Value::Null), "nodeAffinity");
-    set(unchanged, "affinity", affinity);
+    if affinity == json!({}) && old.get("affinity").is_none() {
+        remove(unchanged, "affinity");
+    } else {
+        set(unchanged, "affinity", affinity);
+    }
 }
 
 /// Terms are ORed, so none may be added. A term's requirements are ANDed, so they may.
@@ -160,7 +169,7 @@ fn changed_fields(new: &Value, old: &Value) -> String {
     names.extend(keys(old));
     names.sort();
     names.dedup();
-    let differing = names.into_iter().filter(|name| !check::same(new.get(name), old.get(name)));
+    let differing = names.into_iter().filter(|name| !check::unchanged(new.get(name), old.get(name)));
     let line = |name: String| {
         let show = |v: &Value| v.get(&name).map(Value::to_string).unwrap_or_else(|| "<unset>".to_owned());
         format!("  spec.{name}: {} -> {}", show(old), show(new))

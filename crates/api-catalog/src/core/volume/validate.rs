@@ -361,10 +361,7 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, e: &mut Errors) {
     {
         remove(csi, "controllerExpandSecretRef");
     }
-    let changed = |source: &&&str| {
-        spec.get(source).is_set() != before.get(source).is_set()
-            || !check::same(allowed.get(**source), before.get(source).value())
-    };
+    let changed = |source: &&&str| !check::unchanged(allowed.get(**source), before.get(source).value());
     if SOURCES.iter().find(changed).is_some() {
         spec.get("persistentvolumesource")
             .forbidden(e, "spec.persistentvolumesource is immutable after creation");

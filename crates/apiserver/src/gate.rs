@@ -138,6 +138,10 @@ impl Gate for ClusterGate {
         self.admission.settings.runs(name)
     }
 
+    async fn reads_template(&self, info: &RequestInfo) -> bool {
+        self.admission.reads_template(info).await
+    }
+
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         self.admission.admit(request).await
     }

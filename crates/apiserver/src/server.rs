@@ -268,6 +268,8 @@ fn registry(
         allocator,
         gate,
         quota_locks: Default::default(),
+        sections: Default::default(),
+        creates: Default::default(),
         memory,
         history: config.history.clone(),
         min_watch_seconds: config.min_watch_seconds,

@@ -127,7 +127,8 @@ pub struct AdmissionRequest<'a> {
     pub resource: &'a Resource,
     /// The object as it would be stored (for a posted subresource: the posted body); `None` for deletions.
     pub object: Option<&'a mut Value>,
-    /// The stored object before an update or deletion.
+    /// The stored object before an update or deletion. If the write leaves its kind's section unchanged, both objects may
+    /// have only the `kept` fields of that.
     pub old: Option<&'a Value>,
     /// Nothing will be stored.
     pub dry_run: bool,
@@ -302,6 +303,11 @@ pub trait Gate: Send + Sync {
 
     /// Whether `user` may do this.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError>;
+
+    /// Whether admission reads the pod template of this update, although the update leaves it unchanged.
+    async fn reads_template(&self, _info: &RequestInfo) -> bool {
+        false
+    }
 
     /// Mutating admission, in order. Warnings are sent to the client.
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError>;

@@ -137,6 +137,18 @@ impl Patch {
         self.0.is_empty()
     }
 
+    /// Whether an operation reads or changes the value that these field names lead to.
+    pub fn touches(&self, path: &[&str]) -> bool {
+        let overlaps = |pointer: &Pointer| pointer.steps.iter().zip(path).all(|(step, name)| step == name);
+        self.0.iter().any(|operation| match operation {
+            Operation::Add(at, _)
+            | Operation::Remove(at)
+            | Operation::Replace(at, _)
+            | Operation::Test(at, _) => overlaps(at),
+            Operation::Move { from, to } | Operation::Copy { from, to } => overlaps(from) || overlaps(to),
+        })
+    }
+
     /// The value after all operations, or why one of them does not apply.
     pub fn apply(&self, value: &Value) -> Result<Value, ApiError> {
         self.try_apply(value).map_err(ApiError::from)

@@ -82,6 +82,17 @@ pub fn try_apply(value: &Value, patch: &Value, schema: View<'_>) -> Result<Value
     merge_object(fields.clone(), changes, Some(schema)).map(Value::Object)
 }
 
+/// Whether a patch, which may also be a JSON merge patch, can change the value that these field names lead to.
+pub fn touches(patch: &Value, path: &[&str]) -> bool {
+    let (Some(fields), [first, rest @ ..]) = (patch.as_object(), path) else { return true };
+    let is_about_it =
+        |key: &String| match key.strip_prefix(DELETE_FROM).or_else(|| key.strip_prefix(ORDER_OF)) {
+            Some(name) => name == *first,
+            None => is_directive(key),
+        };
+    fields.keys().any(is_about_it) || fields.get(*first).is_some_and(|inner| touches(inner, rest))
+}
+
 type Fields = Map<String, Value>;
 
 fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) -> Result<Fields, PatchError> {

@@ -40,7 +40,7 @@ use serde_json::Value;
 use self::settings::AdmissionSettings;
 use self::timer::PluginTimer;
 use crate::authz::Authorizer;
-use crate::types::{AdmissionRequest, Lookup, Operation};
+use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// Upstream's names of the plugins that run unless they are disabled, here or in another stage.
 pub const PLUGINS: [&str; 23] = [
@@ -80,6 +80,12 @@ pub struct Admission {
 }
 
 impl Admission {
+    /// Whether a plugin reads the pod template of an update that leaves it unchanged.
+    pub async fn reads_template(&self, info: &RequestInfo) -> bool {
+        self.settings.runs("PodSecurity")
+            && pod_security::reads_template(&*self.lookup, &self.settings.pod_security, info).await
+    }
+
     /// Mutating admission, and what is decided before anything is validated.
     pub async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let (lookup, settings) = (&*self.lookup, &*self.settings);

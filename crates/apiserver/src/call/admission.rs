@@ -13,12 +13,22 @@ pub struct AdmissionAttributes<'a> {
     pub old: Option<&'a Value>,
     pub dry_run: bool,
     pub options: &'a Value,
+    /// Webhooks and policies are skipped, because none could match when the write began. Only then may the objects lack
+    /// the parts that the write leaves unchanged.
+    pub built_in_only: bool,
 }
 
 impl<'a> AdmissionAttributes<'a> {
     /// The attributes of a create without an old object, such as a review, binding or eviction.
     pub fn creating(call: &'a ResourceCall, dry_run: bool, options: &'a Value) -> AdmissionAttributes<'a> {
-        AdmissionAttributes { call, operation: Operation::Create, old: None, dry_run, options }
+        AdmissionAttributes {
+            call,
+            operation: Operation::Create,
+            old: None,
+            dry_run,
+            options,
+            built_in_only: false,
+        }
     }
 
     /// The view that built-in plugins get.

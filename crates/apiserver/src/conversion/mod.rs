@@ -31,6 +31,8 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 const BATCH_SIZE: usize = 64;
 /// The stored bytes of such a batch, unless it has only one object.
 const BATCH_BYTES: usize = 256 << 10;
+/// The memory that defaults may add to an object that was stored before its CRD had them.
+const MAX_READ_DEFAULTS_BYTES: usize = 8 << 20;
 
 /// Converts custom resources between the versions of their CRD.
 pub struct Converter {
@@ -47,6 +49,11 @@ impl Converter {
     /// A stored object in the version of the call.
     pub async fn value(&self, call: &ResourceCall, object: &Cached) -> Result<Arc<Value>, ApiError> {
         self.of_call(call, object, decoded(object)?).await
+    }
+
+    /// Whether an object is stored as the call shows it.
+    pub fn is_current(call: &ResourceCall, object: &Cached) -> bool {
+        call.custom.as_ref().is_none_or(|custom| custom.is_current(object, &call.resource.api_version()))
     }
 
     /// Like [`Converter::value`], for an object that is already decoded.
@@ -280,6 +287,12 @@ impl Crd {
         let mut versions = self.definition.versions.iter().map(|version| &version.resource);
         if let Some(resource) = versions.find(|resource| resource.api_version() == version) {
             prune(value, resource);
+            // The object stays readable, so that it can be made smaller or deleted.
+            if crate::decode::size_of_defaults(resource, value, MAX_READ_DEFAULTS_BYTES)
+                > MAX_READ_DEFAULTS_BYTES
+            {
+                return tracing::warn!(key = %object.key, "omitted the defaults of a CRD, which are too large for an object");
+            }
             structural::apply_defaults(value, resource.schema.view());
         }
     }

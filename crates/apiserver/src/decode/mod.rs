@@ -25,6 +25,8 @@ use crate::types::RequestBody;
 
 /// The limit on warnings in one response.
 pub const MAX_WARNINGS: usize = 50;
+/// Defaults of up to this size need no reservation of their own.
+pub const SMALL_DEFAULTS_BYTES: usize = 256 << 10;
 /// The Go type into which upstream first decodes a body, as its errors name it.
 const GO_TYPE_META: &str =
     r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
@@ -43,6 +45,16 @@ pub struct Body {
 }
 
 impl Body {
+    pub fn is_json(&self) -> bool {
+        self.media == "application/json"
+    }
+
+    /// A shorter form of this body, which its reservation covers.
+    pub fn with_bytes(&self, bytes: Bytes) -> Body {
+        let (media, max_decoded_bytes) = (self.media.clone(), self.max_decoded_bytes);
+        Body { bytes, media, max_decoded_bytes, reservation: Reservation::default(), _upload: None }
+    }
+
     /// Refuses a decoded body before it is copied, if it takes too much memory.
     pub fn check_size(&self, decoded: &Value) -> Result<(), ApiError> {
         match self.max_decoded_bytes {
@@ -111,7 +123,12 @@ pub fn object(
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
     warnings.extend(validation.judge(findings, kind, version)?);
-    telemetry::request_object(&value, &|object| default(resource, object));
+    telemetry::request_object(&value, &|object| {
+        // No memory is reserved for larger defaults yet.
+        if size_of_defaults(resource, object, SMALL_DEFAULTS_BYTES) <= SMALL_DEFAULTS_BYTES {
+            default(resource, object);
+        }
+    });
     Ok(call.to_stored(value))
 }
 
@@ -226,6 +243,15 @@ fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::invalid(&resource.group, &resource.kind, meta::name(value), errors))
+}
+
+/// The memory that the defaults of a CRD add to an object; counting stops above `limit`. The defaults of built-in kinds
+/// are small, and part of the estimate for a body.
+pub fn size_of_defaults(resource: &Resource, object: &Value, limit: usize) -> usize {
+    match resource.defined {
+        Some(_) => structural::size_of_defaults(object, resource.schema.view(), estimate::value, limit),
+        None => 0,
+    }
 }
 
 /// Applies the defaults of the schema and then of the kind, and normalizes the object.

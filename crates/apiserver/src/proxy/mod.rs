@@ -132,6 +132,7 @@ async fn admit(chain: &AdmissionChain, call: &ResourceCall, tail: &str) -> Resul
         old: None,
         dry_run: false,
         options: &json!({}),
+        built_in_only: false,
     };
     let mut warnings = Vec::new();
     chain.mutate(&admission, Some(&mut options), &mut warnings).await?;

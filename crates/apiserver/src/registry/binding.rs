@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use super::answer::Answer;
 use super::changes;
-use super::context::{MAX_ATTEMPTS, Registry, current};
+use super::context::{MAX_ATTEMPTS, Registry};
+use super::states::States;
 use crate::admission::topology_labels;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, ResourceCall};
@@ -79,13 +80,19 @@ async fn store(
     binding: &Value,
     dry_run: bool,
 ) -> Result<(), ApiError> {
+    let mut states = States::new(registry, pod, !dry_run);
     for _ in 0..MAX_ATTEMPTS {
-        let stored = current(&registry.backend, pod).await?.ok_or_else(|| pod.not_found())?;
-        let bytes = bound(&stored, binding, registry.clock.now())?;
+        let stored = states.read().await?;
+        let bytes = match bound(&stored, binding, registry.clock.now()) {
+            Ok(_) if dry_run => return Ok(()),
+            Ok(bytes) => bytes,
+            Err(error) => match states.is_final(&stored, Err(&error)).await? {
+                true => return Err(error),
+                false => continue,
+            },
+        };
+        registry.sections.carry_over(&pod.stored, &stored.bytes(), &bytes);
         let txn = storage::replacement(&pod.store_key(), stored.revision, bytes.clone());
-        if dry_run {
-            return Ok(());
-        }
         if let Committed::Done(revision) = registry.backend.commit(txn).await? {
             changes::record(registry, pod, (&pod.store_key(), revision), Some(&stored), Some(&bytes));
             return Ok(());

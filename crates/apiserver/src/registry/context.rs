@@ -9,6 +9,8 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::replicas::RecentCreates;
+use super::sections::KnownSections;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
@@ -32,6 +34,8 @@ pub struct Registry {
     /// For reviews, tokens, and the second authorization that some writes need.
     pub gate: Arc<dyn Gate>,
     pub quota_locks: QuotaLocks,
+    pub sections: KnownSections,
+    pub creates: RecentCreates,
     pub memory: Arc<MemoryBudgets>,
     pub history: Option<Arc<dyn History>>,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.

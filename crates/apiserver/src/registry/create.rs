@@ -13,15 +13,16 @@ use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
-use super::{changes, quota, storable, validate};
+use super::replicas::{CreateRequest, PreparedObject};
+use super::{changes, intake, quota, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
+use crate::memory::Reservation;
 use crate::storage::{self, Committed};
-use crate::types::Operation;
 use crate::watch::Cached;
 use crate::webhooks::type_check;
-use crate::{allocation, storage_keys};
+use crate::{allocation, storage_keys, telemetry};
 
 /// Names that are tried for one `generateName`.
 const MAX_NAME_ATTEMPTS: usize = 8;
@@ -50,16 +51,74 @@ pub async fn create(
     warnings: &mut Vec<String>,
 ) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let object = decode::object(call, body, options.field_validation, warnings)?;
-    let made = create_object(registry, call, object.into(), &options, warnings).await?;
+    let owner = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let (manager, second) = owner.name_and_second();
+    let request = CreateRequest {
+        resource: &call.resource,
+        namespace: &call.namespace,
+        manager,
+        second,
+        validation: options.field_validation,
+        media: &body.media,
+        body: &body.bytes,
+    };
+    // The audit record is filled in while the body is decoded.
+    let is_shareable = !telemetry::wants(audit::Level::Metadata);
+    let (prepared, _defaults) = match is_shareable.then(|| registry.creates.get(request)).flatten() {
+        Some(prepared) => (prepared, Reservation::default()),
+        None => {
+            let before = warnings.len();
+            let object = decode::object(call, body, options.field_validation, warnings)?;
+            let defaults = intake::reserve_defaults(registry, call, &object).await?;
+            let prepared = Arc::new(prepare_object(call, &owner, object.into(), warnings)?);
+            if is_shareable && warnings.len() == before && meta::name(&prepared.object).is_empty() {
+                registry.creates.add(request, &prepared);
+            }
+            (prepared, defaults)
+        }
+    };
+    let made = create_prepared(registry, call, prepared, &options, warnings).await?;
     Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
 }
 
-/// Creates a decoded object, also for an apply or a PUT to a new name.
+/// Creates the decoded object of an apply or of a PUT to a new name.
 pub async fn create_object(
     registry: &Registry,
     call: &ResourceCall,
     wanted: DesiredObject,
+    options: &WriteOptions,
+    warnings: &mut Vec<String>,
+) -> Result<Cached, ApiError> {
+    let _defaults = intake::reserve_defaults(registry, call, &wanted.object).await?;
+    let owner = FieldManager::of(registry, call, &Lens::Main, &options.manager);
+    let prepared = Arc::new(prepare_object(call, &owner, wanted, warnings)?);
+    create_prepared(registry, call, prepared, options, warnings).await
+}
+
+/// The steps before admission. They depend on nothing but a [`CreateRequest`].
+fn prepare_object(
+    call: &ResourceCall,
+    owner: &FieldManager<'_>,
+    wanted: DesiredObject,
+    warnings: &mut Vec<String>,
+) -> Result<PreparedObject, ApiError> {
+    let DesiredObject { mut object, owners } = wanted;
+    let has_revision = names_revision(&object);
+    warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
+    let had_labels = meta::labels(&object).is_some();
+    wipe_and_default(call, &mut object)?;
+    let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
+    // No field manager owns what the kind's strategy or admission sets.
+    let owners = owners.unwrap_or_else(|| owner.track(None, &object));
+    prepare(call, &mut object);
+    Ok(PreparedObject { object, owners, default_labels, has_revision })
+}
+
+/// Admits and stores an object. It starts again while the name that was generated is taken.
+async fn create_prepared(
+    registry: &Registry,
+    call: &ResourceCall,
+    mut prepared: Arc<PreparedObject>,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Cached, ApiError> {
@@ -68,59 +127,49 @@ pub async fn create_object(
         let message = "create not allowed while custom resource definition is terminating";
         return Err(ApiError::new(Reason::MethodNotAllowed, message));
     }
-    let DesiredObject { mut object, owners } = wanted;
-    let admission = AdmissionAttributes {
-        call,
-        operation: Operation::Create,
-        old: None,
-        dry_run: options.dry_run,
-        options: &options.to_value("CreateOptions"),
-    };
-    let mut has_revision = names_revision(&object);
-    warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
-    let had_labels = meta::labels(&object).is_some();
-    wipe_and_default(call, &mut object)?;
-    let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
-    // No field manager owns what the kind's strategy or admission sets.
-    let owners = owners.unwrap_or_else(|| {
-        FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object)
-    });
-    prepare(call, &mut object);
-    if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
-        has_revision |= names_revision(&object);
-        warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
-        wipe_and_default(call, &mut object)?;
-        prepare(call, &mut object);
-    }
-    // Upstream defaults labels to the very map of the pod template, so they get what the strategy adds to it.
-    if default_labels.is_some() && meta::labels(&object) == default_labels.as_ref() {
-        meta::metadata_mut(&mut object).remove("labels");
-    }
-    let generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
-    let tries = if generated { MAX_NAME_ATTEMPTS } else { 1 };
-    let (mut taken, before) = (String::new(), warnings.len());
-    for left in (0..tries).rev() {
+    let create_options = options.to_value("CreateOptions");
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
+    let (mut attempts, before) = (0, warnings.len());
+    loop {
         warnings.truncate(before);
-        let mut attempt = if left == 0 { std::mem::take(&mut object) } else { object.clone() };
-        identify(registry, &mut attempt);
+        attempts += 1;
+        let may_retry = attempts < MAX_NAME_ATTEMPTS && meta::name(&prepared.object).is_empty();
+        let spare = may_retry.then(|| prepared.clone());
+        let PreparedObject { mut object, owners, default_labels, mut has_revision } =
+            Arc::unwrap_or_clone(prepared);
+        if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
+            has_revision |= names_revision(&object);
+            warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
+            wipe_and_default(call, &mut object)?;
+            prepare(call, &mut object);
+        }
+        // Upstream defaults labels to the very map of the pod template, so they get what the strategy adds to it.
+        if default_labels.is_some() && meta::labels(&object) == default_labels.as_ref() {
+            meta::metadata_mut(&mut object).remove("labels");
+        }
+        let is_generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
+        identify(registry, &mut object);
         // The initial state depends on what admission set (a pod's QoS class on its limits) and on the UID (a Job's
         // selector).
-        (call.stored.rules.prepare_create)(&mut attempt);
-        decode::default(&call.stored, &mut attempt);
-        warnings.extend((call.stored.rules.derive.on_create)(&mut attempt));
-        date_conditions(&mut attempt);
-        taken = meta::name(&attempt).to_owned();
-        match create_named(registry, &admission, attempt, &owners, has_revision, warnings).await? {
-            Some(made) => return Ok(made),
-            None => continue,
+        (call.stored.rules.prepare_create)(&mut object);
+        decode::default(&call.stored, &mut object);
+        warnings.extend((call.stored.rules.derive.on_create)(&mut object));
+        date_conditions(&mut object);
+        let name = meta::name(&object).to_owned();
+        match (create_named(registry, &admission, object, &owners, has_revision, warnings).await?, spare) {
+            (Some(made), _) => return Ok(made),
+            (None, _) if !is_generated => return Err(ApiError::already_exists(group, plural, &name)),
+            (None, Some(spare)) => prepared = spare,
+            (None, None) => return Err(ApiError::generate_name_conflict(group, plural, &name, 1)),
         }
     }
-    let (group, plural) = call.names();
-    Err(if generated {
-        ApiError::generate_name_conflict(group, plural, &taken, 1)
-    } else {
-        ApiError::already_exists(group, plural, &taken)
-    })
+}
+
+/// The warnings about a new object.
+pub fn warnings_of(resource: &Resource, object: &Value) -> Vec<String> {
+    let mut warnings = (resource.rules.warnings.object)(object, None);
+    warnings.extend(field_support::api::warnings(&resource.group, &resource.kind, object));
+    warnings
 }
 
 /// Removes the metadata that only the server sets, and applies defaults.
@@ -204,12 +253,26 @@ pub fn set_namespace_from_path(
     Ok(())
 }
 
-/// The error for a name that a terminating object still holds.
-fn being_deleted(call: &ResourceCall, name: &str) -> ApiError {
+/// Whether the store has an object with this key. It is an error if that one is terminating.
+async fn is_taken(
+    registry: &Registry,
+    call: &ResourceCall,
+    store_key: &str,
+    name: &str,
+) -> Result<bool, ApiError> {
+    let Some(item) = registry.backend.store.get(store_key).await.map_err(storage::store_error)? else {
+        return Ok(false);
+    };
+    if !Cached::new(name, item.value, item.mod_revision)
+        .value()
+        .is_some_and(|value| meta::is_deleting(&value))
+    {
+        return Ok(true);
+    }
     let (group, plural) = call.names();
     let taken = ApiError::already_exists(group, plural, name);
     let error = ApiError::new(taken.reason(), format!("object is being deleted: {taken}"));
-    error.with_details(taken.details().cloned().unwrap_or_default())
+    Err(error.with_details(taken.details().cloned().unwrap_or_default()))
 }
 
 /// Validation and commit for an admitted object with its final name; `None` when the name is taken. `has_revision`
@@ -230,8 +293,9 @@ async fn create_named(
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
-    warnings.extend((call.stored.rules.warnings.object)(object, None));
-    warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
+    let own_warnings = warnings_of(&call.stored, object);
+    let has_warnings = !own_warnings.is_empty();
+    warnings.extend(own_warnings);
     let name = meta::name(object).to_owned();
     // Kept so that allocations can be redone after a conflict.
     let unclaimed = allocation::holds(&call.stored).then(|| object.clone());
@@ -251,21 +315,27 @@ async fn create_named(
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop(attempt);
-        if let Some(taken) = registry.backend.store.get(&store_key).await.map_err(storage::store_error)? {
-            let taken = Cached::new(&key, taken.value, taken.mod_revision);
-            let leaving = taken.value().is_some_and(|value| meta::is_deleting(&value));
-            return if leaving { Err(being_deleted(call, &name)) } else { Ok(None) };
+        // Where a read is a round trip, a name that the cache does not have is left to the commit.
+        let is_cached =
+            || registry.cache.resource(&call.stored).is_none_or(|cache| cache.get(&key).is_some());
+        let reads_first = admission.dry_run || !registry.backend.store.has_shared_barrier() || is_cached();
+        if reads_first && is_taken(registry, call, &store_key, &name).await? {
+            return Ok(None);
         }
         if admission.dry_run {
             return Ok(Some(Cached::new(&key, bytes, 0)));
         }
+        registry.sections.add(&call.stored, &bytes, || has_warnings);
         let txn = storage::creation(&store_key, bytes.clone());
         let commit = |txn| charge.commit(&registry.backend, txn);
         if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
             changes::record(registry, call, (&store_key, revision), None, Some(&bytes));
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
-        // The name or an allocation was taken; the next attempt finds out which.
+        if is_taken(registry, call, &store_key, &name).await? {
+            return Ok(None);
+        }
+        // An allocation was taken, or the object with this name is gone again.
         attempt = match &unclaimed {
             Some(unclaimed) => unclaimed.clone(),
             None => Arc::unwrap_or_clone(registry.converter.value(call, &Cached::new(&key, bytes, 0)).await?),

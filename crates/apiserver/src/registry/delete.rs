@@ -2,18 +2,22 @@
 //!
 //! The catalog entry decides whether a kind is deleted gracefully. The garbage collector deletes dependents.
 
+use std::sync::Arc;
+
 use api_machinery::clock::rfc3339;
+use api_machinery::outline::Outline;
 use api_machinery::resource::Propagation;
 use api_machinery::status::{ApiError, Reason};
-use api_machinery::{meta, timestamp};
+use api_machinery::{meta, partial, timestamp};
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::answer::Answer;
-use super::context::{MAX_ATTEMPTS, Registry, current};
+use super::context::{MAX_ATTEMPTS, Registry};
 use super::delete_options::{DeleteOptions, Policy};
-use super::{changes, unreadable};
+use super::states::States;
+use super::{changes, sections, unreadable};
 use crate::allocation;
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::decode::Body;
@@ -39,7 +43,8 @@ pub async fn delete(
         deleted => deleted?,
     };
     if removed && !call.stored.rules.return_deleted_object {
-        let value = object.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
+        let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
+            .map_err(ApiError::internal)?;
         return Ok(Answer::value(success(call, &value)));
     }
     let accepted = !removed && options.cascades;
@@ -68,50 +73,85 @@ pub async fn delete_object(
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<(bool, Cached), ApiError> {
-    let (key, store_key) = (call.key(), call.store_key());
+    let built_in_only = options.admitted || !registry.admission.dynamic.may_match(call, Operation::Delete);
+    let mut states = States::new(registry, call, built_in_only && !options.dry_run);
     let before = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(before);
-        let stored = current(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
-        let old = stored.value().ok_or_else(|| stored.read_error(&call.stored))?;
-        options.check(call, &old)?;
-        // Deletion works on the stored version; admission sees the requested one.
-        let shown = registry.converter.of_call(call, &stored, old.clone()).await?;
-        let admission = AdmissionAttributes {
-            call,
-            operation: Operation::Delete,
-            old: Some(&shown),
-            dry_run: options.dry_run,
-            options: &options.value,
-        };
-        if !options.admitted {
-            registry.admission.mutate(&admission, None, warnings).await?;
-            registry.admission.check(&admission, None, warnings).await?;
-        }
-        let step = plan(call, &old, options, registry.clock.now());
-        let (new, gone) = match step {
-            Step::Nothing => return Ok((false, stored)),
-            Step::Mark(new) => (new, false),
-            Step::Remove(last) => (last, true),
-        };
-        let bytes = if gone && new == *old { stored.bytes() } else { storage::encode(&new)? };
-        if options.dry_run {
-            return Ok((gone, Cached::new(&key, bytes, stored.revision)));
-        }
-        let (claims, txn) = if gone {
-            let released = allocation::plan(&registry.allocator, call, Some(&old), None).await?;
-            (released, storage::removal(&store_key, stored.revision))
-        } else {
-            (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
-        };
-        let commit = |txn| registry.backend.commit(txn);
-        if let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? {
-            changes::record(registry, call, (&store_key, revision), Some(&stored), (!gone).then_some(&bytes));
-            return Ok((gone, Cached::new(&key, bytes, revision)));
+        let stored = states.read().await?;
+        if let Some(outcome) =
+            attempt(registry, call, options, &stored, built_in_only, warnings).await.transpose()
+            && states.is_final(&stored, outcome.as_ref().map(|(_, object)| object.revision)).await?
+        {
+            return outcome;
         }
     }
     let (group, plural) = call.names();
     Err(ApiError::stale(group, plural, &call.info.name))
+}
+
+/// Deletes one state of an object; `None` if it has changed meanwhile. Only webhooks and policies need all of it decoded.
+async fn attempt(
+    registry: &Registry,
+    call: &ResourceCall,
+    options: &DeleteOptions,
+    stored: &Cached,
+    built_in_only: bool,
+    warnings: &mut Vec<String>,
+) -> Result<Option<(bool, Cached)>, ApiError> {
+    let (key, store_key) = (call.key(), call.store_key());
+    let outline = Outline::of(&stored.bytes(), call.stored.rules.section);
+    let (old, outline) = match outline.as_ref().and_then(|outline| sections::decode(outline, stored.revision))
+    {
+        Some(reduced) => (Arc::new(reduced), outline),
+        None => (stored.value().ok_or_else(|| stored.read_error(&call.stored))?, None),
+    };
+    options.check(call, &old)?;
+    // Deletion works on the stored version; admission sees the requested one.
+    let shown = match built_in_only {
+        true => registry.converter.of_call(call, stored, old.clone()).await?,
+        false => registry.converter.value(call, stored).await?,
+    };
+    let admission = AdmissionAttributes {
+        call,
+        operation: Operation::Delete,
+        old: Some(&shown),
+        dry_run: options.dry_run,
+        options: &options.value,
+        built_in_only,
+    };
+    if !options.admitted {
+        registry.admission.mutate(&admission, None, warnings).await?;
+        registry.admission.check(&admission, None, warnings).await?;
+    }
+    let (new, gone) = match plan(call, &old, options, registry.clock.now()) {
+        Step::Nothing => return Ok(Some((false, stored.at(stored.revision)))),
+        Step::Mark(new) => (new, false),
+        Step::Remove(last) => (last, true),
+    };
+    let bytes = match &outline {
+        _ if gone && new == *old => stored.bytes(),
+        Some(outline) => {
+            sections::encode(&call.stored, &new, outline.managed_fields().unwrap_or_default(), Some(outline))?
+        }
+        None => storage::encode(&new)?,
+    };
+    if options.dry_run {
+        return Ok(Some((gone, Cached::new(&key, bytes, stored.revision))));
+    }
+    let (claims, txn) = if gone {
+        let released = allocation::plan(&registry.allocator, call, Some(&old), None).await?;
+        (released, storage::removal(&store_key, stored.revision))
+    } else {
+        (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))
+    };
+    drop((shown, old, new));
+    let commit = |txn| registry.backend.commit(txn);
+    let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
+        return Ok(None);
+    };
+    changes::record(registry, call, (&store_key, revision), Some(stored), (!gone).then_some(&bytes));
+    Ok(Some((gone, Cached::new(&key, bytes, revision))))
 }
 
 /// What a deletion does to an object.

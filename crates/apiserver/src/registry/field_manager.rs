@@ -98,6 +98,16 @@ impl<'a> FieldManager<'a> {
         apply::track(live.as_deref(), &self.requested(new), &self.write())
     }
 
+    /// Like [`FieldManager::track`], on the text of the stored list; `None` if that must be decoded. Not for a view.
+    pub fn track_stored(&self, list: &[u8], live: &Value, new: &Value) -> Option<Tracked> {
+        apply::track_stored(list, live, new, &self.write())
+    }
+
+    /// The manager and the time that `managedFields` get.
+    pub fn name_and_second(&self) -> (&str, i64) {
+        (&self.manager, self.now.as_second())
+    }
+
     /// Applies a configuration in the version of the request. The live object and the result are in the stored form.
     pub fn apply(&self, live: Option<&Value>, applied: &Value, force: bool) -> Result<Applied, ApplyError> {
         let live = live.map(|live| self.requested(live));

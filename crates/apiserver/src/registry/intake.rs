@@ -1,11 +1,12 @@
 //! Receives the body of a write, and reserves the memory that the write will take.
 
 use api_machinery::status::ApiError;
+use serde_json::Value;
 
 use super::context::Registry;
 use crate::call::ResourceCall;
 use crate::decode::{self, Body};
-use crate::memory::{Tenant, estimate};
+use crate::memory::{self, Reservation, Tenant, estimate};
 use crate::types::RequestBody;
 
 /// The copies of the sent object that a write holds: as decoded, as admitted, for a webhook, and its field set.
@@ -34,4 +35,18 @@ pub async fn receive(
     let needed = BASE_BYTES + sent.saturating_mul(SENT_COPIES).saturating_add(stored * STORED_COPIES);
     body.reservation = memory.reserve(tenant, needed).await?;
     Ok(body)
+}
+
+/// Reserves the memory that the defaults of a CRD will add to an object, before they are applied.
+pub async fn reserve_defaults(
+    registry: &Registry,
+    call: &ResourceCall,
+    object: &Value,
+) -> Result<Reservation, ApiError> {
+    let limit = registry.memory.max_decoded_bytes();
+    match decode::size_of_defaults(&call.stored, object, limit) {
+        0..=decode::SMALL_DEFAULTS_BYTES => Ok(Reservation::default()),
+        added if added > limit => Err(memory::too_many_values(limit)),
+        added => Box::pin(registry.memory.reserve_more(Tenant::of(&call.user), added * SENT_COPIES)).await,
+    }
 }

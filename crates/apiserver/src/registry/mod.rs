@@ -19,8 +19,12 @@ mod list;
 mod owner_references;
 mod patch;
 mod quota;
+mod replace;
+mod replicas;
 mod review;
 mod schema_types;
+mod sections;
+mod states;
 mod storable;
 pub mod unreadable;
 mod update;
@@ -108,7 +112,7 @@ pub async fn write(
         ("", "deletecollection") => {
             Box::pin(delete_collection::delete_collection(registry, call, body, warnings)).await
         }
-        (_, "update") => update::replace(registry, call, body, warnings).await,
+        (_, "update") => replace::replace(registry, call, body, warnings).await,
         (_, "patch") => patch::patch(registry, call, body, warnings).await,
         (subresource, _) => match Lens::of(&call.stored, subresource) {
             Ok(_) => Err(ApiError::method_not_allowed()),

@@ -3,13 +3,16 @@
 //! Server-side apply has a module of its own.
 
 use std::borrow::Cow;
+use std::sync::{Mutex, PoisonError};
 
 use api_machinery::decode::Format;
 use api_machinery::field::{Errors, Path, go_value};
 use api_machinery::meta;
+use api_machinery::outline::{Outline, Section};
 use api_machinery::schema::SchemaRef;
 use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::structural::FieldValidation;
+use bytes::Bytes;
 use serde_json::Value;
 
 use super::answer::Answer;
@@ -17,7 +20,7 @@ use super::apply;
 use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
-use super::update::{Change, answer};
+use super::update::{Change, Edit, answer};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body, redact};
@@ -63,16 +66,42 @@ pub async fn patch(
         admit: true,
         owner: &owner,
     };
-    let unknown = std::sync::Mutex::new(Vec::new());
-    let patched = |old: &Value| {
-        let mut found = Vec::new();
-        let view = read.patched(call, &lens, lens.view(old), &mut found)?;
-        *unknown.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = found;
-        lens.put(view, old).map(DesiredObject::from)
-    };
-    let changed = change.run(registry, warnings, &patched).await;
-    warnings.extend(unknown.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner));
+    let patching = Patching { call, lens: &lens, read, unknown: Mutex::default() };
+    let changed = change.edit(registry, warnings, &patching).await;
+    warnings.extend(patching.unknown.into_inner().unwrap_or_else(PoisonError::into_inner));
     answer(registry, call, &lens, changed?.into_object()).await
+}
+
+/// A patch as the edit of an update.
+struct Patching<'a> {
+    call: &'a ResourceCall,
+    lens: &'a Lens,
+    read: ParsedPatch,
+    /// The warnings about unknown fields, which follow all others.
+    unknown: Mutex<Vec<String>>,
+}
+
+impl Edit for Patching<'_> {
+    fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline> {
+        let mut outline =
+            Outline::of(stored, section.filter(|section| !self.read.patch.touches(section.path)))?;
+        if self.read.patch.touches(&["metadata", "managedFields"]) {
+            outline.include_managed_fields();
+        }
+        Some(outline)
+    }
+
+    fn apply(
+        &self,
+        old: &Value,
+        _: Option<&Outline>,
+        _: &mut Vec<String>,
+    ) -> Result<DesiredObject, ApiError> {
+        let mut found = Vec::new();
+        let view = self.read.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
+        *self.unknown.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        self.lens.put(view, old).map(DesiredObject::from)
+    }
 }
 
 impl Patch {
@@ -96,6 +125,16 @@ impl Patch {
             STRATEGIC => object().map(|(patch, findings)| (Patch::Strategic(patch), findings)),
             _ => Err(ApiError::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
                 .with_details(Details::default())),
+        }
+    }
+
+    /// Whether the patch may read or change the value at `path`.
+    fn touches(&self, path: &[&str]) -> bool {
+        match self {
+            Patch::Json(patch) => patch.touches(path),
+            Patch::Merge(patch) | Patch::Strategic(patch) => {
+                api_machinery::patch::strategic::touches(patch, path)
+            }
         }
     }
 

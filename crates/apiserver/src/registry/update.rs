@@ -1,29 +1,95 @@
-//! PUT, and the read-modify-write loop that every update goes through.
+//! The read-modify-write loop that every update goes through.
+//!
+//! An attempt decodes only the parts of the object that the request may change, and carries the others over as text. If
+//! that turns out not to be enough, or the request is invalid, the attempt is repeated with the whole object.
 
 use std::sync::Arc;
 
 use api_machinery::apply::Tracked;
 use api_machinery::meta;
+use api_machinery::outline::{Outline, Section};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
+use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
 use super::answer::Answer;
-use super::context::{MAX_ATTEMPTS, Registry, current, names_revision};
+use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::create::{self, DesiredObject};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
-use super::{changes, storable, validate};
+use super::sections::{self, Known};
+use super::states::States;
+use super::{changes, intake, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::decode::{self, Body};
+use crate::conversion::Converter;
 use crate::storage::{self, Committed};
 use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
 use crate::webhooks::type_check;
-use crate::{allocation, authz};
+use crate::{allocation, authz, decode};
+
+/// How a request changes the stored object.
+pub trait Edit: Sync {
+    /// An outline of the stored object that withholds only what the request leaves as it is.
+    fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline>;
+
+    /// The desired object. `old` and the result lack what `outline` withholds.
+    fn apply(
+        &self,
+        old: &Value,
+        outline: Option<&Outline>,
+        warnings: &mut Vec<String>,
+    ) -> Result<DesiredObject, ApiError>;
+}
+
+/// An edit that needs the whole object.
+struct WholeEdit<'a>(&'a (dyn Fn(&Value) -> Result<DesiredObject, ApiError> + Send + Sync));
+
+impl Edit for WholeEdit<'_> {
+    fn outline(&self, _: &Bytes, _: Option<&Section>) -> Option<Outline> {
+        None
+    }
+
+    fn apply(
+        &self,
+        old: &Value,
+        _: Option<&Outline>,
+        _: &mut Vec<String>,
+    ) -> Result<DesiredObject, ApiError> {
+        (self.0)(old)
+    }
+}
+
+/// The state that an attempt starts from.
+struct Base<'a> {
+    stored: &'a Cached,
+    /// `None` if the whole object is decoded.
+    outline: Option<Outline>,
+    /// Whether no webhook or policy can match the request.
+    built_in_only: bool,
+    /// The number of warnings before the attempt.
+    warnings: usize,
+}
+
+impl Base<'_> {
+    fn withholds_section(&self) -> bool {
+        self.outline.as_ref().is_some_and(|outline| outline.section().is_some())
+    }
+}
+
+type IsIndependent = fn(&Value, &Value) -> bool;
+
+enum Attempt {
+    Done(Changed),
+    /// The stored object, or another key of the transaction, has changed meanwhile.
+    Conflict,
+    /// It needs a part that was withheld.
+    NeedsWhole,
+}
 
 /// An update of an existing object, by a client or by the server.
 pub struct Change<'a> {
@@ -44,44 +110,17 @@ pub enum Changed {
 }
 
 impl Changed {
+    fn revision(&self) -> u64 {
+        match self {
+            Changed::Stored(object) | Changed::Removed(object) => object.revision,
+        }
+    }
+
     pub fn into_object(self) -> Cached {
         match self {
             Changed::Stored(object) | Changed::Removed(object) => object,
         }
     }
-}
-
-pub async fn replace(
-    registry: &Registry,
-    call: &ResourceCall,
-    body: &Body,
-    warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
-    let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
-    let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let sent = match lens {
-        Lens::Scale(_) => decode::untyped(body)?,
-        _ => decode::object(call, body, options.field_validation, warnings)?,
-    };
-    check_name(call, &sent)?;
-    if lens == Lens::Main
-        && call.stored.rules.allow_create_on_update
-        && current(&registry.backend, call).await?.is_none()
-    {
-        return create_instead(registry, call, sent.into(), &options, warnings).await;
-    }
-    let owner = FieldManager::of(registry, call, &lens, &options.manager);
-    let change = Change {
-        call,
-        lens: &lens,
-        dry_run: options.dry_run,
-        options: options.to_value("UpdateOptions"),
-        admit: true,
-        owner: &owner,
-    };
-    let wanted = |old: &Value| lens.put(sent.clone(), old).map(DesiredObject::from);
-    let object = change.run(registry, warnings, &wanted).await?.into_object();
-    answer(registry, call, &lens, object).await
 }
 
 pub async fn answer(
@@ -122,19 +161,6 @@ pub async fn create_instead(
     Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
 }
 
-fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
-    let (sent, asked) = (meta::name(object), &call.info.name);
-    if sent.is_empty() {
-        return Err(ApiError::bad_request(format!(
-            "the name of the object ({asked} based on URL) was undeterminable: name must be provided"
-        )));
-    }
-    if sent != asked {
-        return Err(other_name(sent, asked));
-    }
-    Ok(())
-}
-
 pub fn other_name(sent: &str, asked: &str) -> ApiError {
     ApiError::bad_request(format!(
         "the name of the object ({sent}) does not match the name on the URL ({asked})"
@@ -142,47 +168,147 @@ pub fn other_name(sent: &str, asked: &str) -> ApiError {
 }
 
 impl Change<'_> {
-    /// Reads, changes, admits, validates and commits, retrying on conflicts. `change` maps the stored object to the
-    /// desired one.
+    /// Like [`Change::edit`], where `change` maps the whole stored object to the desired one.
     pub async fn run(
         &self,
         registry: &Registry,
         warnings: &mut Vec<String>,
         change: &(dyn Fn(&Value) -> Result<DesiredObject, ApiError> + Send + Sync),
     ) -> Result<Changed, ApiError> {
+        self.edit(registry, warnings, &WholeEdit(change)).await
+    }
+
+    /// Reads, changes, admits, validates and commits, retrying on conflicts.
+    pub async fn edit(
+        &self,
+        registry: &Registry,
+        warnings: &mut Vec<String>,
+        edit: &dyn Edit,
+    ) -> Result<Changed, ApiError> {
         let before = warnings.len();
+        let built_in_only =
+            !self.admit || !registry.admission.dynamic.may_match(self.call, Operation::Update);
+        let mut states = States::new(registry, self.call, built_in_only && !self.dry_run);
+        // A conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
         for _ in 0..MAX_ATTEMPTS {
-            warnings.truncate(before);
-            let stored = current(&registry.backend, self.call).await?.ok_or_else(|| self.call.not_found())?;
-            let old = registry.converter.value(self.call, &stored).await?;
-            let DesiredObject { object: mut new, owners } = change(&old)?;
-            // A patch applies to what its client has read; everything after that compares normal forms.
-            let old = decode::stored(&self.call.stored, old);
-            // An apply need not repeat the name.
-            if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
-                return Err(other_name(meta::name(&new), meta::name(&old)));
-            }
-            self.check_revision(&new, &old)?;
-            let stage = if self.call.info.verb == "patch" { Stage::Admission } else { Stage::Request };
-            warnings.extend(owner_references::deduplicate(&mut new, stage));
-            // A manager owns what it sent, not what the kind's strategy makes of it. A subresource owns only its own part.
-            let owners = owners.or_else(|| {
-                (*self.lens == Lens::Main).then(|| {
-                    keep_metadata(&mut new, &old);
-                    decode::default(&self.call.stored, &mut new);
-                    self.owner.track(Some(&old), &new)
-                })
-            });
-            self.prepare(&mut new, &old)?;
-            let owners = owners.unwrap_or_else(|| self.owner.track(Some(&old), &new));
-            meta::metadata_mut(&mut new).remove("managedFields");
-            // The conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
-            if let Some(changed) = self.finish(registry, warnings, (&stored, old), new, &owners).await? {
-                return Ok(changed);
+            let stored = states.read().await?;
+            let outline = if built_in_only { self.outline(registry, &stored, edit).await } else { None };
+            let mut base = Base { stored: &stored, outline, built_in_only, warnings: before };
+            let outcome = loop {
+                warnings.truncate(before);
+                match self.attempt(registry, warnings, edit, &base).await {
+                    Ok(Attempt::Done(changed)) => break Some(Ok(changed)),
+                    Ok(Attempt::Conflict) => break None,
+                    Ok(Attempt::NeedsWhole) => base.outline = None,
+                    Err(error) if base.outline.is_some() && matches!(error.code(), 400 | 422) => {
+                        base.outline = None
+                    }
+                    Err(error) => break Some(Err(error)),
+                }
+            };
+            if let Some(outcome) = outcome
+                && states.is_final(&stored, outcome.as_ref().map(Changed::revision)).await?
+            {
+                return outcome;
             }
         }
         let (group, plural) = self.call.names();
         Err(ApiError::stale(group, plural, &self.call.info.name))
+    }
+
+    /// The kind's section, with the test of whether an update through this lens can do without it.
+    fn section(&self) -> Option<(&'static Section, IsIndependent)> {
+        let section = self.call.stored.rules.section?;
+        match self.lens {
+            Lens::Status => Some((section, section.status_is_independent)),
+            Lens::Main | Lens::Scale(_) => Some((section, section.update_is_independent?)),
+            Lens::Part(_) | Lens::Finalize => None,
+        }
+    }
+
+    /// What an attempt need not decode.
+    async fn outline(&self, registry: &Registry, stored: &Cached, edit: &dyn Edit) -> Option<Outline> {
+        let call = self.call;
+        if call.is_view() || !Converter::is_current(call, stored) {
+            return None;
+        }
+        let mut outline = edit.outline(&stored.bytes(), self.section().map(|(section, _)| section))?;
+        if !self.lens.is_whole() {
+            outline.include_managed_fields();
+        }
+        let known = outline.section().and_then(|section| registry.sections.get(&call.stored, section));
+        let is_withheld = match self.lens {
+            Lens::Status => known.is_some(),
+            _ => {
+                known == Some(Known::NormalWithoutWarnings) && !registry.gate.reads_template(&call.info).await
+            }
+        };
+        if !is_withheld {
+            outline.include_section();
+        }
+        (!outline.is_whole()).then_some(outline)
+    }
+
+    /// Whether the withheld section, if there is one, is unchanged and not needed to validate the update.
+    fn is_independent(&self, base: &Base<'_>, new: &Value, old: &Value) -> bool {
+        let Some((section, is_independent)) = self.section().filter(|_| base.withholds_section()) else {
+            return true;
+        };
+        section.of(new).is_some() && section.of(new) == section.of(old) && is_independent(new, old)
+    }
+
+    /// The `managedFields` after the update; `None` if that needs the withheld ones decoded.
+    fn track(&self, base: &Base<'_>, new: &Value, old: &Value) -> Option<Tracked> {
+        let sends_list =
+            || self.call.info.subresource.is_empty() && !new["metadata"]["managedFields"].is_null();
+        match base.outline.as_ref().and_then(Outline::managed_fields) {
+            None => Some(self.owner.track(Some(old), new)),
+            Some(_) if sends_list() => None,
+            Some(list) => self.owner.track_stored(list, old, new),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        registry: &Registry,
+        warnings: &mut Vec<String>,
+        edit: &dyn Edit,
+        base: &Base<'_>,
+    ) -> Result<Attempt, ApiError> {
+        let old = match &base.outline {
+            Some(outline) => match sections::decode(outline, base.stored.revision) {
+                Some(old) => Arc::new(old),
+                None => return Ok(Attempt::NeedsWhole),
+            },
+            None => registry.converter.value(self.call, base.stored).await?,
+        };
+        let DesiredObject { object: mut new, mut owners } =
+            edit.apply(&old, base.outline.as_ref(), warnings)?;
+        let _defaults = intake::reserve_defaults(registry, self.call, &new).await?;
+        // A patch applies to what its client has read; everything after that compares normal forms.
+        let old = decode::stored(&self.call.stored, old);
+        // An apply need not repeat the name.
+        if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
+            return Err(other_name(meta::name(&new), meta::name(&old)));
+        }
+        self.check_revision(&new, &old)?;
+        let stage = if self.call.info.verb == "patch" { Stage::Admission } else { Stage::Request };
+        warnings.extend(owner_references::deduplicate(&mut new, stage));
+        // A manager owns what it sent, not what the kind's strategy makes of it. A subresource owns only its own part.
+        if owners.is_none() && *self.lens == Lens::Main {
+            keep_metadata(&mut new, &old);
+            decode::default(&self.call.stored, &mut new);
+            owners = self.track(base, &new, &old);
+            if owners.is_none() {
+                return Ok(Attempt::NeedsWhole);
+            }
+        }
+        self.prepare(&mut new, &old)?;
+        let Some(owners) = owners.or_else(|| self.track(base, &new, &old)) else {
+            return Ok(Attempt::NeedsWhole);
+        };
+        meta::metadata_mut(&mut new).remove("managedFields");
+        self.finish(registry, warnings, (base, old), new, &owners).await
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
@@ -256,34 +382,74 @@ impl Change<'_> {
         warnings
     }
 
-    /// Admission, validation and commit; `None` when the stored object has changed meanwhile.
+    /// Mutating admission, and the fields that the server derives afterwards.
+    async fn mutate(
+        &self,
+        registry: &Registry,
+        admission: &AdmissionAttributes<'_>,
+        (new, old): (&mut Value, &Value),
+        base: &Base<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        let resource = &*self.call.stored;
+        if self.admit {
+            if registry.admission.mutate(admission, Some(&mut *new), warnings).await? {
+                self.prepare(new, old)?;
+                warnings.extend(owner_references::deduplicate(new, Stage::Admission));
+                meta::metadata_mut(new).remove("managedFields");
+            }
+            // In an update of a kind with a section, the built-in plugins change nothing else.
+            if !base.withholds_section() {
+                decode::default(resource, new);
+            }
+        }
+        self.count_generation(new, old);
+        (resource.rules.derive.on_update)(new, old, &registry.clock.now_rfc3339());
+        allocation::settle(&registry.allocator, self.call, Some(old), new)
+    }
+
+    /// The stored form of the validated object, if it is within the limits.
+    async fn encode(
+        &self,
+        registry: &Registry,
+        base: &Base<'_>,
+        new: &Value,
+        owners: &Tracked,
+    ) -> Result<Bytes, ApiError> {
+        let (resource, before) = (&*self.call.stored, base.stored.bytes());
+        let storable = registry.converter.storable(self.call, new).await?;
+        let bytes = sections::encode(resource, &storable, owners.json.as_bytes(), base.outline.as_ref())?;
+        storable::check_limits(&bytes, &before)?;
+        registry.memory.check_stored(&bytes, &before, *self.lens == Lens::Status)?;
+        if !base.withholds_section() {
+            registry.sections.add(resource, &bytes, || !create::warnings_of(resource, new).is_empty());
+        }
+        Ok(bytes)
+    }
+
+    /// Admission, validation and commit.
     async fn finish(
         &self,
         registry: &Registry,
         warnings: &mut Vec<String>,
-        (stored, before): (&Cached, Arc<Value>),
+        (base, before): (&Base<'_>, Arc<Value>),
         mut new: Value,
         owners: &Tracked,
-    ) -> Result<Option<Changed>, ApiError> {
-        let (call, old) = (self.call, &*before);
+    ) -> Result<Attempt, ApiError> {
+        let (call, old, stored) = (self.call, &*before, base.stored);
+        let (dry_run, options, built_in_only) = (self.dry_run, &self.options, base.built_in_only);
         let admission = AdmissionAttributes {
             call,
             operation: Operation::Update,
             old: Some(old),
-            dry_run: self.dry_run,
-            options: &self.options,
+            dry_run,
+            options,
+            built_in_only,
         };
-        if self.admit {
-            if registry.admission.mutate(&admission, Some(&mut new), warnings).await? {
-                self.prepare(&mut new, old)?;
-                warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
-                meta::metadata_mut(&mut new).remove("managedFields");
-            }
-            decode::default(&call.stored, &mut new);
+        self.mutate(registry, &admission, (&mut new, old), base, warnings).await?;
+        if !self.is_independent(base, &new, old) {
+            return Ok(Attempt::NeedsWhole);
         }
-        self.count_generation(&mut new, old);
-        (call.stored.rules.derive.on_update)(&mut new, old, &registry.clock.now_rfc3339());
-        allocation::settle(&registry.allocator, call, Some(old), &mut new)?;
         match validate::updated(call, self.lens, &new, old) {
             Ok(ratcheted) => warnings.extend(ratcheted),
             Err(invalid) => {
@@ -299,19 +465,21 @@ impl Change<'_> {
             registry.admission.check(&admission, Some(&mut new), warnings).await?;
             charge = quota::charge(registry, call, &admission, &new).await?;
         }
+        // A warning may be about what the section seems to lack.
+        if base.withholds_section() && warnings.len() > base.warnings {
+            return Ok(Attempt::NeedsWhole);
+        }
         let (key, store_key) = (call.key(), call.store_key());
-        let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
-        storable::check_limits(&bytes, &stored.bytes())?;
-        registry.memory.check_stored(&bytes, &stored.bytes(), *self.lens == Lens::Status)?;
+        let bytes = self.encode(registry, base, &new, owners).await?;
         // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes();
         let is_unchanged = !owners.changed && is_same(&new, old) && current;
         // So is one that is encrypted with an old key.
         if is_unchanged && !registry.backend.store.is_stale(&store_key).await.map_err(storage::store_error)? {
-            return Ok(Some(Changed::Stored(Cached::new(&key, stored.bytes(), stored.revision))));
+            return Ok(Attempt::Done(Changed::Stored(stored.at(stored.revision))));
         }
         if self.dry_run {
-            return Ok(Some(Changed::Stored(Cached::new(&key, bytes, stored.revision))));
+            return Ok(Attempt::Done(Changed::Stored(Cached::new(&key, bytes, stored.revision))));
         }
         let done = super::delete::is_done(&new);
         let (claims, txn) = if done {
@@ -326,13 +494,13 @@ impl Change<'_> {
         drop((before, new));
         let commit = |txn| charge.commit(&registry.backend, txn);
         let Committed::Done(revision) = claims.commit(&registry.allocator, txn, commit).await? else {
-            return Ok(None);
+            return Ok(Attempt::Conflict);
         };
         if is_recorded {
             changes::record(registry, call, (&store_key, revision), Some(stored), (!done).then_some(&bytes));
         }
         let object = Cached::new(&key, bytes, revision);
-        Ok(Some(if done { Changed::Removed(object) } else { Changed::Stored(object) }))
+        Ok(Attempt::Done(if done { Changed::Removed(object) } else { Changed::Stored(object) }))
     }
 }
 

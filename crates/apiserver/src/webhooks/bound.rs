@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::matching::MatchCriteria;
 use super::subject::Subject;
+use crate::catalog::Catalog;
 use crate::references::{items, text};
 use crate::types::Lookup;
 use crate::watch::Cache;
@@ -68,6 +69,11 @@ impl BoundPolicy {
         let matching = self.matching.as_ref().map_err(Clone::clone)?;
         let form = matching.matching_resource(cache, subject, object).await;
         form.map_err(|error| error.message().to_owned())
+    }
+
+    /// Whether the policy's rules match a request. An invalid policy applies its failure policy to all.
+    pub fn has_rule_for(&self, catalog: &Catalog, subject: &Subject<'_>) -> bool {
+        self.matching.as_ref().ok().is_none_or(|matching| matching.has_rule_for(catalog, subject))
     }
 
     /// The parameters that a binding selects; a single `None` if the policy takes none.

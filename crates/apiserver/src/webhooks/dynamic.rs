@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::decode::MAX_DECODED_BYTES;
 use api_machinery::entropy::Entropy;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
@@ -13,11 +14,11 @@ use super::bound::{self, BoundPolicy};
 use super::hook::{self, Hook};
 use super::source::Compiled;
 use super::subject::Subject;
-use crate::call::AdmissionAttributes;
+use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::conversion::Converter;
 use crate::decode;
 use crate::egress::Routes;
-use crate::types::Gate;
+use crate::types::{Gate, Operation};
 use crate::watch::Cache;
 
 /// Once all warnings together exceed this many characters, further ones are truncated.
@@ -66,6 +67,28 @@ impl DynamicAdmission {
             entropy,
         }
     }
+
+    /// Whether a webhook or policy may match a request about a named object, going by its rules alone.
+    pub fn may_match(&self, call: &ResourceCall, operation: Operation) -> bool {
+        let hooks = (self.mutating.current(), self.validating.current());
+        let ((Ok(mutating), Ok(validating)), Ok(mutations), Ok(policies)) =
+            (hooks, self.mutations.current(), self.policies.current())
+        else {
+            // Admission reports the error.
+            return true;
+        };
+        if mutating.is_none() && validating.is_none() && mutations.is_none() && policies.is_none() {
+            return false;
+        }
+        let options = Value::Null;
+        let admission =
+            AdmissionAttributes { operation, ..AdmissionAttributes::creating(call, false, &options) };
+        let (catalog, subject) = (self.cache.catalog(), Subject::new(&admission, None));
+        let hook_matches = |hook: &Hook| hook.matching.has_rule_for(&catalog, &subject);
+        let policy_matches = |policy: &BoundPolicy| policy.has_rule_for(&catalog, &subject);
+        mutating.iter().chain(&validating).any(|hooks| hooks.iter().any(hook_matches))
+            || mutations.iter().chain(&policies).any(|policies| policies.iter().any(policy_matches))
+    }
 }
 
 /// Replaces `object` with its mutated version, given as `form`. Returns whether it changed.
@@ -83,6 +106,9 @@ pub async fn replace(
     }
     let mut new = subject.put(converter, form, new, object).await?;
     if subject.shows_objects() {
+        if decode::size_of_defaults(subject.stored(), &new, MAX_DECODED_BYTES) > MAX_DECODED_BYTES {
+            return Err(crate::memory::too_many_values(MAX_DECODED_BYTES));
+        }
         decode::default(subject.stored(), &mut new);
     }
     let changed = new != *object;

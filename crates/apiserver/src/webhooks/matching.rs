@@ -148,6 +148,11 @@ impl MatchCriteria {
         Ok(form.filter(|_| self.selects_namespace(&found)))
     }
 
+    /// Whether the rules match a request, whatever its objects are.
+    pub fn has_rule_for(&self, catalog: &Catalog, subject: &Subject<'_>) -> bool {
+        self.form(catalog, subject).is_some()
+    }
+
     /// The resource as which the rules match a request: the requested one or an equivalent one.
     fn form(&self, catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
         if self.named(&self.exceptions, catalog, subject).is_some() {

@@ -70,7 +70,7 @@ impl<'a> Mutation<'a> {
         admission: &'a AdmissionAttributes<'a>,
     ) -> Result<Option<Mutation<'a>>, ApiError> {
         let stored = &admission.call.stored;
-        if matching::is_exempt(stored) {
+        if admission.built_in_only || matching::is_exempt(stored) {
             return Ok(None);
         }
         let policies = if matching::is_review(stored) { None } else { dynamic.mutations.current()? };
@@ -192,7 +192,7 @@ pub async fn validate(
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     let stored = &admission.call.stored;
-    if matching::is_exempt(stored) {
+    if admission.built_in_only || matching::is_exempt(stored) {
         return Ok(());
     }
     let policies = if matching::is_review(stored) { None } else { dynamic.policies.current()? };

@@ -60,21 +60,19 @@ impl<'a> Subject<'a> {
     /// Other resources with the same objects and the same subresource.
     pub fn other_forms(&self, catalog: &Catalog) -> &[Arc<Resource>] {
         let (asked, stored, subresource) = (self.resource(), self.stored(), self.subresource());
-        let names = |of: &Resource| (of.group.clone(), of.version.clone(), of.plural.clone());
-        let several = self.admission.call.custom.is_some();
-        let shows = |other: &Resource| {
-            names(other) == names(stored)
-                || (several && (&other.group, &other.plural) == (&stored.group, &stored.plural))
-                || other.view_of.is_some_and(|view| {
-                    (view.group, view.version, view.plural)
-                        == (&*stored.group, &*stored.version, &*stored.plural)
-                })
-        };
         self.others.get_or_init(|| {
-            let same = catalog.all().filter(|other| shows(other) && names(other) != names(asked));
-            same.filter(|other| subresource.is_empty() || other.has_subresource(subresource))
-                .cloned()
-                .collect()
+            let same: Vec<&Arc<Resource>> = match self.admission.call.custom {
+                Some(_) => catalog.every_version(&stored.group, &stored.plural).collect(),
+                None => {
+                    let view = api_catalog::catalog().view_of(stored);
+                    let served = view.and_then(|view| catalog.find(&view.group, &view.version, &view.plural));
+                    served.into_iter().chain([stored]).collect()
+                }
+            };
+            let is_other =
+                |other: &Resource| (&other.group, &other.version) != (&asked.group, &asked.version);
+            let fits = |other: &Resource| subresource.is_empty() || other.has_subresource(subresource);
+            same.into_iter().filter(|other| is_other(other) && fits(other)).cloned().collect()
         })
     }
 

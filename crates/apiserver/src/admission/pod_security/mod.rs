@@ -22,7 +22,7 @@ use self::violation::Violation;
 use super::{forbidden, is};
 use crate::references::{items, spec, text};
 use crate::telemetry;
-use crate::types::{AdmissionRequest, Lookup, Operation};
+use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// Pod subresources that cannot affect the checks.
 const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
@@ -72,6 +72,17 @@ pub async fn check(
         }
         _ => Ok(Vec::new()),
     }
+}
+
+/// Whether an update of a workload has its template evaluated.
+pub async fn reads_template(lookup: &dyn Lookup, settings: &PodSecuritySettings, info: &RequestInfo) -> bool {
+    if info.resource == "pods" || !info.subresource.is_empty() {
+        return false;
+    }
+    let Ok(Some(namespace)) = lookup.get("", "namespaces", "", &info.namespace).await else { return true };
+    let (policy, _) = Policy::of(&namespace, &settings.defaults);
+    policy.warn.level != Level::Privileged
+        || (policy.audit.level != Level::Privileged && telemetry::wants_annotations())
 }
 
 async fn policy(

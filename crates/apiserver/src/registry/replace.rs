@@ -1,0 +1,123 @@
+//! PUT: replaces an object, or the part of it that a subresource shows.
+
+use api_machinery::meta;
+use api_machinery::outline::{Outline, Section};
+use api_machinery::status::ApiError;
+use api_machinery::structural::FieldValidation;
+use bytes::Bytes;
+use serde_json::Value;
+
+use super::answer::Answer;
+use super::context::Registry;
+use super::create::DesiredObject;
+use super::field_manager::FieldManager;
+use super::update::{Change, Edit, answer, create_instead, other_name};
+use crate::call::query::WriteOptions;
+use crate::call::{Lens, ResourceCall};
+use crate::decode::{self, Body};
+use crate::telemetry;
+
+/// The body of a PUT. It is decoded once it is known which parts of it are as stored.
+struct Replacement<'a> {
+    call: &'a ResourceCall,
+    lens: &'a Lens,
+    body: &'a Body,
+    validation: FieldValidation,
+    /// `None` if the body must be decoded whole.
+    sent: Option<Outline>,
+}
+
+pub async fn replace(
+    registry: &Registry,
+    call: &ResourceCall,
+    body: &Body,
+    warnings: &mut Vec<String>,
+) -> Result<Answer, ApiError> {
+    let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
+    let lens = Lens::of(&call.stored, &call.info.subresource)?;
+    let is_reducible = lens.is_whole() && body.is_json() && !telemetry::wants(audit::Level::Request);
+    let sent = is_reducible.then(|| Outline::of(&body.bytes, call.stored.rules.section)).flatten();
+    let replacement = Replacement { call, lens: &lens, body, validation: options.field_validation, sent };
+    let owner = FieldManager::of(registry, call, &lens, &options.manager);
+    let change = Change {
+        call,
+        lens: &lens,
+        dry_run: options.dry_run,
+        options: options.to_value("UpdateOptions"),
+        admit: true,
+        owner: &owner,
+    };
+    let before = warnings.len();
+    match change.edit(registry, warnings, &replacement).await {
+        Err(error) if error.code() == 404 && error.message() == call.not_found().message() => {
+            // An error in the body comes first.
+            warnings.truncate(before);
+            let sent = replacement.decode(None, warnings)?;
+            if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
+                return Err(error);
+            }
+            Box::pin(create_instead(registry, call, sent.into(), &options, warnings)).await
+        }
+        changed => answer(registry, call, &lens, changed?.into_object()).await,
+    }
+}
+
+impl Replacement<'_> {
+    /// The sent object, without the parts that it has in common with what `stored` withholds.
+    fn decode(&self, stored: Option<&Outline>, warnings: &mut Vec<String>) -> Result<Value, ApiError> {
+        let common = self.sent.clone().zip(stored).map(|(mut sent, stored)| {
+            sent.intersect(stored);
+            sent
+        });
+        let object = match common.filter(|common| !common.is_whole()) {
+            // With any finding the update is repeated with the whole body, which reports it as requested.
+            Some(common) => {
+                let reduced = self.body.with_bytes(common.reduced().into());
+                decode::object(self.call, &reduced, FieldValidation::Strict, warnings)?
+            }
+            None if self.lens.is_whole() => decode::object(self.call, self.body, self.validation, warnings)?,
+            None => decode::untyped(self.body)?,
+        };
+        check_name(self.call, &object).map(|()| object)
+    }
+}
+
+impl Edit for Replacement<'_> {
+    fn outline(&self, stored: &Bytes, section: Option<&Section>) -> Option<Outline> {
+        // A subresource takes neither part from the body.
+        if *self.lens != Lens::Main {
+            return Outline::of(stored, section);
+        }
+        let sent = self.sent.as_ref()?;
+        let mut outline = Outline::of(stored, section)?;
+        if sent.managed_fields().is_some_and(|list| Some(list) != outline.managed_fields()) {
+            outline.include_managed_fields();
+        }
+        if sent.section() != outline.section() {
+            outline.include_section();
+        }
+        Some(outline)
+    }
+
+    fn apply(
+        &self,
+        old: &Value,
+        outline: Option<&Outline>,
+        warnings: &mut Vec<String>,
+    ) -> Result<DesiredObject, ApiError> {
+        self.lens.put(self.decode(outline, warnings)?, old).map(DesiredObject::from)
+    }
+}
+
+fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+    let (sent, asked) = (meta::name(object), &call.info.name);
+    if sent.is_empty() {
+        return Err(ApiError::bad_request(format!(
+            "the name of the object ({asked} based on URL) was undeterminable: name must be provided"
+        )));
+    }
+    if sent != asked {
+        return Err(other_name(sent, asked));
+    }
+    Ok(())
+}

@@ -5,6 +5,7 @@
 //! lists and watch streams into objects. Kinds known only at run time use `kube::Api`, or this module for their
 //! metadata.
 
+use std::any::TypeId;
 use std::borrow::Cow;
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -20,7 +21,6 @@ use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::packing::Packing;
 use crate::pool;
 use crate::undecodable::{self, Received};
 use crate::untyped::Untyped;
@@ -33,9 +33,6 @@ const MAX_CACHED_ANNOTATION_BYTES: usize = 1024;
 
 /// A type that is decoded from API responses.
 pub trait Decode: Sized {
-    /// How informers store idle objects of this type as text; `None` keeps them decoded.
-    const PACKING: Option<Packing<Self>> = None;
-
     /// Decodes JSON text.
     fn decode(json: &str) -> serde_json::Result<Self>;
 
@@ -51,6 +48,51 @@ pub trait Decode: Sized {
 /// Objects of a kind that is known when this program is compiled.
 pub trait Object: kube::Resource + Decode + Clone + Debug + Send + Sync + 'static {}
 impl<K: kube::Resource + Decode + Clone + Debug + Send + Sync + 'static> Object for K {}
+
+/// A numerous kind, which [`crate::informer::Informer::start_packed`] stores compressed.
+pub trait Pack: Object {
+    /// The most objects that stay decoded.
+    const MAX_DECODED: usize = 2048;
+
+    /// The JSON that decodes to this object again. It is not for the API server.
+    fn encode(&self) -> serde_json::Result<Vec<u8>>;
+}
+
+/// Inlined, so that the encoder is the one with which the calling crate writes the kind.
+macro_rules! packed_whole {
+    ($($group:ident :: $kind:ident),*) => {$(
+        impl Pack for k8s_openapi::api::$group::v1::$kind {
+            #[inline]
+            fn encode(&self) -> serde_json::Result<Vec<u8>> {
+                serde_json::to_vec(self)
+            }
+        }
+    )*};
+}
+
+packed_whole!(
+    apps::Deployment,
+    apps::ReplicaSet,
+    core::Endpoints,
+    core::Service,
+    discovery::EndpointSlice,
+    policy::PodDisruptionBudget
+);
+
+impl Pack for PartialPod {
+    /// All pods of a large ReplicaSet or DaemonSet are read together.
+    const MAX_DECODED: usize = 16384;
+
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&self.serializable())
+    }
+}
+
+impl Pack for PartialObjectMeta<DynamicObject> {
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        Ok([b"{\"metadata\":".as_slice(), &serde_json::to_vec(&self.metadata)?, b"}"].concat())
+    }
+}
 
 /// Implements [`Decode`] for each kind that a component reads. `managedFields` are dropped: no component reads them,
 /// they double the size of most objects, and a write without them preserves them.
@@ -111,16 +153,6 @@ impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {
 }
 
 impl Decode for PartialPod {
-    /// Informers of one process share the text, as they share the decoded pod.
-    const PACKING: Option<Packing<Self>> = Some(Packing {
-        pack: |pod| {
-            // Some values decode but do not survive a round trip, such as a time before the year 0.
-            let checked = |text: &str| Self::decode(text).map(|_| text.to_owned());
-            pool::shared(&serde_json::to_string(&pod.serializable()).ok()?, checked).ok()
-        },
-        unpack: |text| Arc::new(Self::decode(text).expect("it was decoded when it was packed")),
-    });
-
     fn decode(json: &str) -> serde_json::Result<Self> {
         serde_json::from_str(json).map_err(undecodable::without_values)
     }
@@ -152,6 +184,30 @@ impl Decode for PartialObjectMeta<DynamicObject> {
     }
 }
 
+/// What a reconciler needs of the response to a write.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Written {
+    /// The object's name, which the server may have generated.
+    #[serde(default)]
+    pub name: String,
+    /// Its new resourceVersion.
+    pub resource_version: Option<String>,
+}
+
+impl Decode for Written {
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Envelope {
+            metadata: Written,
+        }
+        match json.strip_prefix("{\"metadata\":") {
+            Some(rest) => Self::deserialize(&mut serde_json::Deserializer::from_str(rest)),
+            None => serde_json::from_str(json).map(|Envelope { metadata }| metadata),
+        }
+    }
+}
+
 /// A response that is ignored.
 impl Decode for () {
     fn decode(_: &str) -> serde_json::Result<Self> {
@@ -162,9 +218,12 @@ impl Decode for () {
 type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
-fn shared<K: Object>(json: &str) -> serde_json::Result<Received> {
-    let decoded = pool::shared(json, K::decode_compact);
-    undecodable::classify(json, decoded.map(|object| object as Arc<dyn Untyped>))
+fn shared<K: Object, const PACKED: bool>(json: &str) -> serde_json::Result<Received> {
+    undecodable::classify(json, pool::shared(json, (TypeId::of::<K>(), PACKED), decode_compact::<K>))
+}
+
+pub(crate) fn decode_compact<K: Object>(json: &str) -> serde_json::Result<Arc<dyn Untyped>> {
+    Ok(Arc::new(K::decode_compact(json)?))
 }
 
 /// Decodes one object from a response.
@@ -317,6 +376,33 @@ impl<K: Object> Api<K> {
         self.send(built(self.request.create(&PostParams::default(), encode(object)?))?).await
     }
 
+    /// Creates an object from its JSON, which many objects with a `generateName` may share.
+    pub async fn post_encoded(&self, json: Vec<u8>) -> Result<Written> {
+        self.send(built(self.request.create(&PostParams::default(), json))?).await
+    }
+
+    /// As [`Api::replace`], without decoding the stored object.
+    pub async fn put(&self, name: &str, object: &K) -> Result<Written>
+    where
+        K: Serialize,
+    {
+        self.send(built(self.request.replace(name, &PostParams::default(), encode(object)?))?).await
+    }
+
+    /// As [`Api::replace_status`], without decoding the stored object.
+    pub async fn put_status(&self, name: &str, object: &K) -> Result<Written>
+    where
+        K: Serialize,
+    {
+        let request = self.request.replace_subresource("status", name, &PostParams::default(), encode(object)?);
+        self.send(built(request)?).await
+    }
+
+    /// Sends a merge patch without decoding the stored object.
+    pub async fn merge(&self, name: &str, patch: serde_json::Value) -> Result<Written> {
+        self.send(built(self.request.patch(name, &PatchParams::default(), &Patch::Merge(patch)))?).await
+    }
+
     /// Creates an object; returns it as it is stored.
     pub async fn create(&self, parameters: &PostParams, object: &K) -> Result<K>
     where
@@ -405,12 +491,12 @@ pub(crate) struct ListWatch {
 impl ListWatch {
     pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
-        let decode = shared::<PartialObjectMeta<DynamicObject>>;
+        let decode = shared::<PartialObjectMeta<DynamicObject>, true>;
         Self { client: api.into_client(), request, only_metadata: true, decode }
     }
 
-    pub(crate) fn whole<K: Object>(api: Api<K>) -> Self {
-        Self { client: api.client, request: api.request, only_metadata: false, decode: shared::<K> }
+    pub(crate) fn whole<K: Object, const PACKED: bool>(api: Api<K>) -> Self {
+        Self { client: api.client, request: api.request, only_metadata: false, decode: shared::<K, PACKED> }
     }
 
     pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received>> {
@@ -515,6 +601,15 @@ mod tests {
         assert!(matches!(event("ADDED", &format!(r#"{OBJECT},"more":{{}}"#)), Ok(WatchEvent::Added(_))));
         assert!(event("SOMETHING", OBJECT).is_err());
         assert!(event("ADDED", "7").is_err());
+    }
+
+    #[test]
+    fn a_write_yields_its_name_and_version_in_any_field_order() {
+        let metadata = r#""metadata":{"labels":{"name":"x"},"name":"a","resourceVersion":"7"}"#;
+        for text in [format!(r#"{{{metadata},"data":7}}"#), format!(r#"{{"data":7,{metadata}}}"#)] {
+            let written = Written::decode(&text).expect("a response");
+            assert_eq!((written.name.as_str(), written.resource_version.as_deref()), ("a", Some("7")));
+        }
     }
 
     #[test]

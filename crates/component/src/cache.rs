@@ -1,95 +1,119 @@
 //! An informer's store: objects by key, and indices that are updated in the same step, so a revision that was seen is
 //! visible in every index. The informer does the locking and calls the handlers.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::ObjectKey;
-use crate::packing::{Packer, Stored};
+use crate::packing::Stored;
+use crate::untyped::Untyped;
 
-/// One allocation of a key serves the cache and all its indices.
-type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Stored<K>>>;
-pub(crate) type Values<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
+/// The current revision of an object. The indices share it, so an update changes only those whose values differ.
+struct Slot(Mutex<Arc<Stored>>);
 
-/// One index: objects by their index values.
-struct Entries<K: ?Sized> {
-    values: Values<K>,
-    objects: BTreeMap<String, Objects<K>>,
+impl Slot {
+    fn current(&self) -> MutexGuard<'_, Arc<Stored>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-impl<K: ?Sized> Entries<K> {
-    fn change(&mut self, key: &Arc<ObjectKey>, old: Option<&K>, new: Option<&Arc<Stored<K>>>) {
-        let [before, mut now] = [old, new.map(|new| new.get()).as_deref()]
-            .map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
+/// One allocation of a key serves the cache and all its indices.
+type Objects = BTreeMap<Arc<ObjectKey>, Arc<Slot>>;
+pub(crate) type Values = Box<dyn Fn(&dyn Untyped) -> Vec<String> + Send + Sync>;
+
+/// One index: objects by their index values.
+struct Entries {
+    values: Values,
+    /// Only looked up, never iterated.
+    objects: HashMap<Box<str>, Objects>,
+}
+
+impl Entries {
+    fn change(&mut self, key: &Arc<ObjectKey>, slot: &Arc<Slot>, states: [Option<&dyn Untyped>; 2]) {
+        let [before, mut now] =
+            states.map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
+        if before == now {
+            return;
+        }
         now.sort_unstable();
         for value in before.iter().filter(|value| now.binary_search(value).is_err()) {
-            let Some(objects) = self.objects.get_mut(value) else { continue };
+            let Some(objects) = self.objects.get_mut(value.as_str()) else { continue };
             objects.remove(key);
             if objects.is_empty() {
-                self.objects.remove(value);
+                self.objects.remove(value.as_str());
             }
         }
-        let Some(new) = new else { return };
         for value in now {
-            self.objects.entry(value).or_default().insert(key.clone(), new.clone());
+            self.objects.entry(value.into()).or_default().insert(key.clone(), slot.clone());
         }
     }
 }
 
-pub(crate) struct Cache<K: ?Sized> {
-    objects: Objects<K>,
-    indices: Vec<Entries<K>>,
-    packer: Arc<Packer<K>>,
+#[derive(Default)]
+pub(crate) struct Cache {
+    objects: Objects,
+    indices: Vec<Entries>,
 }
 
-impl<K: ?Sized> Cache<K> {
-    pub(crate) fn new(packer: Arc<Packer<K>>) -> Self {
-        Self { objects: BTreeMap::new(), indices: Vec::new(), packer }
+impl Cache {
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<Stored>> {
+        self.objects.get(key).map(|slot| slot.current().clone())
     }
 
     /// The objects from a key on, while `within` holds.
-    pub(crate) fn range(&self, from: ObjectKey, within: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<K>> {
+    pub(crate) fn range(&self, from: ObjectKey, within: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<Stored>> {
         let objects = self.objects.range::<ObjectKey, _>(from..).take_while(|(key, _)| within(key));
-        objects.map(|(_, held)| self.packer.get_and_keep(held)).collect()
+        objects.map(|(_, slot)| slot.current().clone()).collect()
     }
 
-    pub(crate) fn objects(&self) -> &Objects<K> {
-        &self.objects
+    pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = &ObjectKey> {
+        self.objects.keys().map(|key| &**key)
     }
 
-    /// Inserts or removes an object, and returns its previous state.
-    pub(crate) fn store(&mut self, key: ObjectKey, new: Option<Arc<K>>) -> Option<Arc<K>> {
-        let new = new.map(|object| self.packer.hold(object));
-        let entry = self.objects.entry(Arc::new(key));
-        let key = entry.key().clone();
-        let old = match (entry, new.clone()) {
-            (Entry::Occupied(mut known), Some(new)) => Some(known.insert(new).get()),
-            (Entry::Occupied(known), None) => Some(known.remove().get()),
-            (Entry::Vacant(place), new) => {
-                place.insert(new?);
-                None
+    /// Inserts or replaces an object, and returns its previous state.
+    pub(crate) fn insert(&mut self, key: &ObjectKey, stored: Arc<Stored>) -> Option<Arc<dyn Untyped>> {
+        let new = stored.get();
+        let (key, slot, old) = match self.objects.get_key_value(key) {
+            Some((key, slot)) => {
+                let old = std::mem::replace(&mut *slot.current(), stored);
+                (key.clone(), slot.clone(), Some(old.get()))
+            }
+            None => {
+                let (key, slot) = (Arc::new(key.clone()), Arc::new(Slot(Mutex::new(stored))));
+                self.objects.insert(key.clone(), slot.clone());
+                (key, slot, None)
             }
         };
         for index in &mut self.indices {
-            index.change(&key, old.as_deref(), new.as_ref());
+            index.change(&key, &slot, [old.as_deref(), Some(&*new)]);
         }
         old
     }
 
+    /// Removes an object, and returns its last state.
+    pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<dyn Untyped>> {
+        let (key, slot) = self.objects.remove_entry(key)?;
+        let old = slot.current().get();
+        for index in &mut self.indices {
+            index.change(&key, &slot, [Some(&*old), None]);
+        }
+        Some(old)
+    }
+
     /// Adds an index and returns its number.
-    pub(crate) fn index(&mut self, values: Values<K>) -> usize {
-        let mut entries = Entries { values, objects: BTreeMap::new() };
-        for (key, object) in &self.objects {
-            entries.change(key, None, Some(object));
+    pub(crate) fn index(&mut self, values: Values) -> usize {
+        let mut entries = Entries { values, objects: HashMap::new() };
+        for (key, slot) in &self.objects {
+            let object = slot.current().get();
+            entries.change(key, slot, [None, Some(&*object)]);
         }
         self.indices.push(entries);
         self.indices.len() - 1
     }
 
-    pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<K>> {
+    pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<Stored>> {
         let objects = self.indices[index].objects.get(value);
-        objects.into_iter().flat_map(BTreeMap::values).map(|held| self.packer.get_and_keep(held)).collect()
+        objects.map_or_else(Vec::new, |objects| objects.values().map(|slot| slot.current().clone()).collect())
     }
 
     pub(crate) fn count(&self, index: usize, value: &str) -> usize {
@@ -99,25 +123,38 @@ impl<K: ?Sized> Cache<K> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
     use super::*;
 
-    fn found(cache: &Cache<Vec<&'static str>>, index: usize, value: &str) -> Vec<Vec<&'static str>> {
-        cache.indexed(index, value).iter().map(|object| (**object).clone()).collect()
+    /// An object whose finalizers are its index values.
+    fn stored(version: &str, values: &[&str]) -> Arc<Stored> {
+        let mut object = ConfigMap::default();
+        object.metadata.resource_version = Some(version.to_owned());
+        object.metadata.finalizers = Some(values.iter().map(|value| (*value).to_owned()).collect());
+        Arc::new(Stored::new(Arc::new(object)))
+    }
+
+    fn found(cache: &Cache, index: usize, value: &str) -> Vec<String> {
+        let objects = cache.indexed(index, value);
+        objects.iter().filter_map(|stored| stored.get().object_meta().resource_version.clone()).collect()
     }
 
     #[test]
     fn an_index_follows_adds_updates_and_deletes() {
-        let mut cache: Cache<Vec<&'static str>> = Cache::new(Arc::new(Packer::new(None)));
+        let mut cache = Cache::default();
         let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
-        cache.store(b.clone(), Some(Arc::new(vec!["n1"])));
-        let index = cache.index(Box::new(|words| words.iter().map(|word| (*word).to_owned()).collect()));
-        assert_eq!(found(&cache, index, "n1"), [["n1"]], "what was there before the index");
-        cache.store(a.clone(), Some(Arc::new(vec!["n1", "n2"])));
-        assert_eq!(found(&cache, index, "n1"), [vec!["n1", "n2"], vec!["n1"]], "in the order of keys");
-        cache.store(a.clone(), Some(Arc::new(vec!["n2"])));
-        assert_eq!((cache.count(index, "n1"), found(&cache, index, "n2")), (1, vec![vec!["n2"]]));
-        cache.store(a, None);
-        cache.store(b, None);
+        cache.insert(&b, stored("b1", &["n1"]));
+        let index = cache.index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));
+        assert_eq!(found(&cache, index, "n1"), ["b1"], "what was there before the index");
+        cache.insert(&a, stored("a1", &["n1", "n2"]));
+        assert_eq!(found(&cache, index, "n1"), ["a1", "b1"], "in the order of keys");
+        cache.insert(&a, stored("a2", &["n1", "n2"]));
+        assert_eq!(found(&cache, index, "n2"), ["a2"], "an update with the same values");
+        cache.insert(&a, stored("a3", &["n2"]));
+        assert_eq!((cache.count(index, "n1"), found(&cache, index, "n2")), (1, vec!["a3".to_owned()]));
+        cache.remove(&a);
+        cache.remove(&b);
         assert!(cache.indices[index].objects.is_empty(), "nothing is left behind");
     }
 }

@@ -11,7 +11,6 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use kube::api::{Patch, PatchParams};
 use tokio::sync::mpsc;
 
 use crate::rate_limit::{Rate, RateLimiter};
@@ -226,7 +225,7 @@ impl Writer {
         let name = event_name(object.name.as_deref().unwrap_or("object"), series.stamp);
         if known {
             let patch = serde_json::json!({"count": series.count, "lastTimestamp": Time(series.last), "message": note});
-            match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
+            match api.merge(&name, patch).await {
                 // It has expired, or was never written.
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 other => return other.map(drop),

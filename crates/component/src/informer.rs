@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::ObjectKey;
-use crate::api::{Api, ListWatch, Object};
+use crate::api::{Api, ListWatch, Object, Pack, decode_compact};
 use crate::packing::Packing;
 pub use crate::reflector::Selection;
 use crate::reflector::{self, Shared};
@@ -89,7 +89,8 @@ impl Informer<PartialObjectMeta<DynamicObject>> {
         api: kube::Api<DynamicObject>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection)
+        let packing = packing::<PartialObjectMeta<DynamicObject>>();
+        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection, Some(packing))
     }
 }
 
@@ -101,7 +102,21 @@ impl<K: Object> Informer<K> {
         api: Api<K>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, ListWatch::whole(api), selection)
+        Self::spawn(tasks, shutdown, ListWatch::whole::<K, false>(api), selection, None)
+    }
+
+    /// As [`Informer::start`], for a numerous kind: objects that are not in use are stored compressed. Two reads of one
+    /// revision may return different `Arc`s, and handlers see the first list page by page.
+    pub fn start_packed(
+        tasks: &TaskTracker,
+        shutdown: CancellationToken,
+        api: Api<K>,
+        selection: Selection,
+    ) -> Self
+    where
+        K: Pack,
+    {
+        Self::spawn(tasks, shutdown, ListWatch::whole::<K, true>(api), selection, Some(packing::<K>()))
     }
 
     fn spawn(
@@ -109,9 +124,10 @@ impl<K: Object> Informer<K> {
         shutdown: CancellationToken,
         source: ListWatch,
         selection: Selection,
+        packing: Option<Packing>,
     ) -> Self {
         let shared =
-            reflector::start(tasks, shutdown, source, selection, type_name::<K>(), untyped_packing::<K>());
+            reflector::start(tasks, shutdown, source, selection, type_name::<K>(), packing);
         Self { shared, kind: PhantomData }
     }
 
@@ -171,9 +187,14 @@ impl<K: Object> Informer<K> {
         all_typed(self.shared.in_namespace(namespace))
     }
 
+    /// How many objects a namespace has.
+    pub fn count_in(&self, namespace: &str) -> usize {
+        self.shared.stored_in(namespace).len()
+    }
+
     /// How many objects there are.
     pub fn len(&self) -> usize {
-        self.shared.cache().objects().len()
+        self.shared.cache().keys().len()
     }
 
     /// Whether there is no object.
@@ -201,9 +222,10 @@ fn all_typed<K: Send + Sync + 'static>(objects: Vec<Arc<dyn Untyped>>) -> Vec<Ar
     objects.into_iter().map(typed).collect()
 }
 
-fn untyped_packing<K: Object>() -> Option<Packing<dyn Untyped>> {
-    K::PACKING.map(|_| Packing::<dyn Untyped> {
-        pack: |object| (K::PACKING?.pack)(object.as_typed()),
-        unpack: |text| (K::PACKING.expect("only a kind with a packing is packed").unpack)(text),
-    })
+fn packing<K: Pack>() -> Packing {
+    Packing {
+        encode: |object| object.as_typed::<K>().encode(),
+        decode: decode_compact::<K>,
+        max_decoded: K::MAX_DECODED,
+    }
 }

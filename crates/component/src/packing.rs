@@ -1,51 +1,77 @@
-//! Stores idle objects as JSON text. A decoded pod is several times the size of its JSON, mostly for unset fields, and
-//! most pods are neither changed nor read for hours.
+//! Stores idle objects as compressed JSON. A decoded object is several times the size of its JSON, mostly for unset
+//! fields, and most objects are neither changed nor read for hours.
 //!
-//! Objects stay decoded after a recent change, and while they are read through lists or indices, because the next
-//! change of any of them causes another such read. Readers notice no difference except in time.
+//! The dictionary is the JSON of an object that was packed shortly before, so what replicas and similar applications
+//! have in common is stored once. Readers notice no difference except in time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-/// The number of latest changes that stay decoded: a new pod changes many times.
-const MAX_RECENT: usize = 256;
-/// An object that was not listed for this long is packed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::untyped::Untyped;
 
-/// Converts objects of one type to text and back.
-pub struct Packing<K: ?Sized> {
-    /// Returns `None` for an object that must stay decoded.
-    pub pack: fn(&K) -> Option<Arc<String>>,
-    pub unpack: fn(&str) -> Arc<K>,
+/// An object that was neither changed nor read for this long is packed, within as long again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many objects share a dictionary.
+const OBJECTS_PER_DICTIONARY: usize = 64;
+/// The most bytes of a dictionary. A larger one costs every object more time than it saves memory.
+const MAX_DICTIONARY_BYTES: usize = 16 << 10;
+
+type Decoder = fn(&str) -> serde_json::Result<Arc<dyn Untyped>>;
+
+/// Converts objects of one type to JSON and back.
+pub(crate) struct Packing {
+    pub(crate) encode: fn(&dyn Untyped) -> serde_json::Result<Vec<u8>>,
+    pub(crate) decode: Decoder,
+    /// The most objects that stay decoded, however recently they were used.
+    pub(crate) max_decoded: usize,
 }
 
-/// One revision of an object, decoded or packed.
-pub(crate) struct Stored<K: ?Sized>(Mutex<Form<K>>);
-
-enum Form<K: ?Sized> {
-    Decoded {
-        object: Arc<K>,
-        /// Whether it was listed since the last sweep.
-        wanted: bool,
-    },
-    Text(Arc<String>, fn(&str) -> Arc<K>),
+struct Dictionary {
+    text: Box<[u8]>,
+    decode: Decoder,
 }
 
-impl<K: ?Sized> Form<K> {
-    fn object(&self) -> Arc<K> {
-        match self {
-            Form::Decoded { object, .. } => object.clone(),
-            Form::Text(text, unpack) => unpack(text),
-        }
+struct Packed {
+    bytes: Box<[u8]>,
+    dictionary: Arc<Dictionary>,
+}
+
+impl Packed {
+    fn unpack(&self) -> Option<Arc<dyn Untyped>> {
+        let text = decompress_size_prepended_with_dict(&self.bytes, &self.dictionary.text).ok()?;
+        (self.dictionary.decode)(str::from_utf8(&text).ok()?).ok()
     }
 }
 
-impl<K: ?Sized> Stored<K> {
+/// One revision of an object. Several informers may hold it.
+pub(crate) struct Stored(Mutex<Forms>);
+
+/// At least one form is present.
+struct Forms {
+    decoded: Option<Arc<dyn Untyped>>,
+    packed: Option<Packed>,
+    used: Instant,
+}
+
+impl Forms {
+    fn object(&self) -> Arc<dyn Untyped> {
+        let object = self.decoded.clone().or_else(|| self.packed.as_ref()?.unpack());
+        object.expect("it was unpacked once before its decoded form was dropped")
+    }
+}
+
+impl Stored {
+    pub(crate) fn new(object: Arc<dyn Untyped>) -> Self {
+        Self(Mutex::new(Forms { decoded: Some(object), packed: None, used: Instant::now() }))
+    }
+
     /// Returns the object without keeping it decoded.
-    pub(crate) fn get(&self) -> Arc<K> {
+    pub(crate) fn get(&self) -> Arc<dyn Untyped> {
         lock(&self.0).object()
     }
 }
@@ -55,60 +81,83 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Decides which objects of one cache are packed.
-pub(crate) struct Packer<K: ?Sized> {
+pub(crate) struct Packer {
     /// Without one, all stay decoded.
-    packing: Option<Packing<K>>,
-    recent: Mutex<VecDeque<Weak<Stored<K>>>>,
-    /// Those that are decoded although they are not recent.
-    in_use: Mutex<Vec<Weak<Stored<K>>>>,
+    packing: Option<Packing>,
+    /// The objects that may be decoded, oldest first.
+    decoded: Mutex<VecDeque<Weak<Stored>>>,
+    /// The current dictionary, and how many objects it has served.
+    dictionary: Mutex<Option<(Arc<Dictionary>, usize)>>,
     sweep_needed: Notify,
 }
 
-impl<K: ?Sized> Packer<K> {
-    pub(crate) fn new(packing: Option<Packing<K>>) -> Self {
-        Self { packing, recent: Mutex::default(), in_use: Mutex::default(), sweep_needed: Notify::new() }
+impl Packer {
+    pub(crate) fn new(packing: Option<Packing>) -> Self {
+        Self { packing, decoded: Mutex::default(), dictionary: Mutex::default(), sweep_needed: Notify::new() }
     }
 
-    /// Stores an object that has just changed.
-    pub(crate) fn hold(&self, object: Arc<K>) -> Arc<Stored<K>> {
-        let held = Arc::new(Stored(Mutex::new(Form::Decoded { object, wanted: false })));
-        if self.packing.is_some() {
-            let mut recent = lock(&self.recent);
-            let surplus = recent.len().saturating_sub(MAX_RECENT - 1);
-            recent.drain(..surplus).for_each(|oldest| self.pack_if_idle(&oldest));
-            recent.push_back(Arc::downgrade(&held));
+    pub(crate) fn packs(&self) -> bool {
+        self.packing.is_some()
+    }
+
+    /// Notes a decoded object, to pack it when it is idle or the oldest of too many.
+    pub(crate) fn track(&self, stored: &Arc<Stored>) {
+        let Some(packing) = &self.packing else { return };
+        let mut decoded = lock(&self.decoded);
+        if decoded.is_empty() {
+            self.sweep_needed.notify_one();
         }
-        held
+        decoded.push_back(Arc::downgrade(stored));
+        let oldest = if decoded.len() > packing.max_decoded { decoded.pop_front() } else { None };
+        drop(decoded);
+        if let Some(oldest) = oldest.as_ref().and_then(Weak::upgrade) {
+            self.pack(&oldest);
+        }
     }
 
-    /// Returns an object for a list or an index lookup, and keeps it decoded.
-    pub(crate) fn get_and_keep(&self, held: &Arc<Stored<K>>) -> Arc<K> {
-        let mut form = lock(&held.0);
-        let object = form.object();
-        match &mut *form {
-            Form::Decoded { wanted, .. } => *wanted = true,
-            Form::Text(..) => {
-                *form = Form::Decoded { object: object.clone(), wanted: true };
-                self.schedule_sweep(held);
-            }
+    /// Returns an object and keeps it decoded for a while: a reconcile is usually followed by others of the same key.
+    pub(crate) fn get_and_keep(&self, stored: &Arc<Stored>) -> Arc<dyn Untyped> {
+        if !self.packs() {
+            return stored.get();
+        }
+        let mut forms = lock(&stored.0);
+        let object = forms.object();
+        forms.used = Instant::now();
+        if forms.decoded.is_none() {
+            forms.decoded = Some(object.clone());
+            drop(forms);
+            self.track(stored);
         }
         object
     }
 
-    fn pack_if_idle(&self, held: &Weak<Stored<K>>) {
-        let (Some(packing), Some(held)) = (&self.packing, held.upgrade()) else { return };
-        let mut form = lock(&held.0);
-        let Form::Decoded { object, wanted } = &mut *form else { return };
-        if std::mem::take(wanted) {
-            self.schedule_sweep(&held);
-        } else if let Some(text) = (packing.pack)(object) {
-            *form = Form::Text(text, packing.unpack);
+    fn pack(&self, stored: &Stored) {
+        let mut forms = lock(&stored.0);
+        if forms.packed.is_none() {
+            forms.packed = forms.decoded.as_deref().and_then(|object| self.packed(object));
+        }
+        if forms.packed.is_some() {
+            forms.decoded = None;
         }
     }
 
-    fn schedule_sweep(&self, held: &Arc<Stored<K>>) {
-        lock(&self.in_use).push(Arc::downgrade(held));
-        self.sweep_needed.notify_one();
+    /// `None` for an object that does not survive the round trip, such as one with a time before the year 0.
+    fn packed(&self, object: &dyn Untyped) -> Option<Packed> {
+        let packing = self.packing.as_ref()?;
+        let text = (packing.encode)(object).ok()?;
+        let dictionary = match &mut *lock(&self.dictionary) {
+            Some((dictionary, served)) if *served < OBJECTS_PER_DICTIONARY => {
+                *served += 1;
+                dictionary.clone()
+            }
+            spent => {
+                let text = text[..text.len().min(MAX_DICTIONARY_BYTES)].into();
+                spent.insert((Arc::new(Dictionary { text, decode: packing.decode }), 1)).0.clone()
+            }
+        };
+        // A copy, because an allocator need not release the spare capacity of a vector that shrinks.
+        let bytes = compress_prepend_size_with_dict(&text, &dictionary.text).as_slice().into();
+        Some(Packed { bytes, dictionary }).filter(|packed| packed.unpack().is_some())
     }
 
     /// Packs idle objects. Never returns.
@@ -116,9 +165,15 @@ impl<K: ?Sized> Packer<K> {
         loop {
             self.sweep_needed.notified().await;
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            let in_use = std::mem::take(&mut *lock(&self.in_use));
-            for held in in_use {
-                self.pack_if_idle(&held);
+            let tracked = std::mem::take(&mut *lock(&self.decoded));
+            for stored in tracked {
+                let Some(stored) = stored.upgrade() else { continue };
+                let used = lock(&stored.0).used;
+                if used.elapsed() >= IDLE_TIMEOUT {
+                    self.pack(&stored);
+                } else {
+                    self.track(&stored);
+                }
                 tokio::task::consume_budget().await;
             }
         }
@@ -127,33 +182,75 @@ impl<K: ?Sized> Packer<K> {
 
 #[cfg(test)]
 mod tests {
+    use pod_rules::partial::PartialPod;
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::api::{Decode, Pack};
+
+    fn packer(max_decoded: usize) -> Packer {
+        Packer::new(Some(Packing {
+            encode: |object| object.as_typed::<PartialPod>().encode(),
+            decode: |text| Ok(Arc::new(PartialPod::decode(text)?)),
+            max_decoded,
+        }))
+    }
+
+    fn tracked(packer: &Packer, pod: &Value) -> Arc<Stored> {
+        let pod = PartialPod::decode(&pod.to_string()).expect("a pod");
+        let stored = Arc::new(Stored::new(Arc::new(pod)));
+        packer.track(&stored);
+        stored
+    }
+
+    fn replica(number: usize) -> Value {
+        let labels: serde_json::Map<_, _> =
+            (0..30_usize).map(|label| (format!("label-{label}"), (label * 7919).to_string().into())).collect();
+        json!({"metadata": {"name": format!("web-{number}"), "labels": labels}})
+    }
+
+    fn is_decoded(stored: &Stored) -> bool {
+        lock(&stored.0).decoded.is_some()
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn only_recent_or_listed_objects_stay_decoded() {
-        let packer = Packer::new(Some(Packing {
-            pack: |number: &usize| Some(Arc::new(number.to_string())),
-            unpack: |text| Arc::new(text.parse().expect("a number")),
-        }));
-        let all: Vec<_> = (0..2 * MAX_RECENT).map(|number| packer.hold(Arc::new(number))).collect();
-        let decoded = || all.iter().filter(|held| matches!(*lock(&held.0), Form::Decoded { .. })).count();
+    async fn only_objects_in_use_stay_decoded() {
+        let packer = packer(10);
+        let all: Vec<_> = (0..100).map(|number| tracked(&packer, &replica(number))).collect();
+        let decoded = || all.iter().filter(|stored| is_decoded(stored)).count();
         let story = async {
-            assert!(all.iter().map(|held| *held.get()).eq(0..2 * MAX_RECENT));
-            assert_eq!(decoded(), MAX_RECENT, "one look changes nothing");
+            let names = all.iter().map(|stored| stored.get().key().name);
+            assert!(names.eq((0..100).map(|number| format!("web-{number}"))));
+            assert_eq!(decoded(), 10, "one look changes nothing");
             let first = packer.get_and_keep(&all[7]);
             for _ in 0..10 {
                 tokio::time::sleep(IDLE_TIMEOUT / 2).await;
-                assert!(
-                    Arc::ptr_eq(&first, &packer.get_and_keep(&all[7])),
-                    "decoded once while it is in use"
-                );
+                assert!(Arc::ptr_eq(&first, &packer.get_and_keep(&all[7])), "decoded once while in use");
             }
+            assert_eq!(decoded(), 1);
             tokio::time::sleep(3 * IDLE_TIMEOUT).await;
-            assert_eq!((decoded(), *all[7].get()), (MAX_RECENT, 7));
+            assert_eq!(decoded(), 0);
+            assert_eq!(all[7].get().as_typed::<PartialPod>(), first.as_typed::<PartialPod>());
         };
         tokio::select! {
             () = packer.sweep() => unreachable!("it has no end"),
             () = story => {}
         }
+    }
+
+    #[test]
+    fn replicas_share_their_bytes() {
+        let packer = packer(0);
+        for number in 0..2 * OBJECTS_PER_DICTIONARY {
+            let stored = tracked(&packer, &replica(number));
+            let size = lock(&stored.0).packed.as_ref().expect("packed").bytes.len();
+            assert!(size * 5 < replica(number).to_string().len(), "{size} bytes");
+        }
+    }
+
+    #[test]
+    fn an_object_that_would_not_decode_again_stays_decoded() {
+        let ancient = json!({"status": {"startTime": "0000-01-01T00:00:00+01:00"}});
+        assert!(is_decoded(&tracked(&packer(0), &ancient)));
     }
 }

@@ -1,16 +1,21 @@
-//! Shares decoded objects between the informers of one process. The scheduler and the controllers watch the same pods
-//! with separate identities and receive identical JSON, which is decoded and stored once.
+//! Shares objects between the informers of one process. The scheduler and the controllers watch the same pods with
+//! separate identities and receive identical JSON, which is decoded, packed and stored once.
 //!
 //! Entries are keyed by the SHA-256 digest of the text, so different texts are never confused, whoever wrote them.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use ring::digest::{SHA256, digest};
 
-/// The decoder, and the digest of the text.
-type Key = (TypeId, [u8; 32]);
+use crate::packing::Stored;
+use crate::untyped::Untyped;
+
+/// The type of the objects, and whether their informers pack them.
+pub(crate) type Representation = (TypeId, bool);
+/// The digest of the text comes first, which decides nearly every comparison.
+type Key = ([u8; 32], Representation);
 
 /// Dead entries are not swept while the pool is smaller than this.
 const MIN_SWEEP_SIZE: usize = 64;
@@ -18,30 +23,28 @@ const MIN_SWEEP_SIZE: usize = 64;
 static POOL: Mutex<Pool> = Mutex::new(Pool { known: BTreeMap::new(), sweep_at: MIN_SWEEP_SIZE });
 
 struct Pool {
-    known: BTreeMap<Key, Weak<dyn Any + Send + Sync>>,
+    known: BTreeMap<Key, Weak<Stored>>,
     /// The size at which dead entries are swept.
     sweep_at: usize,
 }
 
 impl Pool {
-    fn get<K: Send + Sync + 'static>(&self, key: &Key) -> Option<Arc<K>> {
-        self.known.get(key)?.upgrade()?.downcast().ok()
+    fn get(&self, key: &Key) -> Option<Arc<Stored>> {
+        self.known.get(key)?.upgrade()
     }
 
-    fn insert<K: Send + Sync + 'static>(&mut self, key: Key, object: K) -> Arc<K> {
+    fn insert(&mut self, key: Key, object: Arc<dyn Untyped>) -> Arc<Stored> {
         // Another informer may have inserted it meanwhile.
-        if let Some(object) = self.get(&key) {
-            return object;
+        if let Some(stored) = self.get(&key) {
+            return stored;
         }
-        let object = Arc::new(object);
-        let weak: Weak<K> = Arc::downgrade(&object);
-        self.known.insert(key, weak);
-        // A dead entry keeps its object's own allocation alive, so at most a sixteenth too many are kept.
+        let stored = Arc::new(Stored::new(object));
+        self.known.insert(key, Arc::downgrade(&stored));
         if self.known.len() > self.sweep_at {
-            self.known.retain(|_, object| object.strong_count() > 0);
-            self.sweep_at = MIN_SWEEP_SIZE + self.known.len() / 16 * 17;
+            self.known.retain(|_, stored| stored.strong_count() > 0);
+            self.sweep_at = MIN_SWEEP_SIZE + self.known.len() / 4 * 5;
         }
-        object
+        stored
     }
 }
 
@@ -50,14 +53,15 @@ fn pool() -> MutexGuard<'static, Pool> {
 }
 
 /// Decodes a text, or returns the result of an earlier call that is still in use.
-pub(crate) fn shared<K: Send + Sync + 'static, E, D: FnOnce(&str) -> Result<K, E> + 'static>(
+pub(crate) fn shared(
     text: &str,
-    decode: D,
-) -> Result<Arc<K>, E> {
-    let mut key = (TypeId::of::<D>(), [0; 32]);
-    key.1.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
-    if let Some(object) = pool().get(&key) {
-        return Ok(object);
+    representation: Representation,
+    decode: fn(&str) -> serde_json::Result<Arc<dyn Untyped>>,
+) -> serde_json::Result<Arc<Stored>> {
+    let mut key = ([0; 32], representation);
+    key.0.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
+    if let Some(stored) = pool().get(&key) {
+        return Ok(stored);
     }
     let object = decode(text)?;
     Ok(pool().insert(key, object))
@@ -65,25 +69,30 @@ pub(crate) fn shared<K: Send + Sync + 'static, E, D: FnOnce(&str) -> Result<K, E
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use k8s_openapi::api::core::v1::ConfigMap;
 
-    fn word(text: &str) -> Arc<String> {
-        shared(text, |text| Ok::<_, ()>(text.to_owned())).expect("a word")
+    use super::*;
+    use crate::api::Decode;
+
+    fn named(name: &str, packed: bool) -> serde_json::Result<Arc<Stored>> {
+        let text = format!(r#"{{"metadata":{{"name":"{name}"}}}}"#);
+        shared(&text, (TypeId::of::<ConfigMap>(), packed), |text| Ok(Arc::new(ConfigMap::decode(text)?)))
     }
 
     #[test]
     fn the_same_text_is_the_same_object() {
-        let (first, second, other) = (word("a"), word("a"), word("b"));
+        let [first, second, other, packed] = [("a", false), ("a", false), ("b", false), ("a", true)]
+            .map(|(name, packed)| named(name, packed).expect("an object"));
         assert!(Arc::ptr_eq(&first, &second));
-        assert_eq!(*other, "b");
-        assert_eq!(*shared("a", |text| Ok::<_, ()>(text.repeat(2))).expect("a word"), "aa", "in another way");
-        assert_eq!(shared("bad", |_| Err::<u8, _>("no")), Err("no"));
+        assert_eq!(other.get().key().name, "b");
+        assert!(!Arc::ptr_eq(&first, &packed), "in another representation");
+        assert!(named("\"", false).is_err());
     }
 
     #[test]
     fn dead_entries_are_swept() {
         for number in 0..10 * MIN_SWEEP_SIZE {
-            assert_eq!(*word(&format!("only {number}")), format!("only {number}"));
+            named(&format!("only-{number}"), false).expect("an object");
         }
         assert!(pool().known.len() <= 4 * MIN_SWEEP_SIZE);
     }

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use crate::ObjectKey;
 use crate::api::ListWatch;
 use crate::cache::{Cache, Values};
-use crate::packing::{Packer, Packing};
+use crate::packing::{Packer, Packing, Stored};
 use crate::undecodable::{Received, Undecodable};
 use crate::untyped::Untyped;
 
@@ -42,13 +42,23 @@ type Handler = Box<dyn Fn(Option<&Arc<dyn Untyped>>, Option<&Arc<dyn Untyped>>) 
 pub(crate) struct Shared {
     /// The objects' Rust type, for logs.
     kind: &'static str,
-    cache: RwLock<Cache<dyn Untyped>>,
+    cache: RwLock<Cache>,
+    packer: Packer,
     /// Held while a change is stored and delivered, so that all handlers see all changes in one order.
     handlers: Mutex<Vec<Handler>>,
     /// Objects that exist but have no decoded state in the cache.
     pub(crate) unreadable: watch::Sender<BTreeSet<ObjectKey>>,
     pub(crate) synced: watch::Sender<bool>,
     pub(crate) revision: watch::Sender<u64>,
+}
+
+/// What the pages of a list have shown so far.
+#[derive(Default)]
+struct Listing {
+    seen: BTreeSet<ObjectKey>,
+    undecodable: BTreeSet<ObjectKey>,
+    /// The objects that differ from the cache's.
+    changed: Vec<(ObjectKey, Arc<Stored>)>,
 }
 
 /// Starts a reflector that runs on `tasks` until shutdown, and returns its cache.
@@ -58,12 +68,12 @@ pub(crate) fn start(
     source: ListWatch,
     selection: Selection,
     kind: &'static str,
-    packing: Option<Packing<dyn Untyped>>,
+    packing: Option<Packing>,
 ) -> Arc<Shared> {
-    let packer = Arc::new(Packer::new(packing));
     let shared = Arc::new(Shared {
         kind,
-        cache: RwLock::new(Cache::new(packer.clone())),
+        cache: RwLock::default(),
+        packer: Packer::new(packing),
         handlers: Mutex::default(),
         unreadable: watch::Sender::default(),
         synced: watch::Sender::new(false),
@@ -71,17 +81,17 @@ pub(crate) fn start(
     });
     let reflector = Reflector { shared: shared.clone(), source, selection };
     tasks.spawn(shutdown.run_until_cancelled_owned(async move {
-        tokio::join!(Box::pin(reflector.run()), packer.sweep());
+        tokio::join!(Box::pin(reflector.run()), reflector.shared.packer.sweep());
     }));
     shared
 }
 
 impl Shared {
-    pub(crate) fn cache(&self) -> RwLockReadGuard<'_, Cache<dyn Untyped>> {
+    pub(crate) fn cache(&self) -> RwLockReadGuard<'_, Cache> {
         self.cache.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn cache_mut(&self) -> RwLockWriteGuard<'_, Cache<dyn Untyped>> {
+    fn cache_mut(&self) -> RwLockWriteGuard<'_, Cache> {
         self.cache.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -89,41 +99,61 @@ impl Shared {
         self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    // Objects are unpacked after the cache's lock is released.
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<dyn Untyped>> {
-        self.cache().objects().get(key).map(|held| held.get())
+        let stored = self.cache().get(key)?;
+        Some(self.packer.get_and_keep(&stored))
     }
 
-    pub(crate) fn list(&self) -> Vec<Arc<dyn Untyped>> {
+    fn all(&self) -> Vec<Arc<Stored>> {
         self.cache().range(ObjectKey::default(), |_| true)
     }
 
-    pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<dyn Untyped>> {
+    pub(crate) fn list(&self) -> Vec<Arc<dyn Untyped>> {
+        self.all().iter().map(|stored| stored.get()).collect()
+    }
+
+    pub(crate) fn stored_in(&self, namespace: &str) -> Vec<Arc<Stored>> {
         self.cache().range(ObjectKey::new(namespace, ""), |key| key.namespace == namespace)
     }
 
+    pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<dyn Untyped>> {
+        self.stored_in(namespace).iter().map(|stored| self.packer.get_and_keep(stored)).collect()
+    }
+
     pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<dyn Untyped>> {
-        self.cache().indexed(index, value)
+        let found = self.cache().indexed(index, value);
+        found.iter().map(|stored| self.packer.get_and_keep(stored)).collect()
     }
 
     /// Adds an index and returns its number.
-    pub(crate) fn add_index(&self, values: Values<dyn Untyped>) -> usize {
+    pub(crate) fn add_index(&self, values: Values) -> usize {
         self.cache_mut().index(values)
     }
 
     /// Calls `handler` for every cached object, as new, and then for every change.
     pub(crate) fn add_handler(&self, handler: Handler) {
         let mut handlers = self.handlers();
-        for object in self.list() {
-            handler(None, Some(&object));
+        for stored in self.all() {
+            handler(None, Some(&stored.get()));
         }
         handlers.push(handler);
     }
 
+    /// Inserts or removes an object, and returns its old and its new state.
+    fn store(&self, key: &ObjectKey, new: Option<Arc<Stored>>) -> [Option<Arc<dyn Untyped>>; 2] {
+        let Some(stored) = new else { return [self.cache_mut().remove(key), None] };
+        let old = self.cache_mut().insert(key, stored.clone());
+        let new = stored.get();
+        self.packer.track(&stored);
+        [old, Some(new)]
+    }
+
     /// Stores one change, notes its revision, then delivers it.
-    fn apply(&self, key: ObjectKey, new: Option<Arc<dyn Untyped>>, revision: u64) {
+    fn apply(&self, key: &ObjectKey, new: Option<Arc<Stored>>, revision: u64) {
         let handlers = self.handlers();
-        let old = self.cache_mut().store(key.clone(), new.clone());
-        self.unreadable.send_if_modified(|keys| keys.remove(&key));
+        let [old, new] = self.store(key, new);
+        self.unreadable.send_if_modified(|keys| keys.remove(key));
         self.see(revision);
         deliver(&handlers, old.as_ref(), new.as_ref());
     }
@@ -136,41 +166,53 @@ impl Shared {
             reason,
             "failed to decode an object; keeping its last known state"
         );
-        if !self.cache().objects().contains_key(key) {
+        if self.cache().get(key).is_none() {
             self.unreadable.send_if_modified(|keys| keys.insert(key.clone()));
         }
     }
 
-    /// Replaces the cache with a list, and delivers the additions, updates and deletions.
-    fn replace(&self, items: Vec<Received>, revision: u64) {
-        let handlers = self.handlers();
-        let mut gone = self.cache().objects().clone();
-        let mut changes = Vec::new();
-        let mut undecodable = BTreeSet::new();
-        for object in items.iter().filter_map(|item| item.as_ref().err()) {
-            self.isolate(object);
-            gone.remove(&object.key);
-            undecodable.insert(object.key.clone());
-        }
-        for object in items.into_iter().flatten() {
+    /// Compares one page of a list with the cache.
+    fn compare(&self, listing: &mut Listing, page: Vec<Received>) {
+        for item in page {
+            let stored = match item {
+                Ok(stored) => stored,
+                Err(object) => {
+                    self.isolate(&object);
+                    listing.seen.insert(object.key.clone());
+                    listing.undecodable.insert(object.key);
+                    continue;
+                }
+            };
+            let object = stored.get();
             let key = object.key();
-            let known = gone.remove(&key).map(|held| held.get());
-            let same = known.as_ref().is_some_and(|known| {
+            let known = self.cache().get(&key);
+            let same = known.map(|known| known.get()).is_some_and(|known| {
                 known.object_meta().resource_version == object.object_meta().resource_version
                     && known.object_meta().uid == object.object_meta().uid
             });
             if !same {
-                self.cache_mut().store(key, Some(object.clone()));
-                changes.push((known, Some(object)));
+                listing.changed.push((key.clone(), stored));
+            }
+            listing.seen.insert(key);
+        }
+        // The first list of a numerous kind is never decoded all at once.
+        if self.packer.packs() && !*self.synced.borrow() {
+            for (key, stored) in listing.changed.drain(..) {
+                self.apply(&key, Some(stored), 0);
             }
         }
-        for (key, object) in gone {
-            self.cache_mut().store(Arc::unwrap_or_clone(key), None);
-            changes.push((Some(object.get()), None));
-        }
+    }
+
+    /// Replaces the cache with a list, and delivers the additions, updates and deletions.
+    fn replace(&self, Listing { seen, undecodable, changed }: Listing, revision: u64) {
+        let handlers = self.handlers();
+        let gone: Vec<ObjectKey> = self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
+        let mut changes: Vec<_> =
+            changed.into_iter().map(|(key, stored)| self.store(&key, Some(stored))).collect();
+        changes.extend(gone.iter().map(|key| self.store(key, None)));
         self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
         self.see(revision);
-        for (old, new) in &changes {
+        for [old, new] in &changes {
             deliver(&handlers, old.as_ref(), new.as_ref());
         }
     }
@@ -217,7 +259,7 @@ enum WatchEnd {
 }
 
 impl Reflector {
-    async fn run(self) {
+    async fn run(&self) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         // A successful list does not reset this one: its watch may expire at once again.
         let mut relist = backoff.clone();
@@ -268,15 +310,15 @@ impl Reflector {
         let mut parameters = ListParams::default().limit(PAGE_SIZE);
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector.clone_from(&self.selection.fields);
-        let mut items = Vec::new();
+        let mut listing = Listing::default();
         loop {
             let page = self.source.list(&parameters).await?;
-            items.extend(page.items);
+            self.shared.compare(&mut listing, page.items);
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => parameters.continue_token = Some(token),
                 None => {
                     let version = page.metadata.resource_version.unwrap_or_default();
-                    self.shared.replace(items, revision(Some(&version)));
+                    self.shared.replace(listing, revision(Some(&version)));
                     return Ok(version);
                 }
             }
@@ -294,13 +336,15 @@ impl Reflector {
         };
         loop {
             match events.try_next().await {
-                Ok(Some(WatchEvent::Added(Ok(object)) | WatchEvent::Modified(Ok(object)))) => {
+                Ok(Some(WatchEvent::Added(Ok(stored)) | WatchEvent::Modified(Ok(stored)))) => {
+                    let object = stored.get();
                     let seen = advance(version, object.object_meta().resource_version.as_deref());
-                    self.shared.apply(object.key(), Some(object), seen);
+                    self.shared.apply(&object.key(), Some(stored), seen);
                 }
-                Ok(Some(WatchEvent::Deleted(Ok(object)))) => {
+                Ok(Some(WatchEvent::Deleted(Ok(stored)))) => {
+                    let object = stored.get();
                     let seen = advance(version, object.object_meta().resource_version.as_deref());
-                    self.shared.apply(object.key(), None, seen);
+                    self.shared.apply(&object.key(), None, seen);
                 }
                 Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
                     self.shared.isolate(&object);
@@ -308,7 +352,7 @@ impl Reflector {
                 }
                 Ok(Some(WatchEvent::Deleted(Err(object)))) => {
                     let seen = advance(version, object.resource_version.as_deref());
-                    self.shared.apply(object.key, None, seen);
+                    self.shared.apply(&object.key, None, seen);
                 }
                 Ok(Some(WatchEvent::Bookmark(bookmark))) => {
                     let seen = advance(version, Some(&bookmark.metadata.resource_version));

@@ -8,10 +8,10 @@ use serde::de::Error as _;
 use serde_json::{Map, Value};
 
 use crate::ObjectKey;
-use crate::untyped::Untyped;
+use crate::packing::Stored;
 
 /// An object of a list or a watch event.
-pub(crate) type Received = Result<Arc<dyn Untyped>, Undecodable>;
+pub(crate) type Received = Result<Arc<Stored>, Undecodable>;
 
 /// An object that exists but cannot be decoded, here or by the API server.
 pub(crate) struct Undecodable {
@@ -39,10 +39,10 @@ struct Identity {
 /// Classifies the result of decoding `json`. Fails only if the text does not even name an object.
 pub(crate) fn classify(
     json: &str,
-    decoded: serde_json::Result<Arc<dyn Untyped>>,
+    decoded: serde_json::Result<Arc<Stored>>,
 ) -> serde_json::Result<Received> {
     let reason = match decoded {
-        Ok(object) if object.object_meta().uid.is_some() || !identity(json)?.unreadable => {
+        Ok(object) if object.get().object_meta().uid.is_some() || !identity(json)?.unreadable => {
             return Ok(Ok(object));
         }
         Ok(_) => "the API server cannot read it from its storage".to_owned(),

@@ -39,6 +39,8 @@ struct State<T> {
     again: BTreeSet<T>,
     delayed: BTreeSet<(Instant, T)>,
     due: BTreeMap<T, Instant>,
+    /// Keys that are not processed before a time.
+    resting: BTreeMap<T, Instant>,
     failures: BTreeMap<T, u32>,
     closed: bool,
     metrics: Option<QueueMetrics>,
@@ -75,6 +77,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
             again: BTreeSet::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
+            resting: BTreeMap::new(),
             failures: BTreeMap::new(),
             closed: false,
             metrics: None,
@@ -100,8 +103,17 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Queues a key now.
     pub fn add(&self, key: T) {
-        self.state().add(key);
-        self.shared.changed.notify_one();
+        let wake = self.state().add(key);
+        if wake {
+            self.shared.changed.notify_one();
+        }
+    }
+
+    /// Holds a key back for a time: if it is added meanwhile, it is queued when the time is over.
+    pub fn rest(&self, key: &T, time: Duration) {
+        let (mut state, now) = (self.state(), Instant::now());
+        state.resting.retain(|_, until| *until > now);
+        state.resting.insert(key.clone(), now + time);
     }
 
     /// Queues a key after a delay, unless it is due earlier already.
@@ -109,8 +121,10 @@ impl<T: Ord + Clone> WorkQueue<T> {
         if delay.is_zero() {
             return self.add(key);
         }
-        self.state().delay(key, Instant::now() + delay);
-        self.shared.changed.notify_one();
+        let wake = self.state().delay(key, Instant::now() + delay);
+        if wake {
+            self.shared.changed.notify_one();
+        }
     }
 
     /// Queues a failed key, with a backoff that grows with its consecutive failures.
@@ -199,12 +213,16 @@ impl<T: Ord + Clone> WorkQueue<T> {
 }
 
 impl<T: Ord + Clone> State<T> {
-    fn add(&mut self, key: T) {
+    /// Returns whether a worker must be woken.
+    fn add(&mut self, key: T) -> bool {
+        if let Some(until) = self.resting.get(&key).copied().filter(|until| *until > Instant::now()) {
+            return self.delay(key, until);
+        }
         if let Some(due) = self.due.remove(&key) {
             self.delayed.remove(&(due, key.clone()));
         }
         if self.queued.contains_key(&key) {
-            return;
+            return false;
         }
         self.queued.insert(key.clone(), Instant::now());
         if let Some(metrics) = self.metrics {
@@ -212,22 +230,25 @@ impl<T: Ord + Clone> State<T> {
         }
         if self.working.contains_key(&key) {
             self.again.insert(key);
-        } else {
-            self.ready.push_back(key);
+            return false;
         }
+        self.ready.push_back(key);
+        true
     }
 
-    fn delay(&mut self, key: T, due: Instant) {
+    /// Returns whether a worker must be woken: no other key is due before this one.
+    fn delay(&mut self, key: T, due: Instant) -> bool {
         if self.queued.contains_key(&key) {
-            return;
+            return false;
         }
         match self.due.get(&key) {
-            Some(earlier) if *earlier <= due => return,
+            Some(earlier) if *earlier <= due => return false,
             Some(later) => self.delayed.remove(&(*later, key.clone())),
             None => false,
         };
         self.due.insert(key.clone(), due);
         self.delayed.insert((due, key));
+        self.delayed.first().is_some_and(|(first, _)| *first == due)
     }
 
     fn promote(&mut self, now: Instant) {
@@ -312,6 +333,18 @@ mod tests {
         assert_eq!(queue.get().await, Some("late"));
         assert_eq!(start.elapsed().as_secs(), 10);
         assert!(queue.state().delayed.is_empty(), "only once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resting_key_waits_and_holds_up_no_other() {
+        let (queue, start) = (WorkQueue::new(), Instant::now());
+        queue.rest(&"large", Duration::from_secs(2));
+        queue.add_after("large", Duration::from_secs(1));
+        ["large", "small", "large"].into_iter().for_each(|key| queue.add(key));
+        assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("small"), 0));
+        assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("large"), 2));
+        queue.done(&"large");
+        assert!(queue.is_empty() && queue.state().delayed.is_empty(), "only once");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Decoding and packing of `PartialPod`.
 
-use component::api::Decode;
+use component::api::{Decode, Pack};
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
 use pod_rules::quota::{Kind, Quota};
@@ -49,8 +49,7 @@ fn encode(pod: &PartialPod) -> Value {
 }
 
 fn packed_and_unpacked(pod: &PartialPod) -> Option<PartialPod> {
-    let packing = PartialPod::PACKING.expect("pods are packed");
-    Some(std::sync::Arc::unwrap_or_clone((packing.unpack)(&(packing.pack)(pod)?)))
+    PartialPod::decode(str::from_utf8(&pod.encode().ok()?).ok()?).ok()
 }
 
 #[test]
@@ -81,12 +80,6 @@ fn packing_loses_nothing() {
         let pod = decode(&value);
         assert_eq!(packed_and_unpacked(&pod), Some(pod));
     }
-}
-
-#[test]
-fn a_pod_that_would_not_decode_again_is_not_packed() {
-    let ancient = decode(&json!({"status": {"startTime": "0000-01-01T00:00:00+01:00"}}));
-    assert_eq!(packed_and_unpacked(&ancient), None);
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl<K: Object> AnyInformer for Informer<K> {
     }
 
     fn count(&self, namespace: &str) -> usize {
-        self.in_namespace(namespace).len()
+        self.count_in(namespace)
     }
 
     fn on_change(&self, handler: Handler) {

@@ -34,6 +34,11 @@ pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
     controller_of(meta).is_some_and(|owner| owner.uid == uid)
 }
 
+/// Whether two states are of one object, with the same labels and owners.
+pub(crate) fn same_claim(old: &ObjectMeta, new: &ObjectMeta) -> bool {
+    old.uid == new.uid && old.owner_references == new.owner_references && old.labels == new.labels
+}
+
 /// How an object relates to an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ownership {

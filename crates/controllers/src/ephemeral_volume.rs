@@ -48,14 +48,16 @@ pub fn start(context: &Context, informers: &Informers) {
             keys.add(ObjectKey::of(&**pod));
         }
     });
-    let (keys, pods) = (queue.clone(), informers.pods.clone());
+    let by_claim = informers.pods.index(|pod| {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let ephemeral = volumes::uses(pod).into_iter().filter(|one| one.ephemeral);
+        ephemeral.map(|one| ObjectKey::new(namespace, one.claim).to_string()).collect()
+    });
+    let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         if let (Some(gone), None) = (change.old, change.new) {
-            let key = ObjectKey::of(&**gone);
-            for pod in pods.in_namespace(&key.namespace) {
-                if volumes::uses(&pod).iter().any(|one| one.ephemeral && one.claim == key.name) {
-                    keys.add(ObjectKey::of(&*pod));
-                }
+            for pod in by_claim.get(&ObjectKey::of(&**gone).to_string()) {
+                keys.add(ObjectKey::of(&*pod));
             }
         }
     });

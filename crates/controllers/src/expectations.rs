@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::api::Object;
+use component::api::{Object, Written};
 use component::controller::Next;
 use component::freshness::Freshness;
 use component::{Api, ObjectKey};
@@ -24,6 +24,11 @@ use crate::{api_errors, controller_ref};
 /// The fallback requeue while waiting for expectations. The awaited change normally queues the key, unless the object
 /// was created and deleted within a gap of the watch.
 pub(crate) const AWAIT_CACHE: Next = Next::After(Duration::from_secs(30));
+
+/// The body for [`Expectations::create_encoded`].
+pub(crate) fn encoded(object: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(object).expect("a typed object is always JSON")
+}
 
 /// A reconciler's unobserved writes, per key.
 #[derive(Debug, Default)]
@@ -57,14 +62,30 @@ impl Expectations {
         K: Object + Serialize,
     {
         let created = api.create(&PostParams::default(), object).await;
-        match &created {
-            Ok(object) => self.wrote(key, object),
+        self.note_create(key, created.as_ref().map(|object| &object.meta().resource_version));
+        created
+    }
+
+    /// As [`Expectations::create`], from the object's JSON and without decoding the stored object.
+    pub(crate) async fn create_encoded<K: Object>(
+        &self,
+        key: &ObjectKey,
+        api: &Api<K>,
+        json: Vec<u8>,
+    ) -> kube::Result<Written> {
+        let created = api.post_encoded(json).await;
+        self.note_create(key, created.as_ref().map(|written| &written.resource_version));
+        created
+    }
+
+    fn note_create(&self, key: &ObjectKey, version: Result<&Option<String>, &kube::Error>) {
+        match version {
+            Ok(version) => self.written.note(key.clone(), version.as_deref()),
             Err(error) if api_errors::outcome_is_unknown(error) => {
                 self.unknown().entry(key.clone()).or_default().created = true;
             }
             Err(_) => {}
         }
-        created
     }
 
     /// Deletes an object with a UID precondition; a 404 is a success. A lost response is resolved as for a create.
@@ -106,8 +127,8 @@ impl Expectations {
     where
         K: Object + Serialize,
     {
-        match api.replace_status(&key.name, &PostParams::default(), changed).await {
-            Ok(written) => self.wrote(key, &written),
+        match api.put_status(&key.name, changed).await {
+            Ok(written) => self.note(key, &written),
             Err(error) if api_errors::is_not_found(&error) => return Ok(false),
             Err(error) if api_errors::is_conflict(&error) => {
                 if let Some(live) = api.get_opt(&key.name).await? {
@@ -154,6 +175,11 @@ impl Expectations {
     /// Records the response to a create or update.
     pub(crate) fn wrote<K: kube::Resource>(&self, key: &ObjectKey, object: &K) {
         self.written.note(key.clone(), object.meta().resource_version.as_deref());
+    }
+
+    /// As [`Expectations::wrote`], for a response that was not decoded.
+    pub(crate) fn note(&self, key: &ObjectKey, written: &Written) {
+        self.written.note(key.clone(), written.resource_version.as_deref());
     }
 
     /// Records the deletion of the object with this UID.

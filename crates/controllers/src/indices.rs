@@ -1,14 +1,15 @@
-//! Informer indices by node, controller, label and PVC, so that a reconcile never scans a whole namespace.
+//! Informer indices by node, controller, label, selector and PVC, so that a reconcile never scans a whole namespace.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_machinery::selector::LabelSelector;
+use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use component::ObjectKey;
 use component::api::Object;
 use component::informer::{Index, Informer};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pod_rules::labels::Labels;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, ObjectMeta};
+use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
@@ -113,4 +114,92 @@ impl<K: Object> ByLabel<K> {
         let rarest = values.min_by_key(|value| self.0.count(value))?;
         Some(self.0.get(&rarest))
     }
+
+    /// As [`ByLabel::candidates`], by the rarest requirement of a selector that names values.
+    pub(crate) fn selectable(&self, namespace: &str, selector: &LabelSelector) -> Option<Vec<Arc<K>>> {
+        if selector.is_nothing() {
+            return Some(Vec::new());
+        }
+        let values = |requirement: &Requirement| -> Vec<String> {
+            requirement.values().iter().map(|value| labelled(namespace, requirement.key(), value)).collect()
+        };
+        let named = selector.requirements().iter().filter(|requirement| {
+            matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
+        });
+        let count = |values: &Vec<String>| values.iter().map(|value| self.0.count(value)).sum::<usize>();
+        let rarest = named.map(values).min_by_key(count)?;
+        Some(rarest.iter().flat_map(|value| self.0.get(value)).collect())
+    }
+}
+
+/// The selector of an object, in either of the API's forms.
+#[derive(Clone, Copy)]
+pub(crate) enum Selector<'a> {
+    Labels(&'a Labels),
+    Full(&'a meta::LabelSelector),
+}
+
+impl Selector<'_> {
+    fn index_values(self, namespace: &str) -> Vec<String> {
+        match self {
+            Self::Labels(all) => labels::index_values(namespace, all.iter().map(|(key, value)| (&**key, &**value))),
+            Self::Full(selector) => labels::index_values(namespace, labels::required(selector)),
+        }
+    }
+
+    fn matches(self, found: Option<&Labels>) -> bool {
+        let has = |(key, value): (&String, &String)| found.and_then(|found| found.get(key)) == Some(value);
+        match self {
+            Self::Labels(all) => all.iter().all(has),
+            Self::Full(selector) if selector.match_expressions.is_none() => {
+                selector.match_labels.iter().flatten().all(has)
+            }
+            Self::Full(selector) => labels::selects(Some(selector), found),
+        }
+    }
+}
+
+/// Returns the selector of an object; `None` if it selects nothing.
+pub(crate) type SelectorOf<K> = fn(&K) -> Option<Selector<'_>>;
+
+/// Objects by the labels that they select.
+pub(crate) struct BySelector<K>(Index<K>, SelectorOf<K>);
+
+impl<K> Clone for BySelector<K> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), self.1)
+    }
+}
+
+impl<K: Object> BySelector<K> {
+    /// Adds the index to an informer.
+    pub(crate) fn of(objects: &Informer<K>, selector_of: SelectorOf<K>) -> Self {
+        let index = objects.index(move |object| {
+            let namespace = object.meta().namespace.as_deref().unwrap_or_default();
+            selector_of(object).map(|selector| selector.index_values(namespace)).unwrap_or_default()
+        });
+        Self(index, selector_of)
+    }
+
+    /// Calls `found` with the key of each object that selects this one.
+    pub(crate) fn each_selecting(&self, selected: &ObjectMeta, found: impl Fn(ObjectKey)) {
+        let (namespace, own) = (selected.namespace.as_deref().unwrap_or_default(), selected.labels.as_ref());
+        let values = labels::lookup_values(namespace, own, &|value| self.0.count(value) > 0);
+        for object in values.iter().flat_map(|value| self.0.get(value)) {
+            if (self.1)(&object).is_some_and(|selector| selector.matches(own)) {
+                found(ObjectKey::of(&*object));
+            }
+        }
+    }
+}
+
+/// The Service's selector; `None` if its endpoints are not derived from pods.
+pub(crate) fn service_selector(service: &Service) -> Option<&Labels> {
+    let spec = service.spec.as_ref()?;
+    let external = spec.type_.as_deref() == Some("ExternalName");
+    spec.selector.as_ref().filter(|selector| !external && !selector.is_empty())
+}
+
+pub(crate) fn by_service_selector(services: &Informer<Service>) -> BySelector<Service> {
+    BySelector::of(services, |service| service_selector(service).map(Selector::Labels))
 }

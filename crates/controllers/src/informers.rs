@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use component::api::Object;
+use component::api::{Object, Pack};
 use component::informer::{Index, Informer, Selection};
 use component::{Api, Context};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -26,7 +26,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, V
 use pod_rules::partial::PartialPod;
 
 use crate::any_kind::AnyInformer;
-use crate::indices::{self, ByLabel, ByOwner};
+use crate::indices::{self, ByLabel, ByOwner, BySelector};
 
 /// The namespace of node heartbeat Leases.
 pub(crate) const NODE_LEASES: &str = "kube-node-lease";
@@ -72,6 +72,7 @@ pub struct Informers {
     pub volume_attachments: Informer<VolumeAttachment>,
     pub pod_disruption_budgets: Informer<PodDisruptionBudget>,
     pub services: Informer<Service>,
+    pub(crate) services_by_selector: BySelector<Service>,
     pub service_cidrs: Informer<ServiceCIDR>,
     pub endpoint_slices: Informer<EndpointSlice>,
     pub endpoints: Informer<Endpoints>,
@@ -106,9 +107,10 @@ impl Informers {
         let of_accounts = format!("type={SERVICE_ACCOUNT_TOKEN_TYPE}");
         let account_tokens = Selection { fields: Some(of_accounts), labels: None };
         let secrets = Api::namespaced(context.client.clone(), BOOTSTRAP_TOKEN_NAMESPACE);
-        let pods = watch_all(context);
-        let replica_sets = watch_all(context);
+        let pods = watch_packed(context);
+        let replica_sets = watch_packed(context);
         let replication_controllers = watch_all(context);
+        let services = watch_packed(context);
         let jobs = watch_all(context);
         let controller_revisions = watch_all(context);
         Self {
@@ -122,7 +124,7 @@ impl Informers {
             replica_sets,
             replication_controllers_by_owner: ByOwner::of(&replication_controllers),
             replication_controllers,
-            deployments: watch_all(context),
+            deployments: watch_packed(context),
             daemon_sets: watch_all(context),
             stateful_sets: watch_all(context),
             jobs_by_owner: ByOwner::of(&jobs),
@@ -137,11 +139,12 @@ impl Informers {
             volume_attributes_classes: watch_all(context),
             csi_drivers: watch_all(context),
             volume_attachments: watch_all(context),
-            pod_disruption_budgets: watch_all(context),
-            services: watch_all(context),
+            pod_disruption_budgets: watch_packed(context),
+            services_by_selector: indices::by_service_selector(&services),
+            services,
             service_cidrs: watch_all(context),
-            endpoint_slices: watch_all(context),
-            endpoints: watch_all(context),
+            endpoint_slices: watch_packed(context),
+            endpoints: watch_packed(context),
             nodes: watch_all(context),
             node_leases: watch(context, leases, Selection::default()),
             namespaces: watch_all(context),
@@ -162,7 +165,11 @@ impl Informers {
     /// The unfiltered informers of high-volume kinds, by their discovery name.
     pub(crate) fn numerous(&self) -> BTreeMap<&'static str, Arc<dyn AnyInformer>> {
         let all: [(_, Arc<dyn AnyInformer>); _] = [
+            ("deployments.apps", Arc::new(self.deployments.clone())),
+            ("endpoints", Arc::new(self.endpoints.clone())),
+            ("endpointslices.discovery.k8s.io", Arc::new(self.endpoint_slices.clone())),
             ("nodes", Arc::new(self.nodes.clone())),
+            ("poddisruptionbudgets.policy", Arc::new(self.pod_disruption_budgets.clone())),
             ("pods", Arc::new(self.pods.clone())),
             ("replicasets.apps", Arc::new(self.replica_sets.clone())),
         ];
@@ -172,6 +179,11 @@ impl Informers {
 
 fn watch_all<K: Object<DynamicType = ()>>(context: &Context) -> Informer<K> {
     watch(context, Api::all(context.client.clone()), Selection::default())
+}
+
+fn watch_packed<K: Pack<DynamicType = ()>>(context: &Context) -> Informer<K> {
+    let all = Api::all(context.client.clone());
+    Informer::start_packed(&context.tasks, context.shutdown.clone(), all, Selection::default())
 }
 
 fn watch<K: Object>(context: &Context, api: Api<K>, selection: Selection) -> Informer<K> {

@@ -40,6 +40,7 @@ pub mod volume_protection;
 
 pub mod any_kind;
 mod api_errors;
+mod batching;
 mod controller_ref;
 mod expectations;
 mod finalizers;

@@ -12,7 +12,7 @@ use pod_rules::partial::PartialPod;
 
 use crate::api_errors;
 use crate::controller_ref::CannotAdopt;
-use crate::expectations::Expectations;
+use crate::expectations::{Expectations, encoded};
 
 /// Why some pods were not created or deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,24 +49,51 @@ impl PodControl {
         Self { client: context.client.clone(), events, writes: Expectations::default() }
     }
 
-    /// Creates pods in batches of doubling size (slow start), so that a rejected template fails once rather than
-    /// hundreds of times. In a terminating namespace it creates none and succeeds.
+    /// Creates these pods.
     pub(crate) async fn create(
         &self,
         key: &ObjectKey,
         owner: &ObjectReference,
         pods: &[Pod],
     ) -> Result<(), Failure> {
-        let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
-        let (mut left, mut batch) = (pods, 1);
+        let bodies: Vec<Vec<u8>> = pods.iter().map(encoded).collect();
+        self.create_encoded(key, owner, &Vec::from_iter(&bodies)).await
+    }
+
+    /// Creates `count` pods that differ only in their generated names.
+    pub(crate) async fn create_replicas(
+        &self,
+        key: &ObjectKey,
+        owner: &ObjectReference,
+        pod: &Pod,
+        count: usize,
+    ) -> Result<(), Failure> {
+        let body = encoded(pod);
+        self.create_encoded(key, owner, &vec![&body; count]).await
+    }
+
+    /// Creates pods in batches of doubling size (slow start), so that a rejected template fails once rather than
+    /// hundreds of times. In a terminating namespace it creates none and succeeds.
+    async fn create_encoded(
+        &self,
+        key: &ObjectKey,
+        owner: &ObjectReference,
+        bodies: &[&Vec<u8>],
+    ) -> Result<(), Failure> {
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let (mut left, mut batch) = (bodies, 1);
         while !left.is_empty() {
             let (now, later) = left.split_at(batch.min(left.len()));
             let mut failed = None;
             let mut pointless = false;
-            for created in join_all(now.iter().map(|pod| self.writes.create(key, &api, pod))).await {
+            let mut creates = Vec::new();
+            for body in now {
+                creates.push(self.writes.create_encoded(key, &api, body.to_vec()));
+            }
+            for created in join_all(creates).await {
                 match created {
                     Ok(pod) => {
-                        let note = format!("Created pod: {}", pod.metadata.name.unwrap_or_default());
+                        let note = format!("Created pod: {}", pod.name);
                         self.events.event(owner, EventType::Normal, "SuccessfulCreate", note);
                     }
                     Err(error) if api_errors::namespace_terminates(&error) => pointless = true,

@@ -1,10 +1,10 @@
 //! The pods behind a Service and their addresses and ports, shared by the Endpoints and EndpointSlice controllers.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use component::ObjectKey;
-use component::informer::{Change, Informer};
+use component::informer::Change;
 use component::workqueue::WorkQueue;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -13,18 +13,12 @@ use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
 
 use crate::indices::ByLabel;
-use crate::{Informers, wiring};
+pub(crate) use crate::indices::service_selector as selector;
+use crate::{Informers, controller_ref, wiring};
 
 /// The label on the endpoints of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-
-/// The Service's selector; `None` if its endpoints are not derived from pods.
-pub(crate) fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
-    let spec = service.spec.as_ref()?;
-    let external = spec.type_.as_deref() == Some("ExternalName");
-    spec.selector.as_ref().filter(|selector| !external && !selector.is_empty())
-}
 
 fn selects(service: &Service, pod: &PartialPod) -> bool {
     let labels = pod.metadata.labels.as_ref();
@@ -44,6 +38,22 @@ pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<Pa
         !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod)
     };
     pods.iter().filter(behind).cloned().collect()
+}
+
+/// Whether the Service's endpoints must be written at once: an address that is `published` as ready no longer is, or no
+/// further change is to be expected, because all pods are ready and of one controller. `published` is `None` before
+/// the first write.
+pub(crate) fn is_urgent(service: &Service, candidates: &[Arc<PartialPod>], published: Option<Vec<&str>>) -> bool {
+    let pods = || candidates.iter().filter(|pod| !status::is_terminal(pod) && selects(service, pod));
+    let is_ready = |pod: &PartialPod| status::is_ready(pod) && !status::is_deleting(pod);
+    let Some(first) = pods().next() else { return published.is_some() };
+    let owner = controller_ref::controller_of(&first.metadata);
+    if pods().all(|pod| is_ready(pod) && controller_ref::controller_of(&pod.metadata) == owner) {
+        return true;
+    }
+    let ready = pods().filter(|pod| publishes_not_ready(service) || is_ready(pod));
+    let ready: BTreeSet<&str> = ready.flat_map(|pod| addresses(pod)).collect();
+    published.into_iter().flatten().any(|address| !ready.contains(address))
 }
 
 /// The pod's addresses, the main one first.
@@ -132,20 +142,17 @@ pub(crate) fn zone(node: &Node) -> Option<&str> {
 /// Queues a Service when it changes, or when its pods change in a way that affects endpoints.
 pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_on_change(queue, &informers.services);
-    let (keys, services) = (queue.clone(), informers.services.clone());
+    let (keys, services) = (queue.clone(), informers.services_by_selector.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        if let (Some(old), Some(new)) = (change.old, change.new)
-            && said_of(old) == said_of(new)
-        {
-            return;
-        }
-        let (old, new) = (change.old, change.new);
-        let services =
-            services.in_namespace(change.latest().metadata.namespace.as_deref().unwrap_or_default());
-        for service in services {
-            if [old, new].into_iter().flatten().any(|pod| selects(&service, pod)) {
-                keys.add(ObjectKey::of(&*service));
-            }
+        // A pod without an address is in no endpoints.
+        let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !addresses(pod).is_empty()));
+        let old = match (old, new) {
+            (Some(old), Some(new)) if said_of(old) == said_of(new) => return,
+            (Some(old), Some(new)) if old.metadata.labels == new.metadata.labels => None,
+            (old, _) => old,
+        };
+        for pod in [old, new].into_iter().flatten() {
+            services.each_selecting(&pod.metadata, |service| keys.add(service));
         }
     });
 }
@@ -153,7 +160,7 @@ pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
 /// Queues the Services of a node's pods when the node is added, deleted or changes its zone.
 pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (keys, services, pods) = (queue.clone(), informers.services.clone(), informers.pods.clone());
-    let by_node = informers.pods_by_node.clone();
+    let (by_node, by_selector) = (informers.pods_by_node.clone(), informers.services_by_selector.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let known = |node: Option<&Arc<Node>>| node.map(|node| zone(node).map(str::to_owned));
         // No Service is reconciled before pods and Services have synced.
@@ -163,31 +170,51 @@ pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers)
         }
         let name = change.latest().metadata.name.as_deref().unwrap_or_default();
         for pod in by_node.get(name) {
-            queue_services_of(&keys, &services, &pod);
+            by_selector.each_selecting(&pod.metadata, |service| keys.add(service));
         }
     });
 }
 
-fn queue_services_of(keys: &WorkQueue<ObjectKey>, services: &Informer<Service>, pod: &PartialPod) {
-    for service in services.in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default()) {
-        if selects(&service, pod) {
-            keys.add(ObjectKey::of(&*service));
-        }
-    }
-}
-
 /// All of a pod that endpoints depend on.
 fn said_of(pod: &PartialPod) -> impl PartialEq {
-    let spec = pod.spec.as_ref();
-    let owned = |text: Option<&String>| text.cloned();
     (
-        (pod.metadata.uid.clone(), pod.metadata.labels.clone(), status::is_deleting(pod)),
+        (&pod.metadata.uid, &pod.metadata.labels, status::is_deleting(pod)),
         (status::is_ready(pod), status::is_terminal(pod)),
-        addresses(pod).into_iter().map(str::to_owned).collect::<Vec<_>>(),
-        (
-            owned(spec.and_then(|spec| spec.node_name.as_ref())),
-            owned(spec.and_then(|spec| spec.hostname.as_ref())),
-            owned(spec.and_then(|spec| spec.subdomain.as_ref())),
-        ),
+        addresses(pod),
+        pod.spec.as_ref().map(|spec| (&spec.node_name, &spec.hostname, &spec.subdomain)),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    /// A pod whose address is its name, and whose controller is the name's first letter.
+    fn pod(name: &str, ready: bool) -> Arc<PartialPod> {
+        let owner = json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": &name[..1], "controller": true});
+        let conditions = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
+        let pod = json!({
+            "metadata": {"labels": {"app": "web"}, "ownerReferences": [owner]},
+            "status": {"podIP": name, "conditions": conditions},
+        });
+        Arc::new(from_value(pod).expect("a pod"))
+    }
+
+    #[test]
+    fn withdrawals_and_final_states_are_urgent() {
+        let service: Service = from_value(json!({"spec": {"selector": {"app": "web"}}})).expect("a Service");
+        for (what, pods, published, urgent) in [
+            ("a new Service without pods", vec![], None, false),
+            ("the last pod is gone", vec![], Some(vec!["a1"]), true),
+            ("pods are starting", vec![pod("a1", true), pod("a2", false)], Some(vec![]), false),
+            ("all are ready", vec![pod("a1", true), pod("a2", true)], None, true),
+            ("one failed", vec![pod("a1", true), pod("a2", false)], Some(vec!["a1", "a2"]), true),
+            ("a rollout adds one", vec![pod("a1", true), pod("b1", true)], Some(vec!["a1"]), false),
+            ("a rollout removes one", vec![pod("a1", true), pod("b1", true)], Some(vec!["a1", "a2"]), true),
+        ] {
+            assert_eq!(is_urgent(&service, &pods, published), urgent, "{what}");
+        }
+    }
 }

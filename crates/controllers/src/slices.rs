@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use component::informer::{Change, Informer};
+use component::informer::{Change, Index, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, ObjectKey};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
-use kube::api::{DeleteParams, PostParams};
+use kube::api::DeleteParams;
 
-use crate::expectations::Expectations;
+use crate::expectations::{Expectations, encoded};
 use crate::services;
 
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -73,6 +73,7 @@ pub(crate) fn written(ports: &Ports) -> Option<Vec<EndpointPort>> {
 pub(crate) struct ManagedSlices {
     client: kube::Client,
     slices: Informer<EndpointSlice>,
+    by_service: Index<EndpointSlice>,
     manager: &'static str,
     writes: Expectations,
 }
@@ -84,7 +85,11 @@ impl ManagedSlices {
         slices: &Informer<EndpointSlice>,
         manager: &'static str,
     ) -> Self {
-        Self { client: client.clone(), slices: slices.clone(), manager, writes: Expectations::default() }
+        let by_service = slices.index(move |slice| {
+            let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+            Vec::from_iter(service_of(slice, manager).map(|service| ObjectKey::new(namespace, service).to_string()))
+        });
+        Self { client: client.clone(), slices: slices.clone(), by_service, manager, writes: Expectations::default() }
     }
 
     /// Forgets a deleted Service.
@@ -102,8 +107,7 @@ impl ManagedSlices {
         let selector = format!("{SERVICE_LABEL}={},{MANAGER_LABEL}={}", service.name, self.manager);
         self.writes.resolve(service, &api, &selector, owner).await?;
         let seen = self.slices.revision();
-        let mut slices = self.slices.in_namespace(&service.namespace);
-        slices.retain(|slice| service_of(slice, self.manager) == Some(&service.name));
+        let slices = self.by_service.get(&service.to_string());
         let alive = |uid: &str| {
             let is = |slice: &Arc<EndpointSlice>| slice.metadata.uid.as_deref() == Some(uid);
             slices.iter().any(|slice| is(slice) && slice.metadata.deletion_timestamp.is_none())
@@ -114,11 +118,11 @@ impl ManagedSlices {
     pub(crate) async fn apply(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         for slice in &plan.create {
-            self.writes.create(service, &api, slice).await?;
+            self.writes.create_encoded(service, &api, encoded(slice)).await?;
         }
         for slice in &plan.update {
             let name = slice.metadata.name.as_deref().unwrap_or_default();
-            self.writes.wrote(service, &api.replace(name, &PostParams::default(), slice).await?);
+            self.writes.note(service, &api.put(name, slice).await?);
         }
         for slice in &plan.delete {
             self.writes.delete(service, &api, &**slice, DeleteParams::default()).await?;

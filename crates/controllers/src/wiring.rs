@@ -11,9 +11,9 @@ use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use instrumentation::Component;
-use pod_rules::labels::Labels;
 
 use crate::controller_ref;
+use crate::indices::{BySelector, SelectorOf};
 use crate::resources::Resources;
 
 /// A cache that must sync before the first reconcile.
@@ -107,25 +107,43 @@ pub(crate) fn enqueue_owners<O, D>(
     queue: &WorkQueue<ObjectKey>,
     owners: &Informer<O>,
     dependents: &Informer<D>,
-    selects: fn(&O, Option<&Labels>) -> bool,
+    selector_of: SelectorOf<O>,
 ) where
     O: Object + kube::Resource<DynamicType = ()>,
     D: Object,
 {
-    let (keys, owners) = (queue.clone(), owners.clone());
+    enqueue_owners_if(queue, owners, dependents, selector_of, |_, _| true);
+}
+
+/// As [`enqueue_owners`]. An update that keeps the dependent's UID, labels and owners counts only if `matters` says so.
+pub(crate) fn enqueue_owners_if<O, D>(
+    queue: &WorkQueue<ObjectKey>,
+    owners: &Informer<O>,
+    dependents: &Informer<D>,
+    selector_of: SelectorOf<O>,
+    matters: fn(&D, &D) -> bool,
+) where
+    O: Object + kube::Resource<DynamicType = ()>,
+    D: Object,
+{
+    let (keys, adopters) = (queue.clone(), BySelector::of(owners, selector_of));
     dependents.on_change(move |change: Change<'_, D>| {
-        for dependent in [change.old, change.new].into_iter().flatten() {
+        let old = match (change.old, change.new) {
+            (Some(old), Some(new)) if controller_ref::same_claim(old.meta(), new.meta()) => {
+                if !matters(old, new) {
+                    return;
+                }
+                None
+            }
+            (old, _) => old,
+        };
+        for dependent in [old, change.new].into_iter().flatten() {
             let meta = dependent.meta();
-            let namespace = meta.namespace.clone().unwrap_or_default();
             match controller_ref::controller_of(meta) {
                 Some(owner) if owner.kind == O::kind(&()) => {
-                    keys.add(ObjectKey::new(namespace, owner.name.clone()));
+                    keys.add(ObjectKey::new(meta.namespace.clone().unwrap_or_default(), owner.name.clone()));
                 }
-                None if change.new.is_some() => {
-                    let might = |owner: &O| selects(owner, meta.labels.as_ref());
-                    let adopters = owners.in_namespace(&namespace).into_iter().filter(|owner| might(owner));
-                    adopters.for_each(|owner| keys.add(ObjectKey::of(&*owner)));
-                }
+                None if change.new.is_some() => adopters.each_selecting(meta, |owner| keys.add(owner)),
                 Some(_) | None => {}
             }
         }

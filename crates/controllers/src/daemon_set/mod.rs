@@ -30,7 +30,8 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::expectations::{AWAIT_CACHE, Expectations};
-use crate::indices::ByOwner;
+use crate::batching;
+use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
@@ -52,6 +53,7 @@ struct Controller {
     archive: RevisionStore,
     set_writes: Expectations,
     backoffs: FailedPodBackoff,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -59,9 +61,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.daemon_sets);
-    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set, labels| {
-        labels::selects(Some(&set.spec.selector), labels)
-    });
+    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set| Some(Selector::Full(&set.spec.selector)));
     wake_by_nodes(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -74,6 +74,7 @@ pub fn start(context: &Context, informers: &Informers) {
         archive: RevisionStore::new(context, informers, REVISION_LABEL),
         set_writes: Expectations::default(),
         backoffs: FailedPodBackoff::default(),
+        queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 4] =
@@ -115,6 +116,7 @@ impl Controller {
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
+        batching::pace(&self.queue, key, pods.len().max(self.nodes.len()));
         if !self.is_fresh(key, seen, &pods) {
             return Ok(AWAIT_CACHE);
         }

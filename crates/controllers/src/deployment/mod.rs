@@ -28,13 +28,15 @@ use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, Preconditions};
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
+use serde_json::json;
 
+use crate::batching::{Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
-use crate::expectations::{AWAIT_CACHE, Expectations};
-use crate::indices::ByOwner;
+use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
+use crate::indices::{ByOwner, Selector};
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors};
 use bounds::Bounds;
@@ -75,6 +77,7 @@ struct Controller {
     pods_by_owner: ByOwner<PartialPod>,
     set_writes: Expectations,
     deployment_writes: Expectations,
+    statuses: Batching,
     events: Recorder,
 }
 
@@ -91,6 +94,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods_by_owner: informers.pods_by_owner.clone(),
         set_writes: Expectations::default(),
         deployment_writes: Expectations::default(),
+        statuses: Batching::new(MAX_STATUS_DELAY),
         events: Recorder::new(context, "deployment-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.deployments, &informers.replica_sets, &informers.pods];
@@ -102,10 +106,8 @@ pub fn start(context: &Context, informers: &Informers) {
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (deployments, sets) = (&informers.deployments, &informers.replica_sets);
     wiring::enqueue_on_change(queue, deployments);
-    wiring::enqueue_owners(queue, deployments, sets, |deployment, labels| {
-        labels::selects(Some(&deployment.spec.selector), labels)
-    });
-    let (keys, sets) = (queue.clone(), sets.clone());
+    wiring::enqueue_owners(queue, deployments, sets, |deployment| Some(Selector::Full(&deployment.spec.selector)));
+    let (keys, sets, deployments) = (queue.clone(), sets.clone(), deployments.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let ended = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
         if change.new.is_some_and(|pod| !ended(pod)) || change.old.is_none_or(ended) {
@@ -118,7 +120,10 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
             return;
         };
         let key = ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), set.name.clone());
-        if let Some(owner) = sets.get(&key).and_then(|set| owner(&set)) {
+        // Only the `Recreate` strategy waits for pods.
+        if let Some(owner) = sets.get(&key).and_then(|set| owner(&set))
+            && deployments.get(&owner).is_some_and(|deployment| !Bounds::of(&deployment).rolling)
+        {
             keys.add(owner);
         }
     });
@@ -134,6 +139,7 @@ impl Controller {
         let Some(deployment) = self.deployments.get(key) else {
             self.set_writes.forget(key);
             self.deployment_writes.forget(key);
+            self.statuses.forget(key);
             return Ok(Next::Done);
         };
         let selector = labels::compile(Some(&deployment.spec.selector))?;
@@ -200,12 +206,9 @@ impl Controller {
         for set in &plan.forget {
             self.delete(key, set).await?;
         }
-        self.write_status(key, deployment, plan.status).await?;
-        if let Some(revision) = plan.revision {
-            self.write_revision(key, deployment, revision).await?;
-        }
+        let next = self.report(key, deployment, plan.status, plan.revision).await?;
         let wait = plan.wake.map(|wake| wake.duration_since(self.clock.now()));
-        Ok(wait.map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default())))
+        Ok(wait.map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default())).or_sooner(next))
     }
 
     async fn create(
@@ -215,7 +218,7 @@ impl Controller {
         set: &ReplicaSet,
     ) -> Result<Created, Error> {
         let api = self.sets_api(key);
-        let error = match self.set_writes.create(key, &api, set).await {
+        let error = match self.set_writes.create_encoded(key, &api, encoded(set)).await {
             Ok(_) => {
                 self.tell_scaled(deployment, set, 0);
                 return Ok(Created::Yes);
@@ -254,8 +257,11 @@ impl Controller {
         before: i32,
     ) -> Result<(), Error> {
         let name = set.metadata.name.as_deref().unwrap_or_default();
-        let updated = self.sets_api(key).replace(name, &PostParams::default(), set).await?;
-        self.set_writes.wrote(key, &updated);
+        let patch = json!({
+            "metadata": {"resourceVersion": set.metadata.resource_version, "annotations": set.metadata.annotations},
+            "spec": {"replicas": set.spec.replicas, "minReadySeconds": set.spec.min_ready_seconds},
+        });
+        self.set_writes.note(key, &self.sets_api(key).merge(name, patch).await?);
         self.tell_scaled(deployment, set, before);
         Ok(())
     }
@@ -290,21 +296,28 @@ impl Controller {
         Ok(())
     }
 
-    async fn write_revision(
+    /// Writes the planned status and revision, or returns when they are due.
+    async fn report(
         &self,
         key: &ObjectKey,
         deployment: &Deployment,
-        revision: i64,
-    ) -> Result<(), Error> {
-        // Through the main resource, a changed annotation would advance the generation. Upstream's role allows no patch.
-        let api = self.deployments_api(key);
-        let live = api.get_opt(&key.name).await?.filter(|live| live.metadata.uid == deployment.metadata.uid);
-        let Some(mut live) = live else { return Ok(()) };
-        live.metadata
-            .annotations
-            .get_or_insert_default()
-            .insert(revision::REVISION.to_owned(), revision.to_string());
-        self.deployment_writes.write_status(key, &api, &live).await?;
-        Ok(())
+        status: DeploymentStatus,
+        revision: Option<i64>,
+    ) -> Result<Next, Error> {
+        if revision.is_none() && !plan::differs(deployment.status.as_ref(), &status) {
+            self.statuses.forget(key);
+            return Ok(Next::Done);
+        }
+        if let Some(wait) = self.statuses.wait(key, revision.is_some() || plan::is_urgent(deployment, &status)) {
+            return Ok(Next::After(wait));
+        }
+        let mut changed = Deployment { status: Some(status), ..deployment.clone() };
+        // Through the main resource, a changed annotation would advance the generation.
+        if let Some(revision) = revision {
+            let annotations = changed.metadata.annotations.get_or_insert_default();
+            annotations.insert(revision::REVISION.to_owned(), revision.to_string());
+        }
+        self.deployment_writes.write_status(key, &self.deployments_api(key), &changed).await?;
+        Ok(Next::Done)
     }
 }

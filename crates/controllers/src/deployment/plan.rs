@@ -1,18 +1,18 @@
 //! Plans a Deployment: the ReplicaSets to create, scale and delete, and the status. Pure.
 //!
-//! A plan is applied in this order: create, updates, deletions, status, the Deployment's revision. It may be
-//! interrupted anywhere, since the next plan starts from the current state. The revision comes last, so it shows
+//! A plan is applied in this order: create, updates, deletions, then the status with the Deployment's revision. It may
+//! be interrupted anywhere, since the next plan starts from the current state. The revision comes last, so it shows
 //! whether a new ReplicaSet was already reported.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 
 use super::revision;
 use super::status::{self, Conditions};
-use super::world::{WorkingSets, available, size};
+use super::world::{WorkingSets, available, size, updated};
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
@@ -70,8 +70,7 @@ fn finish(mut world: WorkingSets<'_>, followed: bool, now: Timestamp) -> Plan {
     let mut changed = world.sets;
     let create = (changed.len() > world.before.len()).then(|| changed.pop()).flatten();
     let pairs = changed.into_iter().zip(&world.before);
-    let updates =
-        pairs.filter(|(set, before)| set != &***before).map(|(set, before)| (set, size(before))).collect();
+    let updates = pairs.filter_map(|(set, before)| Some((updated(set, before)?, size(before)))).collect();
     Plan {
         create,
         updates,
@@ -215,6 +214,23 @@ pub(crate) fn collided(deployment: &Deployment) -> DeploymentStatus {
     let status = deployment.status.clone().unwrap_or_default();
     let collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
     DeploymentStatus { collision_count, ..status }
+}
+
+/// Whether a changed status must be written at once. The counts of a rollout in progress are soon replaced.
+pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool {
+    let Some(old) = &deployment.status else { return true };
+    let (before, after) = (old.conditions.as_deref().unwrap_or_default(), new.conditions.as_deref().unwrap_or_default());
+    let is_known = |condition: &DeploymentCondition| {
+        before.iter().any(|known| {
+            (&known.type_, &known.status) == (&condition.type_, &condition.status)
+                && (known.reason == condition.reason || condition.reason.as_deref() == Some(status::SET_UPDATED))
+        })
+    };
+    let ends = !status::is_complete(deployment, old) || new.terminating_replicas.unwrap_or(0) == 0;
+    old.observed_generation != new.observed_generation
+        || before.len() != after.len()
+        || !after.iter().all(is_known)
+        || (status::is_complete(deployment, new) && ends)
 }
 
 /// Whether the status needs a write. Zero and absent are equal.

@@ -4,6 +4,7 @@
 //! The hash differs from upstream's. Templates are compared for equality, so a ReplicaSet that another controller
 //! manager created is still found.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::sync::{Arc, LazyLock};
 
@@ -73,18 +74,29 @@ fn prune(value: &mut Value) {
     }
 }
 
+/// Whether they are equal but for the hash label, which is far cheaper than comparing normal forms.
+fn identical(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
+    let metadata = |template: &PodTemplateSpec| {
+        let mut metadata = template.metadata.clone().unwrap_or_default();
+        metadata.labels.get_or_insert_default().remove(HASH_LABEL);
+        metadata
+    };
+    one.spec == two.spec && metadata(one) == metadata(two)
+}
+
 pub(crate) fn same(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
-    one == two || normal_form(one) == normal_form(two)
+    identical(one, two) || normal_form(one) == normal_form(two)
 }
 
 /// The set with the Deployment's template. An earlier release may have created several that differ in zero values only:
 /// the one that was rolled out last has the pods. Of those with the same revision it is the oldest.
 pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Option<usize> {
-    let wanted = normal_form(&deployment.spec.template);
-    let equal =
-        |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|template| normal_form(template) == wanted);
-    let found = (0..sets.len()).filter(|index| equal(&sets[*index]));
-    found.min_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])))
+    let wanted = &deployment.spec.template;
+    let normal = LazyCell::new(|| normal_form(wanted));
+    let equal = |template: &PodTemplateSpec| identical(template, wanted) || normal_form(template) == *normal;
+    let mut order: Vec<usize> = (0..sets.len()).collect();
+    order.sort_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])));
+    order.into_iter().find(|index| sets[*index].spec.template.as_ref().is_some_and(equal))
 }
 
 /// Sorts older sets first.

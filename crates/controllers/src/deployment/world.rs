@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 
 use super::bounds::{Bounds, Share, proportional};
 use super::revision;
@@ -13,7 +13,8 @@ use super::template;
 pub(crate) struct WorkingSets<'a> {
     pub deployment: &'a Deployment,
     pub bounds: Bounds,
-    /// Oldest first. A set that must be created is last, and has no counterpart in `before`.
+    /// Oldest first. A set that must be created is last, and has no counterpart in `before`. The others
+    /// lack their selectors and templates, which never change.
     pub sets: Vec<ReplicaSet>,
     pub before: Vec<Arc<ReplicaSet>>,
     /// Which set has the Deployment's template.
@@ -40,6 +41,23 @@ fn is_observed(set: &ReplicaSet) -> bool {
     set.metadata.generation <= set.status.as_ref().and_then(|status| status.observed_generation)
 }
 
+fn working_copy(set: &ReplicaSet) -> ReplicaSet {
+    let ReplicaSetSpec { replicas, min_ready_seconds, .. } = set.spec;
+    ReplicaSet {
+        metadata: set.metadata.clone(),
+        spec: ReplicaSetSpec { replicas, min_ready_seconds, ..ReplicaSetSpec::default() },
+        status: set.status.clone(),
+    }
+}
+
+/// The whole set with the changes of its working copy, if there are any.
+pub(crate) fn updated(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSet> {
+    let ReplicaSetSpec { replicas, min_ready_seconds, .. } = copy.spec;
+    let same = (replicas, min_ready_seconds) == (before.spec.replicas, before.spec.min_ready_seconds)
+        && copy.metadata.annotations == before.metadata.annotations;
+    (!same).then(|| ReplicaSet { spec: ReplicaSetSpec { replicas, min_ready_seconds, ..before.spec.clone() }, ..copy })
+}
+
 impl<'a> WorkingSets<'a> {
     pub(crate) fn new(deployment: &'a Deployment, sets: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
         let mut before = sets.to_vec();
@@ -47,7 +65,7 @@ impl<'a> WorkingSets<'a> {
         Self {
             deployment,
             bounds: Bounds::of(deployment),
-            sets: before.iter().map(|set| ReplicaSet::clone(set)).collect(),
+            sets: before.iter().map(|set| working_copy(set)).collect(),
             new: template::find_new(deployment, &before),
             before,
             conditions: Conditions::of(deployment, now),

@@ -15,21 +15,23 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::SelectorError;
+use component::api::Object;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::PostParams;
-use pod_rules::labels;
 use pod_rules::partial::PartialPod;
+use pod_rules::{labels, status};
 
-use crate::indices::ByLabel;
+use crate::batching::{self, Batching, MAX_STATUS_DELAY};
+use crate::expectations::{AWAIT_CACHE, Expectations};
+use crate::indices::{ByLabel, BySelector, Selector};
 use crate::wiring::{self, Cache};
-use crate::{Informers, api_errors, controller_ref};
+use crate::{Informers, controller_ref};
 use plan::{OwnerScale, Plan, SelectedPod};
 
 const WORKERS: usize = 2;
@@ -52,6 +54,9 @@ struct Controller {
     replica_sets: Informer<ReplicaSet>,
     deployments: Informer<Deployment>,
     stateful_sets: Informer<StatefulSet>,
+    writes: Expectations,
+    statuses: Batching,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -68,6 +73,9 @@ pub fn start(context: &Context, informers: &Informers) {
         replica_sets: informers.replica_sets.clone(),
         deployments: informers.deployments.clone(),
         stateful_sets: informers.stateful_sets.clone(),
+        writes: Expectations::default(),
+        statuses: Batching::new(MAX_STATUS_DELAY),
+        queue: queue.clone(),
         events: Recorder::new(context, "controllermanager", None),
     });
     let caches: [&dyn Cache; 5] = [
@@ -82,60 +90,106 @@ pub fn start(context: &Context, informers: &Informers) {
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_on_change(queue, &informers.pod_disruption_budgets);
-    let (keys, budgets) = (queue.clone(), informers.pod_disruption_budgets.clone());
+    let budgets = BySelector::of(&informers.pod_disruption_budgets, |budget| {
+        budget.spec.as_ref()?.selector.as_ref().map(Selector::Full)
+    });
+    let (keys, selecting) = (queue.clone(), budgets.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        let namespace = change.latest().metadata.namespace.as_deref().unwrap_or_default();
-        for budget in budgets.in_namespace(namespace) {
-            let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-            let mut pods = [change.old, change.new].into_iter().flatten();
-            if pods.any(|pod| labels::selects(selector, pod.metadata.labels.as_ref())) {
-                keys.add(ObjectKey::of(&*budget));
+        let health = |pod: &Arc<PartialPod>| (status::is_ready(pod), status::is_deleting(pod));
+        let old = match (change.old, change.new) {
+            (Some(old), Some(new)) if controller_ref::same_claim(&old.metadata, &new.metadata) => {
+                if health(old) == health(new) {
+                    return;
+                }
+                None
             }
+            (old, _) => old,
+        };
+        for pod in [old, change.new].into_iter().flatten() {
+            selecting.each_selecting(&pod.metadata, |budget| keys.add(budget));
         }
     });
-    wake_by_size(queue, informers, &informers.deployments, |set| set.spec.replicas);
-    wake_by_size(queue, informers, &informers.replica_sets, |set| set.spec.replicas);
-    wake_by_size(queue, informers, &informers.stateful_sets, |set| set.spec.replicas);
+    wake_by_size(queue, informers, &budgets, &informers.deployments, |set| set.spec.replicas);
+    wake_by_size(queue, informers, &budgets, &informers.stateful_sets, |set| set.spec.replicas);
+    wake_by_size(queue, informers, &budgets, &informers.replica_sets, |set| {
+        let above = controller_ref::controller_of(&set.metadata);
+        set.spec.replicas.filter(|_| above.is_none_or(|above| above.kind != "Deployment"))
+    });
 }
 
-/// Queues the budgets of a namespace in which an owner of pods changes its size.
-fn wake_by_size<K>(
+/// Queues the budgets of an owner's pods when it appears, disappears, or changes its own owner or the size that counts.
+fn wake_by_size<K: Object>(
     queue: &WorkQueue<ObjectKey>,
     informers: &Informers,
+    budgets: &BySelector<PodDisruptionBudget>,
     owners: &Informer<K>,
-    size: impl Fn(&K) -> Option<i32> + Send + Sync + 'static,
-) where
-    K: component::api::Object + kube::Resource,
-{
-    let (keys, budgets) = (queue.clone(), informers.pod_disruption_budgets.clone());
+    size: fn(&K) -> Option<i32>,
+) {
+    let (keys, budgets, pods) = (queue.clone(), budgets.clone(), informers.pods.clone());
+    let (pods_by_owner, sets_by_owner) = (informers.pods_by_owner.clone(), informers.replica_sets_by_owner.clone());
     owners.on_change(move |change: Change<'_, K>| {
-        if change.old.map(|old| size(old)) == change.new.map(|new| size(new)) {
+        let same = change.old.zip(change.new).is_some_and(|(old, new)| {
+            size(old) == size(new) && controller_ref::same_claim(old.meta(), new.meta())
+        });
+        // Every budget is reconciled once the pods have synced.
+        if same || !pods.has_synced() {
             return;
         }
-        for budget in budgets.in_namespace(change.latest().meta().namespace.as_deref().unwrap_or_default()) {
-            keys.add(ObjectKey::of(&*budget));
+        for uid in [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref()) {
+            let sets = sets_by_owner.controlled(uid);
+            let uids = sets.iter().filter_map(|set| set.metadata.uid.as_deref()).chain([uid]);
+            let mut owned: Vec<_> = uids.flat_map(|uid| pods_by_owner.controlled(uid)).collect();
+            owned.dedup_by(|one, other| one.metadata.labels == other.metadata.labels);
+            for pod in owned {
+                budgets.each_selecting(&pod.metadata, |budget| keys.add(budget));
+            }
         }
     });
 }
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
-        let Some(budget) = self.budgets.get(key) else { return Ok(Next::Done) };
-        let selector = labels::compile(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))?;
-        let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.as_ref());
-        let candidates = self.pods_by_label.candidates(&key.namespace, labels);
-        let pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
-        let guarded: Vec<SelectedPod> = pods
-            .into_iter()
-            .filter(|pod| labels::matches(&selector, pod.metadata.labels.as_ref()))
-            .map(|pod| SelectedPod { owner_scale: self.owner_scale(&pod), pod })
-            .collect();
+        let seen = self.budgets.revision();
+        let Some(budget) = self.budgets.get(key) else {
+            self.writes.forget(key);
+            self.statuses.forget(key);
+            return Ok(Next::Done);
+        };
+        if !self.writes.met(key, seen, |_| false) {
+            return Ok(AWAIT_CACHE);
+        }
+        let guarded = self.selected(key, &budget)?;
+        batching::pace(&self.queue, key, guarded.len());
         let now = self.clock.now();
         let plan = plan::plan(&budget, &guarded, now);
+        let changed = plan::differs(budget.status.as_ref(), &plan.status);
+        let urgent = !changed || plan::is_urgent(budget.status.as_ref(), &plan.status, guarded.len());
+        if let Some(wait) = self.statuses.wait(key, urgent) {
+            return Ok(Next::After(wait));
+        }
         self.tell(&budget, guarded.is_empty(), &plan);
         let wait = plan.recheck.and_then(|recheck| Duration::try_from(recheck.duration_since(now)).ok());
-        self.write_status(key, &budget, plan.status).await?;
+        if changed {
+            // A concurrent eviction conflicts; its change requeues the PDB.
+            let api: Api<PodDisruptionBudget> = Api::namespaced(self.client.clone(), &key.namespace);
+            let budget = PodDisruptionBudget { status: Some(plan.status), ..(*budget).clone() };
+            self.writes.write_status(key, &api, &budget).await?;
+        }
         Ok(wait.map_or(Next::Done, Next::After))
+    }
+
+    fn selected(&self, key: &ObjectKey, budget: &PodDisruptionBudget) -> Result<Vec<SelectedPod>, Error> {
+        let selector = labels::compile(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))?;
+        let candidates = self.pods_by_label.selectable(&key.namespace, &selector);
+        let pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
+        let mut selected: Vec<SelectedPod> = Vec::new();
+        for pod in pods.into_iter().filter(|pod| labels::matches(&selector, pod.metadata.labels.as_ref())) {
+            let sibling =
+                selected.last().filter(|last| last.pod.metadata.owner_references == pod.metadata.owner_references);
+            let owner_scale = sibling.map_or_else(|| self.owner_scale(&pod), |last| last.owner_scale.clone());
+            selected.push(SelectedPod { pod, owner_scale });
+        }
+        Ok(selected)
     }
 
     /// The owner whose scale applies to a pod: the Deployment, if one controls its ReplicaSet.
@@ -190,25 +244,6 @@ impl Controller {
                 (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
             let note = format!("Pod was expected by PDB {namespace}/{name} to be deleted but it wasn't");
             self.events.event(&reference(&**pod), EventType::Warning, "NotDeleted", note);
-        }
-    }
-
-    async fn write_status(
-        &self,
-        key: &ObjectKey,
-        budget: &PodDisruptionBudget,
-        status: PodDisruptionBudgetStatus,
-    ) -> Result<(), Error> {
-        if !plan::differs(budget.status.as_ref(), &status) {
-            return Ok(());
-        }
-        let api: Api<PodDisruptionBudget> = Api::namespaced(self.client.clone(), &key.namespace);
-        let changed = PodDisruptionBudget { status: Some(status), ..budget.clone() };
-        match api.replace_status(&key.name, &PostParams::default(), &changed).await {
-            Ok(_) => Ok(()),
-            // A concurrent eviction conflicted; its change requeues the PDB.
-            Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => Ok(()),
-            Err(error) => Err(error.into()),
         }
     }
 }

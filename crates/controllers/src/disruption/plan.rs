@@ -189,6 +189,24 @@ fn whole(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
+/// Whether a changed status must be written at once: the old one permits evictions that the new one does not, or all of
+/// the `selected` pods are healthy and no more are expected. Otherwise the old status is at least as strict.
+pub(crate) fn is_urgent(
+    old: Option<&PodDisruptionBudgetStatus>,
+    new: &PodDisruptionBudgetStatus,
+    selected: usize,
+) -> bool {
+    let allowed = |status: &PodDisruptionBudgetStatus| status.disruptions_allowed.unwrap_or(0);
+    // The eviction API lets pods that are not ready go while this holds.
+    let is_met = |status: &PodDisruptionBudgetStatus| {
+        let desired = status.desired_healthy.unwrap_or(0);
+        desired > 0 && status.current_healthy.unwrap_or(0) >= desired
+    };
+    let all = Some(whole(selected));
+    old.is_some_and(|old| allowed(new) < allowed(old) || (is_met(old) && !is_met(new)))
+        || (selected > 0 && new.current_healthy == all && new.expected_pods == all)
+}
+
 pub(crate) fn differs(old: Option<&PodDisruptionBudgetStatus>, new: &PodDisruptionBudgetStatus) -> bool {
     let pods = |status: &PodDisruptionBudgetStatus| status.disrupted_pods.clone().unwrap_or_default();
     old.is_none_or(|old| {

@@ -136,3 +136,17 @@ fn nothing_new_is_not_written() {
     let fewer = plan(&again, &pods(1, 1, 2), now());
     assert!(differs(again.status.as_ref(), &fewer.status));
 }
+
+#[test]
+fn a_stricter_status_never_waits() {
+    let status = |healthy: i32| k8s_openapi::api::policy::v1::PodDisruptionBudgetStatus {
+        current_healthy: Some(healthy),
+        desired_healthy: Some(8),
+        expected_pods: Some(10),
+        disruptions_allowed: Some((healthy - 8).max(0)),
+        ..Default::default()
+    };
+    for (old, new, urgent) in [(10, 9, true), (9, 8, true), (8, 7, true), (7, 6, false), (7, 9, false), (9, 10, true)] {
+        assert_eq!(super::plan::is_urgent(Some(&status(old)), &status(new), 10), urgent, "{old} to {new}");
+    }
+}

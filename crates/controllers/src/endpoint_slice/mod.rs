@@ -18,8 +18,10 @@ use component::informer::Informer;
 use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::partial::PartialPod;
 
+use crate::batching::{self, Batching, MAX_ENDPOINT_DELAY};
 use crate::expectations::AWAIT_CACHE;
 use crate::indices::ByLabel;
 use crate::slices::ManagedSlices;
@@ -36,6 +38,8 @@ struct Controller {
     slices: ManagedSlices,
     nodes: Informer<Node>,
     capacity: usize,
+    updates: Batching,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -51,6 +55,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
         nodes: informers.nodes.clone(),
         capacity: tuning.endpoints_per_slice,
+        updates: Batching::new(MAX_ENDPOINT_DELAY),
+        queue: queue.clone(),
         events: Recorder::new(context, "endpoint-slice-controller", None),
     });
     let caches: [&dyn Cache; 4] =
@@ -58,18 +64,32 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
     wiring::run(context, ("endpointslice", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
+fn ready_addresses(slices: &[Arc<EndpointSlice>]) -> Vec<&str> {
+    let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+    let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) != Some(false));
+    ready.flat_map(|endpoint| &endpoint.addresses).map(String::as_str).collect()
+}
+
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(service) = self.services.get(key) else {
             self.slices.forget(key);
+            self.updates.forget(key);
             return Ok(Next::Done);
         };
         if services::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
+            self.updates.forget(key);
             return Ok(Next::Done);
         }
         let uid = service.metadata.uid.as_deref().unwrap_or_default();
         let Some(slices) = self.slices.slices_of(key, uid).await? else { return Ok(AWAIT_CACHE) };
-        let pods = services::pods_of(&service, &services::candidates(&service, &self.pods));
+        let candidates = services::candidates(&service, &self.pods);
+        batching::pace(&self.queue, key, candidates.len());
+        let published = (!slices.is_empty()).then(|| ready_addresses(&slices));
+        if let Some(wait) = self.updates.wait(key, services::is_urgent(&service, &candidates, published)) {
+            return Ok(Next::After(wait));
+        }
+        let pods = services::pods_of(&service, &candidates);
         let zone_of = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             Some(services::zone(&node).map(str::to_owned))

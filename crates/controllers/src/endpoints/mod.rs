@@ -17,10 +17,11 @@ use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, Preconditions};
 use pod_rules::partial::PartialPod;
 
-use crate::expectations::{AWAIT_CACHE, Expectations};
+use crate::batching::{self, Batching, MAX_ENDPOINT_DELAY};
+use crate::expectations::{AWAIT_CACHE, Expectations, encoded};
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, services};
@@ -33,6 +34,8 @@ struct Controller {
     pods: ByLabel<PartialPod>,
     endpoints: Informer<Endpoints>,
     writes: Expectations,
+    updates: Batching,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -55,10 +58,17 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods_by_label.clone(),
         endpoints: informers.endpoints.clone(),
         writes: Expectations::default(),
+        updates: Batching::new(MAX_ENDPOINT_DELAY),
+        queue: queue.clone(),
         events: Recorder::new(context, "endpoint-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.services, &informers.pods, &informers.endpoints];
     wiring::run(context, ("endpoints", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+}
+
+fn ready_addresses(endpoints: &Endpoints) -> Vec<&str> {
+    let addresses = endpoints.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten());
+    addresses.map(|address| address.ip.as_str()).collect()
 }
 
 impl Controller {
@@ -69,25 +79,33 @@ impl Controller {
         }
         let Some(service) = self.services.get(key) else {
             self.writes.forget(key);
+            self.updates.forget(key);
             return self.remove(&api, key).await;
         };
         if services::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
+            self.updates.forget(key);
             return Ok(Next::Done);
         }
         if !self.writes.met(key, self.endpoints.revision(), |_| false) {
             return Ok(AWAIT_CACHE);
         }
         let before = self.endpoints.get(key);
-        let pods = services::pods_of(&service, &services::candidates(&service, &self.pods));
+        let candidates = services::candidates(&service, &self.pods);
+        batching::pace(&self.queue, key, candidates.len());
+        let urgent = services::is_urgent(&service, &candidates, before.as_deref().map(ready_addresses));
+        if let Some(wait) = self.updates.wait(key, urgent) {
+            return Ok(Next::After(wait));
+        }
+        let pods = services::pods_of(&service, &candidates);
         let Some(wanted) = plan::plan(&service, &pods, before.as_deref()) else { return Ok(Next::Done) };
         let (written, reason) = match before {
             Some(_) => {
-                (api.replace(&key.name, &PostParams::default(), &wanted).await, "FailedToUpdateEndpoint")
+                (api.put(&key.name, &wanted).await, "FailedToUpdateEndpoint")
             }
-            None => (api.create(&PostParams::default(), &wanted).await, "FailedToCreateEndpoint"),
+            None => (api.post_encoded(encoded(&wanted)).await, "FailedToCreateEndpoint"),
         };
         match written {
-            Ok(written) => self.writes.wrote(key, &written),
+            Ok(written) => self.writes.note(key, &written),
             Err(error) if api_errors::namespace_terminates(&error) => {}
             Err(error) => {
                 if !api_errors::is_conflict(&error) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use component::controller::Next;
 use component::events::EventType;
+use component::informer::UNREADABLE_RECHECK;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
@@ -62,7 +63,9 @@ impl Collector {
         let views: Vec<Dependent> = dependents.iter().map(|(_, view)| *view).collect();
         let action = plan::decide(&object, &found, &views);
         self.act(&followed, item, &object, action, &dependents).await?;
-        Ok(Next::Done)
+        // An owner that exists but is not cached is unreadable, and its deletion would queue nothing.
+        let owned = !found.is_empty() && found.iter().all(|owner| *owner == Owner::Present);
+        Ok(if owned && self.needs_a_look(item, &object) { Next::After(UNREADABLE_RECHECK) } else { Next::Done })
     }
 
     /// Whether the caches show any reason for a live read.
@@ -124,7 +127,8 @@ impl Collector {
             Some(live) if plan::is_waiting(&live.metadata) => Ok(Owner::Waiting),
             Some(live) => observed(&kind, &owner, &live).await,
             None => {
-                if elsewhere(&kind, &owner, &reference.uid) {
+                let deleted = self.graph().saw_deleted(&reference.uid);
+                if !deleted && elsewhere(&kind, &owner, &reference.uid) {
                     self.report_namespace(followed, object, reference);
                 }
                 let mut known = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -283,7 +287,7 @@ async fn observed(kind: &WatchedKind, owner: &Item, live: &Metadata) -> Result<O
     }
 }
 
-/// Whether an object with this UID exists in another namespace. Checked once per absent owner.
+/// Whether an object with this UID exists in another namespace. Checked once per owner that was never seen.
 fn elsewhere(kind: &WatchedKind, owner: &Item, uid: &str) -> bool {
     let objects = if kind.kind.namespaced { kind.objects.list() } else { Vec::new() };
     let mut found = objects.iter().filter(|object| object.metadata().uid.as_deref() == Some(uid));

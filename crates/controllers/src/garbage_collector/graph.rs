@@ -12,6 +12,8 @@ use crate::resources::Item;
 #[derive(Debug, Default)]
 pub struct Graph {
     dependents: BTreeMap<String, BTreeSet<Item>>,
+    /// Those of the owners whose deletion was observed.
+    deleted: BTreeSet<String>,
 }
 
 /// The objects to requeue after a change.
@@ -31,13 +33,20 @@ impl Graph {
         self.dependents.get(uid).into_iter().flatten().cloned().collect()
     }
 
+    /// Whether an owner that still has dependents was seen to be deleted.
+    pub fn saw_deleted(&self, uid: &str) -> bool {
+        self.deleted.contains(uid)
+    }
+
     /// Records that an object was added, updated or deleted.
     pub fn change(&mut self, item: &Item, old: Option<&ObjectMeta>, new: Option<&ObjectMeta>) -> Affected {
-        for owner in old.into_iter().flat_map(owners) {
-            self.unlink(&owner.uid, item);
-        }
-        for owner in new.into_iter().flat_map(owners) {
-            self.dependents.entry(owner.uid.clone()).or_default().insert(item.clone());
+        if old.map(owners) != new.map(owners) {
+            for owner in old.into_iter().flat_map(owners) {
+                self.unlink(&owner.uid, item);
+            }
+            for owner in new.into_iter().flat_map(owners) {
+                self.dependents.entry(owner.uid.clone()).or_default().insert(item.clone());
+            }
         }
         let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
         let mut woken = Affected::default();
@@ -47,6 +56,9 @@ impl Graph {
             (Some(before), _) => {
                 woken.owners = !owners(before).is_empty();
                 woken.dependents = self.dependents(&uid(before));
+                if !woken.dependents.is_empty() {
+                    self.deleted.insert(uid(before));
+                }
                 None
             }
             (None, _) => None,
@@ -74,6 +86,7 @@ impl Graph {
             items.remove(item);
             if items.is_empty() {
                 self.dependents.remove(uid);
+                self.deleted.remove(uid);
             }
         }
     }

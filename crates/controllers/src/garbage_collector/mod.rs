@@ -17,7 +17,7 @@ use component::events::Recorder;
 use component::informer::Change;
 use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::any_kind::AnyObject;
 use crate::resources::{Item, Resources, WatchedKind};
@@ -60,6 +60,12 @@ pub fn start(context: &Context, resources: &Resources) {
     );
 }
 
+/// Whether an update changes nothing that the collector reads, as most do.
+fn same_for_collection(old: &ObjectMeta, new: &ObjectMeta) -> bool {
+    (&old.uid, &old.owner_references, &old.finalizers) == (&new.uid, &new.owner_references, &new.finalizers)
+        && old.deletion_timestamp.is_some() == new.deletion_timestamp.is_some()
+}
+
 impl Collector {
     fn graph(&self) -> MutexGuard<'_, Graph> {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
@@ -72,8 +78,11 @@ impl Collector {
 
     /// Updates the graph and queues the affected objects.
     fn changed(&self, kind: &Arc<str>, change: &Change<'_, dyn AnyObject>) {
-        let item = Item { kind: kind.clone(), key: change.latest().key() };
         let old = change.old.map(|object| object.metadata());
+        if old.zip(change.new).is_some_and(|(old, new)| same_for_collection(old, new.metadata())) {
+            return;
+        }
+        let item = Item { kind: kind.clone(), key: change.latest().key() };
         let woken = self.graph().change(&item, old, change.new.map(|object| object.metadata()));
         if woken.owners {
             for reference in old.into_iter().flat_map(plan::owners) {

@@ -36,7 +36,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::expectations::{AWAIT_CACHE, Expectations};
-use crate::indices::ByOwner;
+use crate::batching;
+use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, PodControl};
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, controller_ref};
@@ -57,6 +58,7 @@ struct Controller {
     tracked: Index<PartialPod>,
     control: PodControl,
     job_writes: Expectations,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -69,9 +71,7 @@ pub fn start(context: &Context, informers: &Informers) {
     metrics::create_series();
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.jobs);
-    wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job, labels| {
-        labels::selects(selector(job), labels)
-    });
+    wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job| selector(job).map(Selector::Full));
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -81,6 +81,7 @@ pub fn start(context: &Context, informers: &Informers) {
         tracked: tracked(&informers.pods),
         control: PodControl::new(context, COMPONENT),
         job_writes: Expectations::default(),
+        queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 2] = [&informers.jobs, &informers.pods];
@@ -126,6 +127,7 @@ impl Controller {
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&job.metadata, &selector);
+        batching::pace(&self.queue, key, pods.len());
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };

@@ -14,7 +14,7 @@ use std::time::Duration;
 use api_machinery::range::Range;
 use component::controller::Next;
 use component::events::{EventType, Recorder};
-use component::informer::{Change, Informer, UNREADABLE_RECHECK};
+use component::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
@@ -39,6 +39,8 @@ pub const NODE_PREFIXES: (u8, u8) = (24, 64);
 struct Allocator {
     client: kube::Client,
     nodes: Informer<Node>,
+    /// The nodes without a CIDR, under the empty value.
+    waiting: Index<Node>,
     recorder: Recorder,
     allocations: Arc<Mutex<Allocations>>,
 }
@@ -48,6 +50,7 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
     let allocator = Allocator {
         client: context.client.clone(),
         nodes: informers.nodes.clone(),
+        waiting: informers.nodes.index(|node| Vec::from_iter(ranges(node).is_empty().then(String::new))),
         recorder: Recorder::new(context, "cidrAllocator", None),
         allocations: Arc::new(Mutex::new(allocations)),
     };
@@ -76,8 +79,8 @@ impl Allocator {
             None => {
                 self.allocations().forget(&name);
                 // Another node may be waiting for the released CIDR.
-                for node in self.nodes.list().iter().filter(|node| ranges(node).is_empty()) {
-                    queue.add(ObjectKey::of(&**node).name);
+                for node in self.waiting.get("") {
+                    queue.add(ObjectKey::of(&*node).name);
                 }
             }
         }

@@ -188,7 +188,7 @@ impl Monitor {
             health = plan::health(&node, self.silence(name), &self.policy, now);
         }
         let mut next = Next::Done;
-        let mut current = (*node).clone();
+        let mut current = node.clone();
         match health {
             Health::Alive(left) => next = Next::After(left),
             Health::Silent => {}
@@ -198,17 +198,17 @@ impl Monitor {
                     "status": {"conditions": conditions},
                 });
                 current = match api.patch_status(name, &PatchParams::default(), &Patch::Merge(body)).await {
-                    Ok(patched) => patched,
+                    Ok(patched) => Arc::new(patched),
                     Err(error) if is_not_found(&error) => return Ok(Next::Done),
                     Err(error) => return Err(error),
                 };
                 self.written.note(name.to_owned(), current.metadata.resource_version.as_deref());
-                self.see_zone(name, Some(&current));
+                self.see_zone(name, Some(&*current));
             }
         }
         if plan::is_ready(&node) && !plan::is_ready(&current) {
             self.recorder.event(
-                &reference(&current),
+                &reference(&*current),
                 EventType::Normal,
                 "NodeNotReady",
                 format!("Node {name} status is now: NodeNotReady"),

@@ -90,17 +90,24 @@ fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &WorkQueue<Str
 }
 
 fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueue<ObjectKey>) {
-    let (nodes, pods) = (nodes.clone(), pods.clone());
+    let (nodes, pods, known) = (nodes.clone(), pods.clone(), informers.nodes.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         fn concerns(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
             let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
             Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
         }
-        if change.old.and_then(concerns) != change.new.and_then(concerns) {
+        // A later change of the node queues it and, if its taints change, its pods.
+        let node = |pod: &Arc<PartialPod>| known.get(&ObjectKey::new("", node_name(pod)));
+        let is_tainted = |pod: &Arc<PartialPod>| node(pod).is_some_and(|node| !plan::evicting(&node).is_empty());
+        if change.old.and_then(concerns) != change.new.and_then(concerns)
+            && [change.old, change.new].into_iter().flatten().any(is_tainted)
+        {
             pods.add(ObjectKey::of(&**change.latest()));
         }
         // The pod may be Ready on a NotReady node.
-        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready)) {
+        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready))
+            && node(pod).is_some_and(|node| !plan::is_ready(&node))
+        {
             nodes.add(node_name(pod).to_owned());
         }
     });

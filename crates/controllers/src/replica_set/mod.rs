@@ -22,10 +22,11 @@ use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pod_rules::labels::{self, Labels};
+use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 
-use crate::expectations::{AWAIT_CACHE, Expectations};
+use crate::batching::{self, Batching, MAX_STATUS_DELAY};
+use crate::expectations::Expectations;
 use crate::indices::ByOwner;
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::wiring::{self, Cache};
@@ -36,6 +37,8 @@ use set::Set;
 pub(crate) use plan::{BURST, deletion_order};
 
 const WORKERS: usize = 4;
+/// The requeue while waiting for expectations. The awaited revision of a pod may be one that queues no set.
+const AWAIT_CACHE: Next = Next::After(Duration::from_secs(1));
 
 struct Controller<K> {
     client: kube::Client,
@@ -46,6 +49,8 @@ struct Controller<K> {
     sets_by_owner: ByOwner<K>,
     control: PodControl,
     set_writes: Expectations,
+    statuses: Batching,
+    queue: WorkQueue<ObjectKey>,
 }
 
 /// Starts the controller of ReplicaSets on tasks of the context.
@@ -69,8 +74,7 @@ fn start_kind<K: Set>(
 ) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, sets);
-    let selects = |set: &K, labels: Option<&Labels>| labels::selects(Some(&set.view().spec.selector), labels);
-    wiring::enqueue_owners(&queue, sets, &informers.pods, selects);
+    wiring::enqueue_owners_if(&queue, sets, &informers.pods, K::selector, plan::pod_change_matters);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -80,6 +84,8 @@ fn start_kind<K: Set>(
         sets_by_owner: sets_by_owner.clone(),
         control: PodControl::new(context, component),
         set_writes: Expectations::default(),
+        statuses: Batching::new(MAX_STATUS_DELAY),
+        queue: queue.clone(),
     });
     let caches: [&dyn Cache; 2] = [sets, &informers.pods];
     wiring::run(context, (name, queue, WORKERS), &caches, controller, wiring::call!(reconcile));
@@ -90,6 +96,7 @@ impl<K: Set> Controller<K> {
         let Some(stored) = self.sets.get(key) else {
             self.control.writes.forget(key);
             self.set_writes.forget(key);
+            self.statuses.forget(key);
             return Ok(Next::Done);
         };
         let set = stored.view();
@@ -99,6 +106,7 @@ impl<K: Set> Controller<K> {
         self.control.writes.resolve(key, &pods_api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
+        batching::pace(&self.queue, key, pods.len());
         let alive = |uid: &str| {
             pods.iter()
                 .any(|pod| pod.metadata.uid.as_deref() == Some(uid) && pod_rules::status::is_active(pod))
@@ -116,11 +124,14 @@ impl<K: Set> Controller<K> {
         let scaled = self.scale(key, &stored, scale).await;
         let terminating = plan::terminating(&set, &pods);
         let now = self.clock.now();
-        let status = plan::status_of(&set, &owned, terminating, scaled.as_ref().err(), now);
-        self.write_status(key, &stored, status).await?;
+        let mut status = plan::status_of(&set, &owned, terminating, scaled.as_ref().err(), now);
+        if !K::COUNTS_TERMINATING {
+            status.terminating_replicas = None;
+        }
+        let next = self.write_status(key, &stored, status, scaled.is_err()).await?;
         scaled?;
         let wait = plan::until_available(&set, &owned, now).and_then(|wait| Duration::try_from(wait).ok());
-        Ok(wait.map_or(Next::Done, Next::After))
+        Ok(wait.map_or(Next::Done, Next::After).or_sooner(next))
     }
 
     /// The pods of every set that has the same owner, this one's included.
@@ -140,24 +151,30 @@ impl<K: Set> Controller<K> {
             Scale::Nothing => Ok(()),
             Scale::Create(count) => {
                 let pod = plan::new_pod(&set.view(), controller_ref::owner_reference(set));
-                self.control.create(key, &about, &vec![pod; count]).await
+                self.control.create_replicas(key, &about, &pod, count).await
             }
             Scale::Delete(victims) => self.control.delete(key, &about, &victims).await,
         }
     }
 
-    async fn write_status(&self, key: &ObjectKey, set: &K, status: ReplicaSetStatus) -> Result<(), Error> {
-        let changed = set.told(status);
-        // Compare only the fields that this kind's status has.
-        let news = match &changed.view().status {
-            Some(status) => plan::differs(set.view().status.as_ref(), status),
-            None => false,
-        };
-        if !news {
-            return Ok(());
+    /// Writes a changed status, or returns when it is due.
+    async fn write_status(
+        &self,
+        key: &ObjectKey,
+        set: &K,
+        status: ReplicaSetStatus,
+        failed: bool,
+    ) -> Result<Next, Error> {
+        let view = set.view();
+        if !plan::differs(view.status.as_ref(), &status) {
+            self.statuses.forget(key);
+            return Ok(Next::Done);
+        }
+        if let Some(wait) = self.statuses.wait(key, failed || plan::is_urgent(&view, &status)) {
+            return Ok(Next::After(wait));
         }
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
-        self.set_writes.write_status(key, &api, &changed).await?;
-        Ok(())
+        self.set_writes.write_status(key, &api, &set.told(status)).await?;
+        Ok(Next::Done)
     }
 }

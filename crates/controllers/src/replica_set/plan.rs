@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api_machinery::selector::LabelSelector;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
@@ -146,7 +146,7 @@ fn restarts(pod: &PartialPod) -> (i32, i32) {
 
 /// A new pod of the set, which `owner` refers to; the server chooses the end of its name.
 pub(crate) fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
-    let template = template(set);
+    let template = set.spec.template.clone().unwrap_or_default();
     let from = template.metadata.unwrap_or_default();
     Pod {
         metadata: ObjectMeta {
@@ -163,10 +163,6 @@ pub(crate) fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     }
 }
 
-fn template(set: &ReplicaSet) -> PodTemplateSpec {
-    set.spec.template.clone().unwrap_or_default()
-}
-
 /// The status, from the active pods before this reconcile's writes.
 pub(crate) fn status_of(
     set: &ReplicaSet,
@@ -176,10 +172,10 @@ pub(crate) fn status_of(
     now: Timestamp,
 ) -> ReplicaSetStatus {
     let wait = min_ready_seconds(set);
-    let labels = template(set).metadata.unwrap_or_default().labels.unwrap_or_default();
+    let labels = set.spec.template.as_ref().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let labeled = |pod: &Arc<PartialPod>| {
         let own = pod.metadata.labels.as_ref();
-        labels.iter().all(|(key, value)| own.and_then(|own| own.get(key)) == Some(value))
+        labels.into_iter().flatten().all(|(key, value)| own.and_then(|own| own.get(key)) == Some(value))
     };
     let count = |test: &dyn Fn(&Arc<PartialPod>) -> bool| {
         number(owned.iter().filter(|pod| test(pod)).count()).filter(|n| *n > 0)
@@ -241,6 +237,31 @@ pub(crate) fn differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) ->
             || old.observed_generation != new.observed_generation
             || old.conditions.as_deref().unwrap_or_default() != new.conditions.as_deref().unwrap_or_default()
     })
+}
+
+/// Whether a changed status must be written at once: a condition changes, a pod that should stay is no longer
+/// available, or the set has reached its size. A rollout acts on these; other states are soon replaced.
+pub(crate) fn is_urgent(set: &ReplicaSet, new: &ReplicaSetStatus) -> bool {
+    let nothing = ReplicaSetStatus::default();
+    let (old, wanted) = (set.status.as_ref().unwrap_or(&nothing), replicas(set));
+    let available = |status: &ReplicaSetStatus| status.available_replicas.unwrap_or(0).min(wanted);
+    let is_settled = |status: &ReplicaSetStatus| {
+        status.replicas == wanted
+            && available(status) == wanted
+            && status.observed_generation == set.metadata.generation
+    };
+    let is_empty = wanted == 0 && new.terminating_replicas.unwrap_or(0) == 0;
+    old.conditions.as_deref().unwrap_or_default() != new.conditions.as_deref().unwrap_or_default()
+        || available(new) < available(old)
+        || (is_settled(new) && (!is_settled(old) || is_empty))
+}
+
+/// Whether an update of a pod can change its set's size or status. Most of a starting pod's updates cannot.
+pub(crate) fn pod_change_matters(old: &PartialPod, new: &PartialPod) -> bool {
+    let counted = |pod: &PartialPod| {
+        (status::is_deleting(pod), status::is_terminal(pod), status::is_ready(pod), status::ready_since(pod))
+    };
+    counted(old) != counted(new)
 }
 
 /// How long until the next pod that is ready becomes available; `None` when none is on its way.

@@ -11,16 +11,29 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::Serialize;
 
+use crate::indices::Selector;
+
 /// A ReplicaSet or ReplicationController.
 pub(crate) trait Set:
     Object + Serialize + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
 {
     fn view(&self) -> Cow<'_, ReplicaSet>;
 
+    fn selector(&self) -> Option<Selector<'_>>;
+
+    /// Whether its status has `terminatingReplicas`.
+    const COUNTS_TERMINATING: bool;
+
     fn told(&self, status: ReplicaSetStatus) -> Self;
 }
 
 impl Set for ReplicaSet {
+    const COUNTS_TERMINATING: bool = true;
+
+    fn selector(&self) -> Option<Selector<'_>> {
+        Some(Selector::Full(&self.spec.selector))
+    }
+
     fn view(&self) -> Cow<'_, ReplicaSet> {
         Cow::Borrowed(self)
     }
@@ -31,6 +44,12 @@ impl Set for ReplicaSet {
 }
 
 impl Set for ReplicationController {
+    const COUNTS_TERMINATING: bool = false;
+
+    fn selector(&self) -> Option<Selector<'_>> {
+        self.spec.as_ref()?.selector.as_ref().map(Selector::Labels)
+    }
+
     fn view(&self) -> Cow<'_, ReplicaSet> {
         let spec = self.spec.clone().unwrap_or_default();
         let selector = LabelSelector { match_labels: spec.selector, match_expressions: None };

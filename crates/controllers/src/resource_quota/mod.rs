@@ -33,7 +33,7 @@ use serde_json::Value;
 use crate::resources::{Resources, WatchedKind};
 use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
-use crate::{Informers, api_errors};
+use crate::{Informers, api_errors, batching};
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 5;
@@ -41,6 +41,8 @@ const WORKERS: usize = 5;
 const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Changes within this time cause one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(50);
+/// Counting a pod costs about as much as reading this many.
+const COST_PER_POD: usize = 5;
 /// The retry delay after a conflict with a concurrent charge.
 const CONFLICT_RETRY: Duration = Duration::from_millis(200);
 
@@ -53,6 +55,7 @@ struct Controller {
     resource_claims: Informer<ResourceClaim>,
     resources: Resources,
     resync: Duration,
+    queue: WorkQueue<ObjectKey>,
 }
 
 /// Starts the controller.
@@ -67,6 +70,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
         resource_claims: informers.resource_claims.clone(),
         resources: resources.clone(),
         resync: tuning.quota_resync,
+        queue: queue.clone(),
     };
     let caches: [&dyn Cache; 5] = [
         &informers.resource_quotas,
@@ -158,6 +162,7 @@ fn wire(object: &impl Serialize) -> kube::Result<Value> {
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        batching::pace(&self.queue, key, COST_PER_POD * self.pods.count_in(&key.namespace));
         // Live: everything that was charged up to this revision has to be in what is counted.
         let Some(quota) = crate::live::get(&api, &key.name).await? else { return Ok(Next::Done) };
         let revision =

@@ -32,7 +32,8 @@ use pod_rules::{labels, status};
 
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
-use crate::indices::ByOwner;
+use crate::batching;
+use crate::indices::{ByOwner, Selector};
 use crate::revisions::{self, History, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors};
@@ -66,6 +67,7 @@ struct Controller {
     pod_writes: Expectations,
     set_writes: Expectations,
     claim_writes: Expectations,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -73,9 +75,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.stateful_sets);
-    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set, labels| {
-        labels::selects(Some(&set.spec.selector), labels)
-    });
+    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set| Some(Selector::Full(&set.spec.selector)));
     // A pod that waits for its old PVC to be deleted is created as soon as it is.
     let (sets, keys) = (informers.stateful_sets.clone(), queue.clone());
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
@@ -96,6 +96,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pod_writes: Expectations::default(),
         set_writes: Expectations::default(),
         claim_writes: Expectations::default(),
+        queue: queue.clone(),
         events: Recorder::new(context, "statefulset-controller", None),
     });
     let caches: [&dyn Cache; 4] = [
@@ -124,6 +125,7 @@ impl Controller {
         self.pod_writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
+        batching::pace(&self.queue, key, pods.len());
         if !self.is_fresh(key, seen, &pods) {
             return Ok(AWAIT_CACHE);
         }

@@ -394,7 +394,8 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        let request = self.request.replace_subresource("status", name, &PostParams::default(), encode(object)?);
+        let request =
+            self.request.replace_subresource("status", name, &PostParams::default(), encode(object)?);
         self.send(built(request)?).await
     }
 

@@ -145,7 +145,8 @@ mod tests {
         let mut cache = Cache::default();
         let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
         cache.insert(&b, stored("b1", &["n1"]));
-        let index = cache.index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));
+        let index =
+            cache.index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));
         assert_eq!(found(&cache, index, "n1"), ["b1"], "what was there before the index");
         cache.insert(&a, stored("a1", &["n1", "n2"]));
         assert_eq!(found(&cache, index, "n1"), ["a1", "b1"], "in the order of keys");

@@ -126,8 +126,7 @@ impl<K: Object> Informer<K> {
         selection: Selection,
         packing: Option<Packing>,
     ) -> Self {
-        let shared =
-            reflector::start(tasks, shutdown, source, selection, type_name::<K>(), packing);
+        let shared = reflector::start(tasks, shutdown, source, selection, type_name::<K>(), packing);
         Self { shared, kind: PhantomData }
     }
 

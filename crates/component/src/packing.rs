@@ -204,8 +204,9 @@ mod tests {
     }
 
     fn replica(number: usize) -> Value {
-        let labels: serde_json::Map<_, _> =
-            (0..30_usize).map(|label| (format!("label-{label}"), (label * 7919).to_string().into())).collect();
+        let labels: serde_json::Map<_, _> = (0..30_usize)
+            .map(|label| (format!("label-{label}"), (label * 7919).to_string().into()))
+            .collect();
         json!({"metadata": {"name": format!("web-{number}"), "labels": labels}})
     }
 

@@ -37,10 +37,7 @@ struct Identity {
 }
 
 /// Classifies the result of decoding `json`. Fails only if the text does not even name an object.
-pub(crate) fn classify(
-    json: &str,
-    decoded: serde_json::Result<Arc<Stored>>,
-) -> serde_json::Result<Received> {
+pub(crate) fn classify(json: &str, decoded: serde_json::Result<Arc<Stored>>) -> serde_json::Result<Received> {
     let reason = match decoded {
         Ok(object) if object.get().object_meta().uid.is_some() || !identity(json)?.unreadable => {
             return Ok(Ok(object));

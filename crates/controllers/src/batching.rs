@@ -100,6 +100,9 @@ mod tests {
     async fn the_delay_grows_with_the_burst_up_to_a_limit() {
         let batching = Batching::new(MAX_ENDPOINT_DELAY);
         let delays: Vec<_> = (0..200).filter_map(|number| batching.wait(&key(number), false)).collect();
-        assert_eq!([delays[0], delays[50], delays[199]], [MIN_DELAY, Duration::from_secs(1), MAX_ENDPOINT_DELAY]);
+        assert_eq!(
+            [delays[0], delays[50], delays[199]],
+            [MIN_DELAY, Duration::from_secs(1), MAX_ENDPOINT_DELAY]
+        );
     }
 }

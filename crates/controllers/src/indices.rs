@@ -142,7 +142,9 @@ pub(crate) enum Selector<'a> {
 impl Selector<'_> {
     fn index_values(self, namespace: &str) -> Vec<String> {
         match self {
-            Self::Labels(all) => labels::index_values(namespace, all.iter().map(|(key, value)| (&**key, &**value))),
+            Self::Labels(all) => {
+                labels::index_values(namespace, all.iter().map(|(key, value)| (&**key, &**value)))
+            }
             Self::Full(selector) => labels::index_values(namespace, labels::required(selector)),
         }
     }

@@ -43,7 +43,11 @@ pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<Pa
 /// Whether the Service's endpoints must be written at once: an address that is `published` as ready no longer is, or no
 /// further change is to be expected, because all pods are ready and of one controller. `published` is `None` before
 /// the first write.
-pub(crate) fn is_urgent(service: &Service, candidates: &[Arc<PartialPod>], published: Option<Vec<&str>>) -> bool {
+pub(crate) fn is_urgent(
+    service: &Service,
+    candidates: &[Arc<PartialPod>],
+    published: Option<Vec<&str>>,
+) -> bool {
     let pods = || candidates.iter().filter(|pod| !status::is_terminal(pod) && selects(service, pod));
     let is_ready = |pod: &PartialPod| status::is_ready(pod) && !status::is_deleting(pod);
     let Some(first) = pods().next() else { return published.is_some() };
@@ -193,7 +197,8 @@ mod tests {
 
     /// A pod whose address is its name, and whose controller is the name's first letter.
     fn pod(name: &str, ready: bool) -> Arc<PartialPod> {
-        let owner = json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": &name[..1], "controller": true});
+        let owner =
+            json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": &name[..1], "controller": true});
         let conditions = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
         let pod = json!({
             "metadata": {"labels": {"app": "web"}, "ownerReferences": [owner]},

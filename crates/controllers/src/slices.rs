@@ -87,9 +87,17 @@ impl ManagedSlices {
     ) -> Self {
         let by_service = slices.index(move |slice| {
             let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
-            Vec::from_iter(service_of(slice, manager).map(|service| ObjectKey::new(namespace, service).to_string()))
+            Vec::from_iter(
+                service_of(slice, manager).map(|service| ObjectKey::new(namespace, service).to_string()),
+            )
         });
-        Self { client: client.clone(), slices: slices.clone(), by_service, manager, writes: Expectations::default() }
+        Self {
+            client: client.clone(),
+            slices: slices.clone(),
+            by_service,
+            manager,
+            writes: Expectations::default(),
+        }
     }
 
     /// Forgets a deleted Service.

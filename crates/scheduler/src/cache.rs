@@ -55,6 +55,7 @@ pub struct SchedulerCache {
     pub dra: DynamicResources,
     node_matches: NodeMemo<MatchKey, NodeMatch>,
     fits: NodeMemo<FitKey, Fit>,
+    cycles: usize,
 }
 
 /// The identity of a cached pod.
@@ -117,14 +118,18 @@ impl SchedulerCache {
         &mut self.volumes
     }
 
-    /// Computes the topology columns and memoized results that a scheduling cycle for this pod reads.
+    /// Starts a scheduling cycle: prepares the topology columns and the memos that it reads.
     pub fn learn(&mut self, pending: &PendingPod) {
         self.pod_index.learn(&pending.topologies(), &self.nodes);
-        let (slots, nodes) = (self.slots(), &self.nodes);
-        let suits = |slot: usize| nodes[slot].as_ref().map(|node| NodeMatch::of(node, pending));
-        self.node_matches.learn(pending, MatchKey::by(&pending.pod), slots, suits);
-        let fits = |slot: usize| nodes[slot].as_ref().map(|_| Fit::of(&self.resources, slot, pending));
-        self.fits.learn(pending, FitKey::by(pending), slots, fits);
+        let slots = self.slots();
+        self.node_matches.learn(pending, MatchKey::by(&pending.pod), slots);
+        self.fits.learn(pending, FitKey::by(pending), slots);
+        self.cycles = self.cycles.wrapping_add(1);
+    }
+
+    /// The number of the current scheduling cycle.
+    pub fn cycle(&self) -> usize {
+        self.cycles
     }
 
     /// The taints of a node that is there.
@@ -176,6 +181,11 @@ impl SchedulerCache {
     /// Looks up a bound or assumed pod.
     pub fn placement(&self, key: &ObjectKey) -> Option<Placement<'_>> {
         self.pods.get(key).map(|placed| Placement { uid: &placed.uid, assumed: placed.assumed })
+    }
+
+    /// The requests and constraints of a bound or assumed pod.
+    pub fn usage(&self, key: &ObjectKey) -> Option<&PodInfo> {
+        self.pods.get(key).map(|placed| &placed.usage)
     }
 
     fn slot_for(&mut self, name: &str) -> usize {
@@ -254,7 +264,7 @@ impl SchedulerCache {
         }
         let left = self.remove_pod(key);
         let slot = self.slot_for(node);
-        usage.identity = self.pod_index.shared(usage.identity);
+        self.pod_index.share(&mut usage.identity, &mut usage.constraints);
         self.count(slot, &usage, 1);
         self.ports[slot].extend(usage.ports.iter().cloned());
         *self.priorities[slot].entry(usage.priority).or_default() += 1;

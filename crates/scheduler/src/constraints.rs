@@ -13,7 +13,7 @@ use pod_rules::labels::{self, Labels};
 use pod_rules::partial::{PartialPod, PartialPodSpec};
 
 /// The fields of a pod that selectors match. Pods of one template share it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodIdentity {
     /// Its namespace.
     pub namespace: String,
@@ -39,6 +39,9 @@ impl PodIdentity {
     }
 }
 
+/// The scope of a selector that is not limited to named namespaces.
+pub const ANY_NAMESPACE: &str = "";
+
 /// A compiled `PodAffinityTerm`.
 #[derive(Debug)]
 pub struct AffinityTerm {
@@ -48,7 +51,8 @@ pub struct AffinityTerm {
     namespaces: Vec<String>,
     /// More namespaces, by their labels.
     namespace_selector: Compiled,
-    selector: Compiled,
+    /// `labelSelector`, with `matchLabelKeys` and `mismatchLabelKeys`.
+    pub selector: Compiled,
     /// `topologyKey`.
     pub topology: String,
 }
@@ -79,6 +83,8 @@ impl AffinityTerm {
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(pod.namespace.clone());
         }
+        namespaces.sort_unstable();
+        namespaces.dedup();
         let mut selector = compile(term.label_selector.as_ref());
         if term.label_selector.is_some() {
             let own = |keys: &Option<Vec<String>>, operator| with_own(keys, operator, &pod.labels);
@@ -86,7 +92,12 @@ impl AffinityTerm {
             selector = selector.and(more.into_iter().chain(own(&term.mismatch_label_keys, Operator::NotIn)));
         }
         let namespace_selector = compile(term.namespace_selector.as_ref());
-        let text = format!("{namespaces:?} {namespace_selector:?} {selector:?} {}", term.topology_key);
+        let nothing = [namespace_selector.is_nothing(), selector.is_nothing()];
+        let text = format!(
+            "{};{selector};{namespace_selector};{nothing:?};{}",
+            namespaces.join(","),
+            term.topology_key
+        );
         Arc::new(AffinityTerm {
             text,
             namespaces,
@@ -94,6 +105,15 @@ impl AffinityTerm {
             selector,
             topology: term.topology_key.clone(),
         })
+    }
+
+    /// The namespaces of the pods that it may match, or [`ANY_NAMESPACE`].
+    pub fn scopes(&self) -> Vec<&str> {
+        if self.namespace_selector.is_nothing() {
+            self.namespaces.iter().map(String::as_str).collect()
+        } else {
+            vec![ANY_NAMESPACE]
+        }
     }
 
     /// Whether the term matches a pod whose namespace has these labels.
@@ -175,6 +195,14 @@ impl Spread {
         let constraint =
             TopologySpreadConstraint { topology_key: topology.to_owned(), max_skew, ..Default::default() };
         Spread { lenient: true, ..Spread::by_default(&constraint) }
+    }
+
+    /// The selector of the pods that count; `None` if they are those of the same controller.
+    pub fn selector(&self) -> Option<&Compiled> {
+        match &self.alike {
+            SpreadSelector::Selected(selector) => Some(selector),
+            SpreadSelector::Siblings => None,
+        }
     }
 
     /// Whether a pod of the same namespace counts for another.

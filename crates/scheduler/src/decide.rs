@@ -1,7 +1,7 @@
-//! One scheduling cycle: the best nodes for a pod, or why there is none. Every node is evaluated, and the first filter
-//! that rejects it is recorded.
+//! One scheduling cycle: the best nodes for a pod, or why there is none. In a large cluster the search stops at enough
+//! feasible nodes. If there is none, the first filter that rejects each node is recorded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
@@ -9,8 +9,12 @@ use crate::filter::feasible_nodes;
 use crate::inter_pod::InterPodState;
 use crate::pod_info::PendingPod;
 use crate::preempt::Preemption;
+use crate::profile::{Plugin, Strategy};
 use crate::reject::Reject;
 use crate::score;
+
+/// The search goes on at least until this many nodes are feasible, as upstream's does.
+const MIN_NODES_TO_SCORE: usize = 100;
 
 /// The result of a scheduling cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +45,7 @@ pub fn decide_with(
     before_scoring: impl FnOnce(),
 ) -> Decision {
     let inter_pod = InterPodState::of(cache, pending);
-    let feasible = feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |_, _| {});
+    let feasible = search(cache, pending, &inter_pod, promised);
     if feasible.is_empty() {
         return Decision::Refuse(FitError { nodes: refusals(cache, pending) });
     }
@@ -50,6 +54,53 @@ pub fn decide_with(
     }
     before_scoring();
     Decision::Assign(score::best(cache, pending, &inter_pod, &feasible))
+}
+
+/// How many feasible nodes are enough. Without a configured percentage, all are scored if a few may be far better than
+/// the rest: those that the pod prefers, or the fullest when nodes are packed.
+fn nodes_to_score(cache: &SchedulerCache, pending: &PendingPod, inter_pod: &InterPodState<'_>) -> usize {
+    let profile = &pending.profile;
+    let prefers = pending.preferring || profile.added_affinity.is_some() || inter_pod.is_attracted();
+    match profile.percentage_to_score {
+        // An error about its devices on one node keeps the pod off all.
+        _ if pending.claims_devices => cache.slots(),
+        0 if prefers || profile.strategy != Strategy::LeastAllocated => cache.slots(),
+        percentage => (cache.present() * percentage / 100).max(MIN_NODES_TO_SCORE),
+    }
+}
+
+/// Enough feasible slots to choose from, the `promised` one among them if it is feasible. Empty only if there is none.
+pub fn search(
+    cache: &SchedulerCache,
+    pending: &PendingPod,
+    inter_pod: &InterPodState<'_>,
+    promised: Option<usize>,
+) -> Vec<usize> {
+    if let Some(names) = pending.named.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity)) {
+        let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect();
+        return feasible_nodes(cache, slots, pending, inter_pod, |_, _| {});
+    }
+    let (slots, enough) = (cache.slots(), nodes_to_score(cache, pending, inter_pod));
+    if enough >= slots {
+        return feasible_nodes(cache, 0..slots, pending, inter_pod, |_, _| {});
+    }
+    let mut feasible = feasible_nodes(cache, promised, pending, inter_pod, |_, _| {});
+    let mut order = scattered(slots, cache.cycle().wrapping_mul(enough));
+    while feasible.len() < enough && order.len() > 0 {
+        feasible.extend(feasible_nodes(cache, order.by_ref().take(enough), pending, inter_pod, |_, _| {}));
+    }
+    feasible
+}
+
+/// Every slot once, from the `start`th of an order in which each run is spread over the whole cluster: nodes of one zone
+/// or kind often have neighbouring slots.
+fn scattered(slots: usize, start: usize) -> impl ExactSizeIterator<Item = usize> {
+    fn gcd(a: usize, b: usize) -> usize {
+        if b == 0 { a } else { gcd(b, a % b) }
+    }
+    // Steps of the golden ratio leave the most even gaps.
+    let step = (slots * 618 / 1000..slots).find(|step| gcd(*step, slots) == 1).unwrap_or(1);
+    (0..slots).map(move |position| (start % slots + position) * step % slots)
 }
 
 /// The nodes that cannot run a pod and why, even if others can.

@@ -101,15 +101,16 @@ pub enum QueueingHint {
     Fits,
 }
 
-/// The hint for a node that changed from `before`, or freed capacity (`None`). Inter-pod constraints are left to the
-/// next scheduling cycle.
+/// The hint for a node that changed from `before`, or freed capacity (`None`). Inter-pod constraints count only as
+/// far as `inter_pod` has them.
 pub fn help(
     cache: &SchedulerCache,
     slot: usize,
     before: Option<&Node>,
     pending: &PendingPod,
+    inter_pod: &InterPodState<'_>,
 ) -> QueueingHint {
-    match first_reject(cache, slot, pending, &InterPodState::default()) {
+    match first_reject(cache, slot, pending, inter_pod) {
         None if cache.node(slot).is_some() => QueueingHint::Fits,
         None => QueueingHint::None,
         Some(now) => match before.and_then(|before| node_reject(before, pending)) {

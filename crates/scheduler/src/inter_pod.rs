@@ -8,7 +8,10 @@ use crate::cache::SchedulerCache;
 use crate::constraints::{AffinityTerm, PodIdentity, Spread};
 use crate::pod_info::PendingPod;
 use crate::reject::PodConflict;
-use crate::topology_index::{PodCounts, Topology};
+use crate::topology_index::{PodCounts, TermRole, Topology};
+
+/// Beyond this many domains, a pod weighs no more in the spread score.
+const MAX_WEIGHED_DOMAINS: usize = 100;
 
 /// Pod counts by topology domain.
 struct DomainCounts<'a> {
@@ -57,6 +60,8 @@ pub struct InterPodState<'a> {
     spread: Vec<SpreadState<'a>>,
     preferred_terms: Vec<DomainCounts<'a>>,
     soft_spread: Vec<SpreadState<'a>>,
+    /// Whether a preference draws the pod to the domains of other pods.
+    attracted: bool,
 }
 
 impl<'a> InterPodState<'a> {
@@ -65,38 +70,50 @@ impl<'a> InterPodState<'a> {
         let (pod_index, own) = (cache.pod_index(), &*pending.usage.identity);
         let mut inter_pod = Self::default();
         let mine = pod_index.namespace(&own.namespace);
-        for (term, slots) in pod_index.anti_affinity().filter(|(term, _)| term.matches_pod(own, mine)) {
-            inter_pod.others.extend(sum(cache, &term.topology, [(slots, 1)]));
-        }
         let profile = &pending.profile;
-        let needs = pod_index.affinity_terms().map(|(term, slots)| (term, profile.hard_affinity, slots));
-        let preferred_terms = pod_index.preferred_terms().filter(|_| !profile.ignores_preferred).chain(needs);
-        for (term, weight, slots) in preferred_terms.filter(|(term, ..)| term.matches_pod(own, mine)) {
-            inter_pod.preferred_terms.extend(sum(cache, &term.topology, [(slots, weight)]));
+        let terms = pod_index.candidate_terms(own).into_iter();
+        for (term, role, slots) in terms.filter(|(term, ..)| term.matches_pod(own, mine)) {
+            match role {
+                TermRole::AntiAffinity => inter_pod.others.extend(sum(cache, &term.topology, [(slots, 1)])),
+                TermRole::Affinity => inter_pod.prefer(cache, term, vec![slots], profile.hard_affinity),
+                TermRole::Preferred(_) if profile.ignores_preferred => {}
+                TermRole::Preferred(weight) => inter_pod.prefer(cache, term, vec![slots], weight),
+            }
         }
         let (spread, soft_spread) = pending.spreads();
-        let domains = |all: &'a [Spread]| {
-            all.iter().filter_map(|one| SpreadState::of(cache, pending, all, one)).collect::<Vec<_>>()
+        let domains = |all: &'a [Spread], hard: bool| {
+            all.iter().filter_map(|one| SpreadState::of(cache, pending, all, one, hard)).collect::<Vec<_>>()
         };
-        (inter_pod.spread, inter_pod.soft_spread) = (domains(spread), domains(soft_spread));
+        (inter_pod.spread, inter_pod.soft_spread) = (domains(spread, true), domains(soft_spread, false));
         let Some(constraints) = pending.usage.constraints.as_deref() else { return inter_pod };
         let matched = |term: &AffinityTerm| {
-            let matches_pod = |pod: &PodIdentity| term.matches_pod(pod, pod_index.namespace(&pod.namespace));
-            pod_index
-                .groups()
-                .filter(|(pod, _)| matches_pod(pod))
-                .map(|(_, slots)| (slots, 1))
-                .collect::<Vec<_>>()
+            let groups = pod_index.candidates_for(term).into_iter();
+            let groups = groups.filter(|(pod, _)| term.matches_pod(pod, pod_index.namespace(&pod.namespace)));
+            groups.map(|(_, slots)| slots).collect::<Vec<_>>()
         };
         for term in &constraints.anti_affinity {
-            inter_pod.anti_affinity.extend(sum(cache, &term.topology, matched(term)));
+            let pods = matched(term).into_iter().map(|slots| (slots, 1));
+            inter_pod.anti_affinity.extend(sum(cache, &term.topology, pods));
         }
         for (term, weight) in &constraints.preferred_terms {
-            let pods = matched(term).into_iter().map(|(slots, _)| (slots, *weight));
-            inter_pod.preferred_terms.extend(sum(cache, &term.topology, pods));
+            inter_pod.prefer(cache, term, matched(term), *weight);
         }
         inter_pod.count_affinity(cache, &constraints.affinity_terms, own);
         inter_pod
+    }
+
+    fn prefer(&mut self, cache: &'a SchedulerCache, term: &AffinityTerm, pods: Vec<&PodCounts>, weight: i64) {
+        self.attracted |= weight > 0 && !pods.is_empty();
+        self.preferred_terms.extend(sum(
+            cache,
+            &term.topology,
+            pods.into_iter().map(|slots| (slots, weight)),
+        ));
+    }
+
+    /// Whether a preference draws the pod to the domains of other pods, which may be few.
+    pub fn is_attracted(&self) -> bool {
+        self.attracted
     }
 
     /// A pod counts towards a required affinity term only if it matches all of them.
@@ -106,19 +123,24 @@ impl<'a> InterPodState<'a> {
         affinity_terms: &[std::sync::Arc<AffinityTerm>],
         own: &PodIdentity,
     ) {
+        let Some(first) = affinity_terms.first() else { return };
         let pod_index = cache.pod_index();
         let wanted = |pod: &PodIdentity| {
             let namespace = pod_index.namespace(&pod.namespace);
             affinity_terms.iter().all(|term| term.matches_pod(pod, namespace))
         };
-        let matching: Vec<_> =
-            pod_index.groups().filter(|(pod, _)| wanted(pod)).map(|(_, slots)| (slots, 1)).collect();
+        let matching: Vec<_> = pod_index
+            .candidates_for(first)
+            .into_iter()
+            .filter(|(pod, _)| wanted(pod))
+            .map(|(_, slots)| (slots, 1))
+            .collect();
         self.affinity_terms = affinity_terms
             .iter()
             .filter_map(|term| sum(cache, &term.topology, matching.iter().copied()))
             .collect();
         let no_match = self.affinity_terms.iter().all(|one| one.counts.iter().all(|count| *count == 0));
-        self.first = no_match && !affinity_terms.is_empty() && wanted(own);
+        self.first = no_match && wanted(own);
     }
 
     /// Whether the pod has hard spread constraints.
@@ -194,30 +216,35 @@ impl<'a> SpreadState<'a> {
         pending: &PendingPod,
         all: &[Spread],
         spread: &'a Spread,
+        hard: bool,
     ) -> Option<Self> {
         let pod_index = cache.pod_index();
         let own = &*pending.usage.identity;
         let topology = pod_index.topology(&spread.topology)?;
-        // Ineligible nodes go into domain 0, like nodes without the label.
-        let mut values = topology.column().to_vec();
         let others = all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
-        for label in others.filter_map(|other| pod_index.topology(&other.topology)) {
-            rule_out(&mut values, |slot| label.value(slot).is_none());
-        }
-        if spread.honors_taints || pending.selective {
-            rule_out(&mut values, |slot| !cache.node(slot).is_some_and(|node| counts(spread, pending, node)));
-        }
-        let mut known = vec![false; topology.bound()];
-        values.iter().for_each(|value| known[*value] = *value > 0);
+        let others: Vec<&Topology> = others.filter_map(|other| pod_index.topology(&other.topology)).collect();
+        let restricted = spread.honors_taints || pending.selective;
+        let is_eligible = |slot: usize| {
+            others.iter().all(|other| other.value(slot).is_some())
+                && (!restricted || cache.node(slot).is_some_and(|node| counts(spread, pending, node)))
+        };
         let mut pods = DomainCounts::new(topology);
-        for (_, slots) in pod_index.groups_in(&own.namespace).filter(|(pod, _)| spread.counts(pod, own)) {
-            for (slot, count) in slots {
-                pods.counts[values.get(*slot).copied().unwrap_or(0)] += count;
+        let groups = pod_index.candidates_for_spread(spread, own).into_iter();
+        for (slot, count) in groups.filter(|(pod, _)| spread.counts(pod, own)).flat_map(|(_, slots)| slots) {
+            if let Some(value) = topology.value(*slot).filter(|_| is_eligible(*slot)) {
+                pods.counts[value] += count;
             }
         }
-        let domains = known.iter().filter(|known| **known).count();
-        let inside = pods.counts.iter().zip(&known).filter(|(_, known)| **known).map(|(count, _)| *count);
-        let least = if domains < spread.min_domains { 0 } else { inside.min().unwrap_or(0) };
+        let (mut domains, mut least) = (0, i64::MAX);
+        for (value, _) in topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)))
+        {
+            (domains, least) = (domains + 1, least.min(pods.counts[value]));
+            // Only a hard constraint reads the minimum, and none is below zero.
+            if domains >= MAX_WEIGHED_DOMAINS && (!hard || least == 0) {
+                break;
+            }
+        }
+        let least = if domains < spread.min_domains.max(1) { 0 } else { least };
         let own = i64::from(spread.counts(own, own));
         // With few domains (zones) a pod weighs less than with many (hosts).
         Some(Self { spread, pods, least, own, weight: log(domains + 2) })
@@ -231,10 +258,6 @@ impl<'a> SpreadState<'a> {
         let Some(count) = self.pods.at(slot) else { return self.spread.lenient.then_some(0) };
         Some(count.saturating_mul(self.weight) + (self.spread.max_skew - 1) * 1000)
     }
-}
-
-fn rule_out(values: &mut [usize], out: impl Fn(usize) -> bool) {
-    values.iter_mut().enumerate().filter(|(slot, _)| out(*slot)).for_each(|(_, value)| *value = 0);
 }
 
 /// Whether a node passes the constraint's inclusion policies.

@@ -16,6 +16,7 @@ pub mod images;
 pub mod inter_pod;
 pub mod memo;
 mod metrics;
+mod movements;
 pub mod node_match;
 pub mod options;
 pub mod pod_info;

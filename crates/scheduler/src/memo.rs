@@ -1,7 +1,7 @@
 //! Per-node results, memoized across pods. Pods of one template arrive in sequence with the same inputs, so only the
 //! results of changed nodes are recomputed.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use pod_rules::partial::PartialPod;
 
@@ -12,7 +12,7 @@ use crate::profile::Profile;
 #[derive(Debug)]
 pub struct NodeMemo<A, T> {
     about: Option<(Arc<PartialPod>, Arc<Profile>, A)>,
-    slots: Vec<Option<T>>,
+    slots: Vec<OnceLock<T>>,
 }
 
 impl<A, T> Default for NodeMemo<A, T> {
@@ -22,14 +22,8 @@ impl<A, T> Default for NodeMemo<A, T> {
 }
 
 impl<A: PartialEq, T> NodeMemo<A, T> {
-    /// Computes the missing results for a pod. `compute` returns `None` for a slot without a node.
-    pub fn learn(
-        &mut self,
-        pending: &PendingPod,
-        key: A,
-        slots: usize,
-        mut compute: impl FnMut(usize) -> Option<T>,
-    ) {
+    /// Makes it the memo of a pod. The results of the last one stay if its inputs were the same.
+    pub fn learn(&mut self, pending: &PendingPod, key: A, slots: usize) {
         let same = self
             .about
             .as_ref()
@@ -38,16 +32,13 @@ impl<A: PartialEq, T> NodeMemo<A, T> {
             self.slots.clear();
         }
         self.about = Some((pending.pod.clone(), pending.profile.clone(), key));
-        self.slots.resize_with(slots, || None);
-        for (slot, known) in self.slots.iter_mut().enumerate().filter(|(_, known)| known.is_none()) {
-            *known = compute(slot);
-        }
+        self.slots.resize_with(slots, OnceLock::new);
     }
 
     /// Invalidates the result of a slot.
     pub fn forget(&mut self, slot: usize) {
         if let Some(known) = self.slots.get_mut(slot) {
-            *known = None;
+            known.take();
         }
     }
 
@@ -61,20 +52,15 @@ impl<A: PartialEq, T> NodeMemo<A, T> {
 }
 
 /// The memoized results for one pod.
-pub struct MemoView<'a, T>(&'a [Option<T>]);
+pub struct MemoView<'a, T>(&'a [OnceLock<T>]);
 
 impl<T> MemoView<'_, T> {
     /// Reads a part of a slot's result, computing it on a miss.
     #[inline]
     pub fn read<R>(&self, slot: usize, compute: impl FnOnce() -> T, part: impl FnOnce(&T) -> R) -> R {
-        #[cold]
-        #[inline(never)]
-        fn anew<T, R>(compute: impl FnOnce() -> T, part: impl FnOnce(&T) -> R) -> R {
-            part(&compute())
-        }
         match self.0.get(slot) {
-            Some(Some(known)) => part(known),
-            _ => anew(compute, part),
+            Some(known) => part(known.get_or_init(compute)),
+            None => part(&compute()),
         }
     }
 }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use pod_rules::partial::PartialPod;
 use pod_rules::ports::{HostPort, host_ports};
 use pod_rules::resources::{self, Resources};
-use pod_rules::{affinity, resource_claims, taints, volumes};
+use pod_rules::{affinity, resource_claims, status, taints, volumes};
 
 use crate::constraints::{PodConstraints, PodIdentity, Spread};
 use crate::images;
@@ -71,6 +71,20 @@ impl PodInfo {
             identity: Arc::new(identity),
         }
     }
+}
+
+/// Whether an update of a pod may matter to the scheduler. Most updates of a bound pod's status do not.
+pub fn update_matters(old: &PartialPod, new: &PartialPod) -> bool {
+    fn identity(pod: &PartialPod) -> impl PartialEq {
+        let metadata = &pod.metadata;
+        let ending = (status::is_deleting(pod), status::is_terminal(pod));
+        (&metadata.uid, &metadata.labels, &metadata.owner_references, ending)
+    }
+    status::node_name(new).is_empty()
+        || identity(old) != identity(new)
+        || old.spec != new.spec
+        || resources::requests(old) != resources::requests(new)
+        || resources::nonzero_requests(old) != resources::nonzero_requests(new)
 }
 
 /// A pod that waits to be scheduled.

@@ -168,7 +168,14 @@ fn reprieve(
     lower: &[VictimCandidate],
     budgets: &Budgets,
 ) -> Candidate {
-    let mut left = budgets.clone();
+    let mut left = Budgets::new();
+    for one in lower {
+        let (namespace, own) = (&one.victim.key.namespace, Some(&one.usage.identity.labels));
+        let here =
+            budgets.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == *namespace);
+        let protecting = here.filter(|(_, budget)| labels::matches(&budget.selector, own));
+        left.extend(protecting.map(|(key, budget)| (key.clone(), budget.clone())));
+    }
     let (violating, others): (Vec<&VictimCandidate>, Vec<&VictimCandidate>) =
         lower.iter().partition(|one| breaks(&mut left, &one.victim.key, &one.usage.identity.labels));
     let node = cache.name(slot).to_owned();

@@ -83,6 +83,7 @@ pub struct Queue {
     unschedulable: BTreeSet<(Instant, ObjectKey)>,
     /// Pods in backoff that fit a node when they were requeued.
     early: BTreeMap<Rank, ObjectKey>,
+    /// Taken pods that an event may help: not those that are being bound.
     taken: BTreeSet<ObjectKey>,
     arrivals: u64,
     times: Backoff,
@@ -222,6 +223,11 @@ impl Queue {
         Some((key, entry.pending.clone()))
     }
 
+    /// Notes that a taken pod has a node, so that events no longer concern it.
+    pub(crate) fn assumed(&mut self, key: &ObjectKey) {
+        self.taken.remove(key);
+    }
+
     /// Marks a taken pod as unschedulable.
     pub fn refused(&mut self, key: &ObjectKey, now: Instant) {
         let Some(Entry { place: SubQueue::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
@@ -304,6 +310,8 @@ impl Queue {
 
     /// The numbers of active, backing-off, unschedulable and taken pods.
     pub fn lengths(&self) -> [usize; 4] {
-        [self.active.len(), self.backoff.len(), self.unschedulable.len(), self.taken.len()]
+        let (active, backoff, unschedulable) =
+            (self.active.len(), self.backoff.len(), self.unschedulable.len());
+        [active, backoff, unschedulable, self.pods.len() - active - backoff - unschedulable]
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
 use crate::metrics::{self, ALGORITHM_DURATION, Attempt, VOLUME_DURATION};
-use crate::pod_info::PendingPod;
+use crate::pod_info::{PendingPod, update_matters};
 use crate::preempt::{Budget, Victim};
 use crate::resource_metrics::PodResources;
 use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
@@ -35,6 +35,8 @@ const MAX_IN_FLIGHT: usize = 128;
 /// Scheduling cycles between yields to other tasks. A yield takes long in a busy process and leaves the CPU caches
 /// cold.
 const CYCLES_PER_YIELD: usize = 32;
+/// Changed pods between yields. At start, all pods of the cluster have changed.
+const PODS_PER_YIELD: usize = 256;
 /// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -166,15 +168,27 @@ impl Runner {
         let alive = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
         let selection = Selection { fields: Some(alive), labels: None };
         let pods: Informer<PartialPod> =
-            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
+            Informer::start_packed(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
         let namespaces: Informer<Namespace> =
             Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let budgets: Informer<PodDisruptionBudget> =
-            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let budgets: Informer<PodDisruptionBudget> = Informer::start_packed(
+            &context.tasks,
+            shutdown.clone(),
+            Api::all(client.clone()),
+            Selection::default(),
+        );
         mark_changed(&dirty, &nodes, |keys, node| keys.nodes.insert(node.name));
         mark_changed(&dirty, &namespaces, |keys, namespace| keys.namespaces.insert(namespace.name));
         mark_changed(&dirty, &budgets, |keys, budget| keys.budgets.insert(budget));
-        mark_changed(&dirty, &pods, |keys, pod| keys.pods.insert(pod));
+        let changed = dirty.clone();
+        pods.on_change(move |change: Change<'_, PartialPod>| {
+            if change.old.zip(change.new).is_none_or(|(old, new)| update_matters(old, new)) {
+                let key = ObjectKey::of(&**change.latest());
+                changed.mark(|keys| {
+                    keys.pods.insert(key);
+                });
+            }
+        });
         let changed = dirty.clone();
         let storage = Storage::start(&context, move |object| {
             changed.mark(|keys| {
@@ -213,7 +227,7 @@ impl Runner {
         self.storage.synced().await;
         self.pods.synced().await;
         loop {
-            self.look();
+            self.look().await;
             while let Some(outcome) = self.requests.try_join_next().or_else(|| self.preparing.try_join_next())
             {
                 self.finish(outcome);
@@ -257,7 +271,7 @@ impl Runner {
     }
 
     /// Applies the current state of the changed objects.
-    fn look(&mut self) {
+    async fn look(&mut self) {
         let keys = self.dirty.take();
         for name in &keys.nodes {
             let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
@@ -275,8 +289,11 @@ impl Runner {
         self.storage.look(&keys.storage, self.scheduler.volumes_mut());
         self.dra.apply(&keys.dra, self.scheduler.dra_mut());
         let now = Instant::now();
-        for key in &keys.pods {
+        for (done, key) in keys.pods.iter().enumerate() {
             self.scheduler.pod_changed(key, self.pods.get(key), now);
+            if (done + 1).is_multiple_of(PODS_PER_YIELD) {
+                tokio::task::yield_now().await;
+            }
         }
     }
 

@@ -16,11 +16,12 @@ use pod_rules::status;
 use tokio::time::Instant;
 
 use crate::cache::{Placement, SchedulerCache};
-use crate::decide::{Decision, FitError, decide_with};
+use crate::decide::{Decision, FitError, decide_with, search};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
-use crate::filter::{QueueingHint, feasible_nodes, help};
+use crate::filter::{QueueingHint, help};
 use crate::inter_pod::InterPodState;
 use crate::metrics::{PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, VOLUME_DURATION, record_extension_point};
+use crate::movements::Movements;
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
@@ -123,9 +124,8 @@ pub struct Scheduler {
     improved: BTreeMap<usize, Option<Arc<Node>>>,
     /// Whether there were no nodes at the last requeue.
     deserted: bool,
-    /// Whether scheduled pods were added, removed or relabelled since then. Pods with inter-pod constraints are then
-    /// retried.
-    others_moved: bool,
+    /// The changes since then that pods with inter-pod constraints may be waiting for.
+    movements: Movements,
     written: BTreeMap<ObjectKey, Written>,
     /// Pods that wait for their victims to terminate, with their nominated nodes.
     nominated: BTreeMap<ObjectKey, (String, Arc<PendingPod>)>,
@@ -165,6 +165,7 @@ impl Scheduler {
                 if let Some((slot, before)) = self.cache.set_node(name, node) {
                     let known = self.improved.entry(slot).or_default();
                     *known = known.take().or(before);
+                    self.movements.everything();
                 }
             }
             None => self.cache.remove_node(name),
@@ -183,9 +184,7 @@ impl Scheduler {
         let node = status::node_name(&pod);
         if !node.is_empty() {
             self.leave_queue(key);
-            let left = self.cache.place(key, uid, node, PodInfo::of(&pod), false);
-            self.others_moved = true;
-            self.has_room(left);
+            self.place(key, uid, node, PodInfo::of(&pod), false);
             return;
         }
         match self.cache.placement(key) {
@@ -224,7 +223,15 @@ impl Scheduler {
         })
     }
 
+    fn place(&mut self, key: &ObjectKey, uid: &str, node: &str, usage: PodInfo, assumed: bool) {
+        self.movements.pod(self.cache.usage(key));
+        self.movements.pod(Some(&usage));
+        let left = self.cache.place(key, uid, node, usage, assumed);
+        self.has_room(left);
+    }
+
     fn leave_node(&mut self, key: &ObjectKey) {
+        self.movements.pod(self.cache.usage(key));
         let left = self.cache.remove_pod(key);
         self.has_room(left);
     }
@@ -242,6 +249,7 @@ impl Scheduler {
             // The capacity that was reserved for it is free again.
             let slot = self.cache.slot(&node);
             self.has_room(slot);
+            self.movements.everything();
         }
     }
 
@@ -255,7 +263,9 @@ impl Scheduler {
 
     /// Adds, updates or removes a namespace.
     pub fn namespace_changed(&mut self, name: &str, labels: Option<Labels>) {
-        self.others_moved |= self.cache.pod_index_mut().set_namespace(name, labels);
+        if self.cache.pod_index_mut().set_namespace(name, labels) {
+            self.movements.everything();
+        }
     }
 
     /// PVCs, PVs and StorageClasses, for updates.
@@ -274,18 +284,28 @@ impl Scheduler {
         let least =
             if std::mem::take(&mut self.deserted) { QueueingHint::NewReason } else { QueueingHint::None };
         let volumes_moved = self.cache.volumes_mut().take_moved();
-        let moved = std::mem::take(&mut self.others_moved) || !improved.is_empty();
+        let movements = std::mem::take(&mut self.movements);
+        let moved = !movements.is_empty() || !improved.is_empty();
         let devices = self.cache.dra.take_changes(now);
         if moved || volumes_moved || !devices.is_empty() {
             let cache = &self.cache;
             self.queue.wake(now, |pending| {
                 let claims = (volumes_moved && !pending.usage.claims.is_empty())
                     || (pending.claims_devices && devices.affect(&pending.pod));
-                if claims || (moved && (pending.is_relational() || cache.volumes().is_exclusive(pending))) {
+                let relational = pending.is_relational();
+                if claims
+                    || (relational && movements.concern(pending, cache.pod_index()))
+                    || (moved && cache.volumes().is_exclusive(pending))
+                {
                     return QueueingHint::Fits;
                 }
-                let helps =
-                    improved.iter().map(|(slot, before)| help(cache, *slot, before.as_deref(), pending));
+                let inter_pod = match relational && !improved.is_empty() {
+                    true => InterPodState::of(cache, pending),
+                    false => InterPodState::default(),
+                };
+                let helps = improved
+                    .iter()
+                    .map(|(slot, before)| help(cache, *slot, before.as_deref(), pending, &inter_pod));
                 helps.fold(least, QueueingHint::max)
             });
         }
@@ -301,7 +321,7 @@ impl Scheduler {
         let fits = |pending: &PendingPod| {
             cache.learn(pending);
             let inter_pod = InterPodState::of(cache, pending);
-            !feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |_, _| {}).is_empty()
+            !search(cache, pending, &inter_pod, None).is_empty()
         };
         self.queue.take_early(now, fits)
     }
@@ -342,10 +362,9 @@ impl Scheduler {
                 let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
                 let claims =
                     target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
-                let left = self.cache.place(&key, pending.uid(), &node, pending.usage.clone(), true);
+                self.place(&key, pending.uid(), &node, pending.usage.clone(), true);
                 self.nominated.remove(&key);
-                self.others_moved = true;
-                self.has_room(left);
+                self.queue.assumed(&key);
                 Some(Action::Bind { key, pending, node, volumes, claims })
             }
             Ok((refusal, attempt)) => Some(self.refuse(key, pending, &refusal, attempt, now)),

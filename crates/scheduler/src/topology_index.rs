@@ -1,13 +1,17 @@
-//! Scheduled pods and their affinity terms, indexed by node, and nodes indexed by the topology keys in use. Pods with
-//! the same identity form one group, so a scheduling cycle iterates over groups instead of pods.
+//! Scheduled pods and their affinity terms, indexed by node and by label, and nodes indexed by the topology keys in use.
+//! Pods with the same identity form one group. A scheduling cycle reads only the groups and terms that concern its pod.
+//!
+//! The hash maps are only looked up, never iterated.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use k8s_openapi::api::core::v1::Node;
-use pod_rules::labels::Labels;
+use pod_rules::labels::{self, Labels};
 
-use crate::constraints::{AffinityTerm, PodConstraints, PodIdentity};
+use crate::constraints::{ANY_NAMESPACE, AffinityTerm, PodConstraints, PodIdentity, Spread};
 
 /// Pod counts by slot, sorted by slot, without zeros.
 pub type PodCounts = Vec<(usize, i64)>;
@@ -21,6 +25,8 @@ pub struct Topology {
     values: BTreeMap<String, usize>,
     /// The domain number of each slot, from 1; 0 is none.
     slots: Vec<usize>,
+    /// The slots of each domain number.
+    members: Vec<BTreeSet<usize>>,
 }
 
 impl Topology {
@@ -29,9 +35,9 @@ impl Topology {
         self.slots.get(slot).copied().filter(|value| *value > 0)
     }
 
-    /// The domain numbers of all slots, with 0 for none. Slots after the last node may be missing.
-    pub fn column(&self) -> &[usize] {
-        &self.slots
+    /// The domain numbers, each with its slots. Some may have none.
+    pub fn domains(&self) -> impl Iterator<Item = (usize, &BTreeSet<usize>)> {
+        self.members.iter().enumerate().skip(1)
     }
 
     /// One more than the highest number.
@@ -44,34 +50,120 @@ impl Topology {
             self.slots.resize(slot + 1, 0);
         }
         let next = self.values.len() + 1;
-        self.slots[slot] = value.map_or(0, |value| *self.values.entry(value.clone()).or_insert(next));
+        let number = value.map_or(0, |value| *self.values.entry(value.clone()).or_insert(next));
+        self.members.resize_with(self.values.len() + 1, BTreeSet::new);
+        let before = std::mem::replace(&mut self.slots[slot], number);
+        self.members[before].remove(&slot);
+        self.members[number].insert(slot);
+    }
+}
+
+/// How the term of a scheduled pod acts on other pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TermRole {
+    /// Required affinity.
+    Affinity,
+    /// Required anti-affinity.
+    AntiAffinity,
+    /// A preference, with its weight.
+    Preferred(i64),
+}
+
+type TermKey = (Arc<AffinityTerm>, TermRole);
+
+/// The scheduled pods of one identity.
+#[derive(Debug)]
+struct Group {
+    identity: Arc<PodIdentity>,
+    /// Those of its first pod, which the others share if theirs are equal.
+    constraints: Option<Arc<PodConstraints>>,
+    pods: PodCounts,
+}
+
+/// Sets of items by index value.
+#[derive(Debug)]
+struct Postings<T>(HashMap<String, BTreeSet<T>>);
+
+impl<T> Default for Postings<T> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+impl<T: Ord + Clone> Postings<T> {
+    fn insert(&mut self, values: Vec<String>, item: &T) {
+        for value in values {
+            self.0.entry(value).or_default().insert(item.clone());
+        }
+    }
+
+    fn remove(&mut self, values: Vec<String>, item: &T) {
+        for value in values {
+            let Some(items) = self.0.get_mut(&value) else { continue };
+            items.remove(item);
+            if items.is_empty() {
+                self.0.remove(&value);
+            }
+        }
+    }
+
+    fn count(&self, value: &str) -> usize {
+        self.0.get(value).map_or(0, BTreeSet::len)
+    }
+
+    /// The items that have any of the values.
+    fn any_of(&self, values: &[String]) -> BTreeSet<&T> {
+        values.iter().filter_map(|value| self.0.get(value)).flatten().collect()
     }
 }
 
 /// Scheduled pods, indexed by identity, affinity term and topology domain.
 #[derive(Debug, Default)]
 pub struct PodTopologyIndex {
-    groups: BTreeMap<Arc<PodIdentity>, PodCounts>,
-    /// Required affinity terms of scheduled pods, and where those pods are.
-    affinity_terms: BTreeMap<Arc<AffinityTerm>, PodCounts>,
-    /// Their required anti-affinity terms.
-    anti_affinity: BTreeMap<Arc<AffinityTerm>, PodCounts>,
-    /// Their preferred terms, with weights.
-    preferred_terms: BTreeMap<(Arc<AffinityTerm>, i64), PodCounts>,
+    group_ids: HashMap<Arc<PodIdentity>, u64>,
+    last_group_id: u64,
+    groups: BTreeMap<u64, Group>,
+    groups_by_label: Postings<u64>,
+    /// The terms of scheduled pods, and where those pods are.
+    terms: BTreeMap<TermKey, PodCounts>,
+    terms_by_selector: Postings<TermKey>,
+    /// How many terms have each topology key.
+    term_topologies: BTreeMap<String, usize>,
     topologies: BTreeMap<String, Topology>,
     namespaces: BTreeMap<String, Labels>,
 }
 
-fn count<K: Ord + Clone>(all: &mut BTreeMap<K, PodCounts>, key: &K, slot: usize, sign: i64) {
-    let slots = all.entry(key.clone()).or_default();
+fn count(slots: &mut PodCounts, slot: usize, sign: i64) {
     match slots.binary_search_by_key(&slot, |(slot, _)| *slot) {
         Ok(at) if slots[at].1 + sign == 0 => drop(slots.remove(at)),
         Ok(at) => slots[at].1 += sign,
         Err(at) => slots.insert(at, (slot, sign)),
     }
-    if slots.is_empty() {
-        all.remove(key);
+}
+
+fn labelled(scope: &str, key: &str, value: &str) -> String {
+    [scope, "/", key, "=", value].concat()
+}
+
+fn owned(pod: &PodIdentity) -> String {
+    [pod.namespace.as_str(), " ", pod.owner.as_str()].concat()
+}
+
+fn group_values(pod: &PodIdentity) -> Vec<String> {
+    let mut values = vec![owned(pod)];
+    for scope in [pod.namespace.as_str(), ANY_NAMESPACE] {
+        values.push(scope.to_owned());
+        values.extend(pod.labels.iter().map(|(key, value)| labelled(scope, key, value)));
     }
+    values
+}
+
+fn term_values(term: &AffinityTerm) -> Vec<String> {
+    let scopes = if term.selector.is_nothing() { Vec::new() } else { term.scopes() };
+    scopes
+        .into_iter()
+        .flat_map(|scope| labels::index_values(scope, labels::required_by(&term.selector)))
+        .collect()
 }
 
 impl PodTopologyIndex {
@@ -83,58 +175,118 @@ impl PodTopologyIndex {
         constraints: Option<&Arc<PodConstraints>>,
         sign: i64,
     ) {
-        count(&mut self.groups, identity, slot, sign);
+        let id = *self.group_ids.entry(identity.clone()).or_insert_with(|| {
+            self.last_group_id += 1;
+            self.groups_by_label.insert(group_values(identity), &self.last_group_id);
+            self.last_group_id
+        });
+        let new =
+            || Group { identity: identity.clone(), constraints: constraints.cloned(), pods: Vec::new() };
+        let group = self.groups.entry(id).or_insert_with(new);
+        count(&mut group.pods, slot, sign);
+        if group.pods.is_empty() {
+            self.groups.remove(&id);
+            self.group_ids.remove(identity);
+            self.groups_by_label.remove(group_values(identity), &id);
+        }
         let Some(constraints) = constraints else { return };
         for term in &constraints.affinity_terms {
-            count(&mut self.affinity_terms, term, slot, sign);
+            self.count_term((term.clone(), TermRole::Affinity), slot, sign);
         }
         for term in &constraints.anti_affinity {
-            count(&mut self.anti_affinity, term, slot, sign);
+            self.count_term((term.clone(), TermRole::AntiAffinity), slot, sign);
         }
-        for like in &constraints.preferred_terms {
-            count(&mut self.preferred_terms, like, slot, sign);
+        for (term, weight) in &constraints.preferred_terms {
+            self.count_term((term.clone(), TermRole::Preferred(*weight)), slot, sign);
         }
     }
 
-    /// Interns an identity.
-    pub fn shared(&self, identity: Arc<PodIdentity>) -> Arc<PodIdentity> {
-        self.groups.get_key_value(&identity).map_or(identity, |(known, _)| known.clone())
+    fn count_term(&mut self, key: TermKey, slot: usize, sign: i64) {
+        let term = &key.0;
+        match self.terms.entry(key.clone()) {
+            Entry::Vacant(place) => {
+                place.insert(vec![(slot, sign)]);
+                self.terms_by_selector.insert(term_values(term), &key);
+                *self.term_topologies.entry(term.topology.clone()).or_default() += 1;
+            }
+            Entry::Occupied(mut known) => {
+                count(known.get_mut(), slot, sign);
+                if !known.get().is_empty() {
+                    return;
+                }
+                known.remove();
+                self.terms_by_selector.remove(term_values(term), &key);
+                match self.term_topologies.get_mut(&term.topology) {
+                    Some(users) if *users > 1 => *users -= 1,
+                    _ => drop(self.term_topologies.remove(&term.topology)),
+                }
+            }
+        }
     }
 
-    /// The pod groups of a namespace.
-    pub fn groups_in<'a>(
-        &'a self,
-        namespace: &'a str,
-    ) -> impl Iterator<Item = (&'a PodIdentity, &'a PodCounts)> {
-        let first = PodIdentity {
-            namespace: namespace.to_owned(),
-            labels: Labels::new(),
-            owner: String::new(),
-            deleting: false,
-        };
-        let groups = self.groups.range(Arc::new(first)..);
-        let groups = groups.map(|(identity, slots)| (&**identity, slots));
-        groups.take_while(move |(identity, _)| identity.namespace == namespace)
-    }
-
-    /// Required affinity terms of scheduled pods.
-    pub fn affinity_terms(&self) -> impl Iterator<Item = (&AffinityTerm, &PodCounts)> {
-        self.affinity_terms.iter().map(|(term, slots)| (&**term, slots))
+    /// Replaces a pod's identity and constraints by the equal ones of its siblings.
+    pub fn share(&self, identity: &mut Arc<PodIdentity>, constraints: &mut Option<Arc<PodConstraints>>) {
+        let Some(group) = self.group_ids.get(&*identity).and_then(|id| self.groups.get(id)) else { return };
+        identity.clone_from(&group.identity);
+        if *constraints == group.constraints {
+            constraints.clone_from(&group.constraints);
+        }
     }
 
     /// All pod groups, with their counts by slot.
     pub fn groups(&self) -> impl Iterator<Item = (&PodIdentity, &PodCounts)> {
-        self.groups.iter().map(|(identity, slots)| (&**identity, slots))
+        self.groups.values().map(|group| (&*group.identity, &group.pods))
     }
 
-    /// Required anti-affinity terms of scheduled pods.
-    pub fn anti_affinity(&self) -> impl Iterator<Item = (&AffinityTerm, &PodCounts)> {
-        self.anti_affinity.iter().map(|(term, slots)| (&**term, slots))
+    fn groups_with(&self, values: &[String]) -> Vec<(&PodIdentity, &PodCounts)> {
+        let groups = self.groups_by_label.any_of(values).into_iter().filter_map(|id| self.groups.get(id));
+        groups.map(|group| (&*group.identity, &group.pods)).collect()
     }
 
-    /// Preferred terms of scheduled pods, with weights.
-    pub fn preferred_terms(&self) -> impl Iterator<Item = (&AffinityTerm, i64, &PodCounts)> {
-        self.preferred_terms.iter().map(|((term, weight), slots)| (&**term, *weight, slots))
+    /// The index values of the groups that meet the rarest requirement of a selector.
+    fn rarest(&self, scope: &str, selector: &LabelSelector) -> Vec<String> {
+        if selector.is_nothing() {
+            return Vec::new();
+        }
+        let values = |requirement: &Requirement| -> Vec<String> {
+            requirement.values().iter().map(|value| labelled(scope, requirement.key(), value)).collect()
+        };
+        let named = selector.requirements().iter().filter(|requirement| {
+            matches!(requirement.operator(), Operator::Equals | Operator::DoubleEquals | Operator::In)
+        });
+        let count = |values: &Vec<String>| {
+            values.iter().map(|value| self.groups_by_label.count(value)).sum::<usize>()
+        };
+        named.map(values).min_by_key(count).unwrap_or_else(|| vec![scope.to_owned()])
+    }
+
+    /// A superset of the groups that a term matches.
+    pub fn candidates_for(&self, term: &AffinityTerm) -> Vec<(&PodIdentity, &PodCounts)> {
+        let values: Vec<String> =
+            term.scopes().into_iter().flat_map(|scope| self.rarest(scope, &term.selector)).collect();
+        self.groups_with(&values)
+    }
+
+    /// A superset of the groups that count for a pod's spread constraint, all of its namespace.
+    pub fn candidates_for_spread(
+        &self,
+        spread: &Spread,
+        own: &PodIdentity,
+    ) -> Vec<(&PodIdentity, &PodCounts)> {
+        match spread.selector() {
+            Some(selector) => self.groups_with(&self.rarest(&own.namespace, selector)),
+            None => self.groups_with(&[owned(own)]),
+        }
+    }
+
+    /// A superset of the terms of scheduled pods that match a pod, and where those pods are.
+    pub fn candidate_terms(&self, pod: &PodIdentity) -> Vec<(&AffinityTerm, TermRole, &PodCounts)> {
+        let exists = |value: &str| self.terms_by_selector.count(value) > 0;
+        let values = [pod.namespace.as_str(), ANY_NAMESPACE]
+            .map(|scope| labels::lookup_values(scope, Some(&pod.labels), &exists))
+            .concat();
+        let keys = self.terms_by_selector.any_of(&values).into_iter();
+        keys.filter_map(|key| Some((&*key.0, key.1, self.terms.get(key)?))).collect()
     }
 
     /// The labels of a namespace.
@@ -157,13 +309,7 @@ impl PodTopologyIndex {
 
     /// Builds the columns for these topology keys and for those of scheduled pods.
     pub fn learn(&mut self, keys: &[&str], nodes: &[Option<Arc<Node>>]) {
-        let terms = || {
-            self.affinity_terms
-                .keys()
-                .chain(self.anti_affinity.keys())
-                .chain(self.preferred_terms.keys().map(|(term, _)| term))
-        };
-        let all = || keys.iter().copied().chain(terms().map(|term| term.topology.as_str()));
+        let all = || keys.iter().copied().chain(self.term_topologies.keys().map(String::as_str));
         if all().all(|label| self.topologies.contains_key(label)) {
             return;
         }

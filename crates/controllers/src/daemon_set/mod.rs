@@ -29,8 +29,8 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
-use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::batching;
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
@@ -61,7 +61,9 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.daemon_sets);
-    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set| Some(Selector::Full(&set.spec.selector)));
+    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set| {
+        Some(Selector::Full(&set.spec.selector))
+    });
     wake_by_nodes(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),

@@ -106,7 +106,9 @@ pub fn start(context: &Context, informers: &Informers) {
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (deployments, sets) = (&informers.deployments, &informers.replica_sets);
     wiring::enqueue_on_change(queue, deployments);
-    wiring::enqueue_owners(queue, deployments, sets, |deployment| Some(Selector::Full(&deployment.spec.selector)));
+    wiring::enqueue_owners(queue, deployments, sets, |deployment| {
+        Some(Selector::Full(&deployment.spec.selector))
+    });
     let (keys, sets, deployments) = (queue.clone(), sets.clone(), deployments.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let ended = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
@@ -208,7 +210,9 @@ impl Controller {
         }
         let next = self.report(key, deployment, plan.status, plan.revision).await?;
         let wait = plan.wake.map(|wake| wake.duration_since(self.clock.now()));
-        Ok(wait.map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default())).or_sooner(next))
+        Ok(wait
+            .map_or(Next::Done, |wait| Next::After(Duration::try_from(wait).unwrap_or_default()))
+            .or_sooner(next))
     }
 
     async fn create(
@@ -308,7 +312,9 @@ impl Controller {
             self.statuses.forget(key);
             return Ok(Next::Done);
         }
-        if let Some(wait) = self.statuses.wait(key, revision.is_some() || plan::is_urgent(deployment, &status)) {
+        if let Some(wait) =
+            self.statuses.wait(key, revision.is_some() || plan::is_urgent(deployment, &status))
+        {
             return Ok(Next::After(wait));
         }
         let mut changed = Deployment { status: Some(status), ..deployment.clone() };

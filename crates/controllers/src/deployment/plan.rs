@@ -219,11 +219,13 @@ pub(crate) fn collided(deployment: &Deployment) -> DeploymentStatus {
 /// Whether a changed status must be written at once. The counts of a rollout in progress are soon replaced.
 pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool {
     let Some(old) = &deployment.status else { return true };
-    let (before, after) = (old.conditions.as_deref().unwrap_or_default(), new.conditions.as_deref().unwrap_or_default());
+    let (before, after) =
+        (old.conditions.as_deref().unwrap_or_default(), new.conditions.as_deref().unwrap_or_default());
     let is_known = |condition: &DeploymentCondition| {
         before.iter().any(|known| {
             (&known.type_, &known.status) == (&condition.type_, &condition.status)
-                && (known.reason == condition.reason || condition.reason.as_deref() == Some(status::SET_UPDATED))
+                && (known.reason == condition.reason
+                    || condition.reason.as_deref() == Some(status::SET_UPDATED))
         })
     };
     let ends = !status::is_complete(deployment, old) || new.terminating_replicas.unwrap_or(0) == 0;

@@ -55,7 +55,10 @@ pub(crate) fn updated(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSe
     let ReplicaSetSpec { replicas, min_ready_seconds, .. } = copy.spec;
     let same = (replicas, min_ready_seconds) == (before.spec.replicas, before.spec.min_ready_seconds)
         && copy.metadata.annotations == before.metadata.annotations;
-    (!same).then(|| ReplicaSet { spec: ReplicaSetSpec { replicas, min_ready_seconds, ..before.spec.clone() }, ..copy })
+    (!same).then(|| ReplicaSet {
+        spec: ReplicaSetSpec { replicas, min_ready_seconds, ..before.spec.clone() },
+        ..copy
+    })
 }
 
 impl<'a> WorkingSets<'a> {

@@ -126,7 +126,8 @@ fn wake_by_size<K: Object>(
     size: fn(&K) -> Option<i32>,
 ) {
     let (keys, budgets, pods) = (queue.clone(), budgets.clone(), informers.pods.clone());
-    let (pods_by_owner, sets_by_owner) = (informers.pods_by_owner.clone(), informers.replica_sets_by_owner.clone());
+    let (pods_by_owner, sets_by_owner) =
+        (informers.pods_by_owner.clone(), informers.replica_sets_by_owner.clone());
     owners.on_change(move |change: Change<'_, K>| {
         let same = change.old.zip(change.new).is_some_and(|(old, new)| {
             size(old) == size(new) && controller_ref::same_claim(old.meta(), new.meta())
@@ -135,7 +136,9 @@ fn wake_by_size<K: Object>(
         if same || !pods.has_synced() {
             return;
         }
-        for uid in [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref()) {
+        for uid in
+            [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref())
+        {
             let sets = sets_by_owner.controlled(uid);
             let uids = sets.iter().filter_map(|set| set.metadata.uid.as_deref()).chain([uid]);
             let mut owned: Vec<_> = uids.flat_map(|uid| pods_by_owner.controlled(uid)).collect();
@@ -184,8 +187,9 @@ impl Controller {
         let pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
         let mut selected: Vec<SelectedPod> = Vec::new();
         for pod in pods.into_iter().filter(|pod| labels::matches(&selector, pod.metadata.labels.as_ref())) {
-            let sibling =
-                selected.last().filter(|last| last.pod.metadata.owner_references == pod.metadata.owner_references);
+            let sibling = selected
+                .last()
+                .filter(|last| last.pod.metadata.owner_references == pod.metadata.owner_references);
             let owner_scale = sibling.map_or_else(|| self.owner_scale(&pod), |last| last.owner_scale.clone());
             selected.push(SelectedPod { pod, owner_scale });
         }

@@ -146,7 +146,9 @@ fn a_stricter_status_never_waits() {
         disruptions_allowed: Some((healthy - 8).max(0)),
         ..Default::default()
     };
-    for (old, new, urgent) in [(10, 9, true), (9, 8, true), (8, 7, true), (7, 6, false), (7, 9, false), (9, 10, true)] {
+    for (old, new, urgent) in
+        [(10, 9, true), (9, 8, true), (8, 7, true), (7, 6, false), (7, 9, false), (9, 10, true)]
+    {
         assert_eq!(super::plan::is_urgent(Some(&status(old)), &status(new), 10), urgent, "{old} to {new}");
     }
 }

@@ -66,7 +66,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
 
 fn ready_addresses(slices: &[Arc<EndpointSlice>]) -> Vec<&str> {
     let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-    let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) != Some(false));
+    let ready =
+        endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) != Some(false));
     ready.flat_map(|endpoint| &endpoint.addresses).map(String::as_str).collect()
 }
 

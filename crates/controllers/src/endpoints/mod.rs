@@ -99,9 +99,7 @@ impl Controller {
         let pods = services::pods_of(&service, &candidates);
         let Some(wanted) = plan::plan(&service, &pods, before.as_deref()) else { return Ok(Next::Done) };
         let (written, reason) = match before {
-            Some(_) => {
-                (api.put(&key.name, &wanted).await, "FailedToUpdateEndpoint")
-            }
+            Some(_) => (api.put(&key.name, &wanted).await, "FailedToUpdateEndpoint"),
             None => (api.post_encoded(encoded(&wanted)).await, "FailedToCreateEndpoint"),
         };
         match written {

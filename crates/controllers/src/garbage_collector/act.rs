@@ -65,7 +65,11 @@ impl Collector {
         self.act(&followed, item, &object, action, &dependents).await?;
         // An owner that exists but is not cached is unreadable, and its deletion would queue nothing.
         let owned = !found.is_empty() && found.iter().all(|owner| *owner == Owner::Present);
-        Ok(if owned && self.needs_a_look(item, &object) { Next::After(UNREADABLE_RECHECK) } else { Next::Done })
+        Ok(if owned && self.needs_a_look(item, &object) {
+            Next::After(UNREADABLE_RECHECK)
+        } else {
+            Next::Done
+        })
     }
 
     /// Whether the caches show any reason for a live read.

@@ -35,8 +35,8 @@ use pod_rules::{labels, status};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::batching;
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, PodControl};
 use crate::wiring::{self, Cache};

@@ -98,7 +98,8 @@ fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueu
         }
         // A later change of the node queues it and, if its taints change, its pods.
         let node = |pod: &Arc<PartialPod>| known.get(&ObjectKey::new("", node_name(pod)));
-        let is_tainted = |pod: &Arc<PartialPod>| node(pod).is_some_and(|node| !plan::evicting(&node).is_empty());
+        let is_tainted =
+            |pod: &Arc<PartialPod>| node(pod).is_some_and(|node| !plan::evicting(&node).is_empty());
         if change.old.and_then(concerns) != change.new.and_then(concerns)
             && [change.old, change.new].into_iter().flatten().any(is_tainted)
         {

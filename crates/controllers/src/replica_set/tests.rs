@@ -204,14 +204,13 @@ fn a_new_pod_is_the_template_and_knows_its_owner() {
 #[test]
 fn only_a_status_that_a_rollout_acts_on_is_urgent() {
     // Replicas, available, terminating.
-    let status = |(replicas, available, terminating): (i32, i32, i32)| {
-        k8s_openapi::api::apps::v1::ReplicaSetStatus {
+    let status =
+        |(replicas, available, terminating): (i32, i32, i32)| k8s_openapi::api::apps::v1::ReplicaSetStatus {
             replicas,
             available_replicas: Some(available),
             terminating_replicas: Some(terminating),
             ..Default::default()
-        }
-    };
+        };
     for (wanted, old, new, urgent) in [
         (5, (0, 0, 0), (5, 0, 0), false),
         (5, (5, 0, 0), (5, 4, 0), false),
@@ -222,7 +221,8 @@ fn only_a_status_that_a_rollout_acts_on_is_urgent() {
         (3, (3, 3, 2), (3, 3, 0), false),
         (0, (0, 0, 2), (0, 0, 0), true),
     ] {
-        let mut set = k8s_openapi::api::apps::v1::ReplicaSet { status: Some(status(old)), ..Default::default() };
+        let mut set =
+            k8s_openapi::api::apps::v1::ReplicaSet { status: Some(status(old)), ..Default::default() };
         set.spec.replicas = Some(wanted);
         assert_eq!(plan::is_urgent(&set, &status(new)), urgent, "{wanted}: {old:?} to {new:?}");
     }

@@ -30,9 +30,9 @@ use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
+use crate::batching;
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
-use crate::batching;
 use crate::indices::{ByOwner, Selector};
 use crate::revisions::{self, History, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
@@ -75,7 +75,9 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     wiring::enqueue_on_change(&queue, &informers.stateful_sets);
-    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set| Some(Selector::Full(&set.spec.selector)));
+    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set| {
+        Some(Selector::Full(&set.spec.selector))
+    });
     // A pod that waits for its old PVC to be deleted is created as soon as it is.
     let (sets, keys) = (informers.stateful_sets.clone(), queue.clone());
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {

@@ -51,7 +51,7 @@ fn zero_values_that_mean_something_upstream_are_reported() {
         (kubelet, json!({"featureGates": {"ImageVolume": false}}), "featureGates.ImageVolume"),
         (kubelet, json!({"typo\n": false}), "typo\\n"),
         (proxy, json!({"iptables": {"masqueradeBit": 0}}), "iptables.masqueradeBit"),
-        (scheduler, json!({"percentageOfNodesToScore": 0}), "percentageOfNodesToScore"),
+        (scheduler, json!({"parallelism": 4}), "parallelism"),
         (
             scheduler,
             json!({"profiles": [{"pluginConfig": [plugin]}]}),

@@ -97,8 +97,8 @@ pub struct KubeSchedulerConfiguration {
     profiles: Vec<ProfileConfiguration>,
     pod_initial_backoff_seconds: Option<u64>,
     pod_max_backoff_seconds: Option<u64>,
-    /// These two are validated and have no effect: one thread scores every node.
     percentage_of_nodes_to_score: Option<i32>,
+    /// Validated, and without effect: one thread evaluates the nodes.
     parallelism: Option<i32>,
 }
 
@@ -126,7 +126,10 @@ impl KubeSchedulerConfiguration {
                 "podMaxBackoffSeconds: must be greater than or equal to podInitialBackoffSeconds, which must be greater than 0"
             );
         }
-        Ok(Settings { profiles: profiles(&self.profiles)?, backoff: Backoff { first, last, ..usual } })
+        Ok(Settings {
+            profiles: profiles(&self.profiles, self.percentage_of_nodes_to_score)?,
+            backoff: Backoff { first, last, ..usual },
+        })
     }
 
     /// The settings of the scheduler inside `skiff server`, which sets the connection and leader election itself.

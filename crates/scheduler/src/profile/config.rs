@@ -42,7 +42,6 @@ impl ConfigError {
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct ProfileConfiguration {
     scheduler_name: String,
-    /// Validated, but every node is always scored.
     percentage_of_nodes_to_score: Option<i32>,
     plugins: Plugins,
     plugin_config: Vec<PluginConfig>,
@@ -112,11 +111,14 @@ struct PluginConfig {
     args: Map<String, Value>,
 }
 
-/// Parses `profiles`. An empty list gives the default profile.
-pub fn profiles(configured: &[ProfileConfiguration]) -> Result<Profiles, ConfigError> {
-    if configured.is_empty() {
-        return Ok(Profiles::default());
-    }
+/// Parses `profiles`. An empty list gives the default profile. `percentage` is the `percentageOfNodesToScore` of those
+/// without their own.
+pub fn profiles(
+    configured: &[ProfileConfiguration],
+    percentage: Option<i32>,
+) -> Result<Profiles, ConfigError> {
+    let default = [ProfileConfiguration::default()];
+    let configured = if configured.is_empty() { &default[..] } else { configured };
     let mut profiles = BTreeMap::new();
     for (position, one) in configured.iter().enumerate() {
         let at = format!("profiles[{position}]");
@@ -125,7 +127,9 @@ pub fn profiles(configured: &[ProfileConfiguration]) -> Result<Profiles, ConfigE
             "" => return Err(wrong(format_args!("{at}.schedulerName"), "Required value")),
             name => name,
         };
-        let profile = one.read(name).map_err(|error| error.below(&at))?;
+        let mut profile = one.read(name).map_err(|error| error.below(&at))?;
+        let percentage = one.percentage_of_nodes_to_score.or(percentage);
+        profile.percentage_to_score = percentage.and_then(|part| usize::try_from(part).ok()).unwrap_or(0);
         if profiles.insert(name.to_owned(), Arc::new(profile)).is_some() {
             return Err(wrong(format_args!("{at}.schedulerName"), format_args!("Duplicate value: {name:?}")));
         }

@@ -124,6 +124,8 @@ pub struct Profile {
     pub added_affinity: Option<NodeAffinity>,
     /// `minCandidateNodesPercentage` and `minCandidateNodesAbsolute` of preemption.
     pub candidates: (usize, usize),
+    /// `percentageOfNodesToScore`; 0 if the scheduler chooses.
+    pub percentage_to_score: usize,
     /// `bindTimeoutSeconds` of VolumeBinding.
     pub bind_timeout: Duration,
 }
@@ -151,6 +153,7 @@ impl Profile {
             ignores_preferred: false,
             added_affinity: None,
             candidates: (10, 100),
+            percentage_to_score: 0,
             bind_timeout: Duration::from_secs(600),
         }
     }

@@ -9,6 +9,7 @@ mod preemption;
 mod profiles;
 mod queue;
 mod relations;
+mod scale;
 mod scores;
 mod stories;
 mod volumes;

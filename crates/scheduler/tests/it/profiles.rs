@@ -14,7 +14,7 @@ use crate::{asking, cache, key, node, place, pod};
 
 fn read(all: Value) -> Result<Profiles, String> {
     let all: Vec<ProfileConfiguration> = serde_json::from_value(all).map_err(|error| error.to_string())?;
-    profiles(&all).map_err(|error| error.to_string())
+    profiles(&all, None).map_err(|error| error.to_string())
 }
 
 /// A pending pod for a single profile with these settings.

@@ -35,8 +35,16 @@ impl<'p, 'v> At<'p, 'v> {
 
     /// A field of this object; JSON null counts as absent.
     pub fn get<'b>(&'b self, field: &'b str) -> At<'b, 'v> {
+        #[cfg(test)]
+        crate::fill::count_read();
         let value = self.value.and_then(|v| v.get(field)).filter(|v| !v.is_null());
         At { parent: Some(self), step: Step::Field(field), value }
+    }
+
+    /// The positions of this list's items by their `name`. Of several with one name, the first counts.
+    pub fn positions_by_name(&self) -> std::collections::BTreeMap<&'v str, usize> {
+        let items = self.array().iter().enumerate().rev();
+        items.map(|(index, item)| (crate::fill::text(item, "name"), index)).collect()
     }
 
     /// A value that errors report as the child `name` of this field.

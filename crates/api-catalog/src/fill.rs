@@ -54,8 +54,21 @@ pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
     object.get(field).filter(|v| !v.is_null())
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The fields that this thread has read, for tests of how that grows with an object.
+    pub(crate) static READS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+#[cfg(test)]
+pub(crate) fn count_read() {
+    READS.set(READS.get() + 1);
+}
+
 /// A string field; empty if unset.
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+    #[cfg(test)]
+    count_read();
     object.get(field).and_then(Value::as_str).unwrap_or("")
 }
 

@@ -1,12 +1,60 @@
 //! Helpers that create and wrap HTTP bodies.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use bytes::Bytes;
+use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
 
-use crate::types::Body;
+use crate::types::{Body, BoxError};
+
+/// The result of polling a body.
+pub type PolledFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// Wraps a body so that `poll` decides when it is polled and sees its frames. `poll` must not change their length.
+pub fn intercepted(
+    body: Body,
+    poll: impl FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Send + Unpin + 'static,
+) -> Body {
+    InterceptedBody { body, poll }.boxed_unsync()
+}
+
+/// The length of the data that a poll has yielded.
+pub fn data_length(polled: &PolledFrame) -> u64 {
+    match polled {
+        Poll::Ready(Some(Ok(frame))) => frame.data_ref().map_or(0, |data| data.len() as u64),
+        _ => 0,
+    }
+}
+
+struct InterceptedBody<F> {
+    body: Body,
+    poll: F,
+}
+
+impl<F: FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Unpin> http_body::Body
+    for InterceptedBody<F>
+{
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> PolledFrame {
+        let InterceptedBody { body, poll } = self.get_mut();
+        poll(Pin::new(body), context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 /// Wraps a body so that it holds `kept`, such as a permit, until it is dropped.

@@ -76,7 +76,12 @@ impl ApiServer {
             Telemetry::start(config.audit.as_ref(), config.tracing.as_ref(), &instance, &clock, &entropy);
         let telemetry = telemetry.map_err(|error| StartError::Audit(format!("{error:#}")))?;
         let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
-        let routes = Arc::new(Routes::new(config.egress, Some(config.service_cidr), cache.clone()));
+        let routes = Arc::new(Routes::new(
+            config.egress,
+            Some(config.service_cidr),
+            cache.clone(),
+            config.memory_limit,
+        ));
         let kubelets = KubeletClient {
             transport: kubelets,
             routes: routes.clone(),

@@ -136,6 +136,12 @@ pub struct AdmissionRequest<'a> {
     pub options: &'a Value,
 }
 
+/// Objects that are decoded as they are read. The upper bound of its `size_hint` is how many it has left to look at.
+pub type Scan<'a> = Box<dyn Iterator<Item = Result<Arc<Value>, ApiError>> + Send + 'a>;
+
+/// The key of an object (`namespace/name` or `name`), and its value unless it is deleted or unreadable.
+pub type ChangedObject = (Box<str>, Option<Arc<Value>>);
+
 /// Reads stored objects from the watch cache.
 ///
 /// Groups are empty for core, namespaces empty for cluster-scoped objects. Values carry their
@@ -160,21 +166,45 @@ pub trait Lookup: Send + Sync {
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Value>>, ApiError>;
 
-    /// Like [`Lookup::list`], but skips unreadable objects. Only for callers to whom fewer objects never permit more.
-    async fn list_readable(
-        &self,
+    /// Like [`Lookup::list`], but decodes one object at a time, and may omit those whose JSON does not contain `text`.
+    /// Only callers to whom fewer objects never permit more may skip the errors of unreadable ones.
+    async fn scan<'a>(
+        &'a self,
         group: &str,
         plural: &str,
         namespace: Option<&str>,
-    ) -> Result<Vec<Arc<Value>>, ApiError> {
-        self.list(group, plural, namespace).await
+        _text: &'a str,
+    ) -> Result<Scan<'a>, ApiError> {
+        Ok(Box::new(self.list(group, plural, namespace).await?.into_iter().map(Ok)))
     }
 
-    /// The pods of a namespace that are on a node.
-    async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
-        let mut pods = self.list("", "pods", Some(namespace)).await?;
-        pods.retain(|pod| crate::references::node_name(pod) == node);
-        Ok(pods)
+    /// The pods of a namespace that are on a node, as [`Lookup::scan`] yields them.
+    async fn pods_on<'a>(
+        &'a self,
+        node: &'a str,
+        namespace: &str,
+        text: &'a str,
+    ) -> Result<Scan<'a>, ApiError> {
+        let pods = self.scan("", "pods", Some(namespace), text).await?;
+        Ok(Box::new(
+            pods.filter(move |pod| pod.as_ref().is_ok_and(|pod| crate::references::node_name(pod) == node)),
+        ))
+    }
+
+    /// The readable objects of a namespace that have a label.
+    async fn labelled(
+        &self,
+        (group, plural): (&str, &str),
+        namespace: &str,
+        (key, value): (&str, &str),
+    ) -> Result<Vec<Arc<Value>>, ApiError> {
+        let objects = self.scan(group, plural, Some(namespace), "").await?.flatten();
+        Ok(objects.filter(|object| api_machinery::meta::label(object, key) == Some(value)).collect())
+    }
+
+    /// The objects that changed after a revision, as they are now; `None` if that is not known.
+    fn changes(&self, _group: &str, _plural: &str, _after: u64) -> Option<Vec<ChangedObject>> {
+        None
     }
 
     /// A label of a node, as [`Lookup::get`] would find it.

@@ -148,11 +148,11 @@ fn stored_versions(definition: &At, e: &mut Errors) {
     if stored.is_empty() {
         return stored.invalid(e, "must have at least one stored version");
     }
-    let mut known: BTreeSet<&str> = BTreeSet::new();
+    let (mut known, stored_names) = (BTreeSet::<&str>::new(), BTreeSet::from_iter(stored.texts()));
     for version in versions.items() {
         let name = version.get("name").text();
         // A stored version accounts for only the first version of its name.
-        let is_stored = known.insert(name) && stored.texts().any(|stored| stored == name);
+        let is_stored = known.insert(name) && stored_names.contains(name);
         if version.get("storage").flag() && !is_stored {
             stored.invalid(e, format!("must have the storage version {name}"));
         }

@@ -69,7 +69,8 @@ fn with_effective_template(set: &Value) -> Value {
     let claimed =
         names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
     let own = items(&set["spec"]["template"]["spec"], "volumes");
-    let own = own.filter(|volume| !names.iter().any(|name| name == text(volume, "name")));
+    let own =
+        own.filter(|volume| names.binary_search_by(|name| name.as_str().cmp(text(volume, "name"))).is_err());
     let volumes: Value = claimed.chain(own.cloned()).collect();
     let mut set = set.clone();
     if let Some(spec) = set.pointer_mut("/spec/template/spec").and_then(Value::as_object_mut) {

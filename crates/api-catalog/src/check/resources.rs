@@ -165,6 +165,9 @@ fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut E
 
 /// The resource claims that a container names must be among the pod's `declared` ones.
 pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
+    if at.get("claims").is_empty() {
+        return;
+    }
     let mut declared: Vec<&str> = declared.array().iter().filter_map(|c| c["name"].as_str()).collect();
     declared.retain(|name| !name.is_empty());
     declared.sort_unstable();
@@ -181,12 +184,14 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
             claim.duplicate_as(e, name);
         } else {
             super::name(&claim.get("request"), names::is_dns1123_label, e);
-            let part_is_named = seen.iter().any(|key| key.split_once('/').is_some_and(|(of, _)| of == name));
+            let prefix = format!("{name}/");
+            let part_is_named =
+                seen.range(prefix.clone()..).next().is_some_and(|key| key.starts_with(&prefix));
             if !seen.insert(both.clone()) || request.is_empty() && part_is_named {
                 claim.duplicate_as(e, both);
             }
         }
-        if !declared.contains(&name) {
+        if declared.binary_search(&name).is_err() {
             let detail = match declared.as_slice() {
                 [] => "must be one of the names in pod.spec.resourceClaims which is empty".to_owned(),
                 names => format!("must be one of the names in pod.spec.resourceClaims: {}", names.join(", ")),

@@ -38,14 +38,13 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     }
     check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], e);
     // Upstream counts an empty term as a duplicate.
-    let mut terms = vec![BTreeSet::new()];
+    let mut terms = BTreeSet::from([BTreeSet::new()]);
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
         let known = topology_term(&expressions, e);
-        if terms.contains(&known) {
+        if !terms.insert(known) {
             expressions.duplicate_as(e, "");
         }
-        terms.push(known);
     }
 }
 
@@ -181,8 +180,9 @@ pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let (drivers, before) = (spec.get("drivers"), before.get("drivers"));
-    for was in before.items() {
-        for is in drivers.items().filter(|driver| driver.get("name").text() == was.get("name").text()) {
+    let positions = before.positions_by_name();
+    for is in drivers.items() {
+        if let Some(was) = positions.get(is.get("name").text()).map(|at| before.index(*at)) {
             let same = |field| check::same(is.get(field).value(), was.get(field).value());
             if !(same("nodeID") && same("topologyKeys")) {
                 drivers.invalid_as(e, is.value().cloned(), check::IMMUTABLE);

@@ -23,7 +23,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if named || meta::annotation(ingress, LEGACY_CLASS_ANNOTATION).is_some() {
         return Ok(());
     }
-    let classes = lookup.list_readable(GROUP, "ingressclasses", None).await?;
+    let classes = lookup.scan(GROUP, "ingressclasses", None, DEFAULT_CLASS_ANNOTATION).await?;
     if let Some(class) = newest_default(classes, &[DEFAULT_CLASS_ANNOTATION]) {
         if !ingress["spec"].is_object() {
             ingress["spec"] = json!({});

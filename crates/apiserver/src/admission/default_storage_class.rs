@@ -17,7 +17,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if named || old || !claim["spec"].is_object() {
         return Ok(());
     }
-    let classes = lookup.list_readable("storage.k8s.io", "storageclasses", None).await?;
+    let classes = lookup.scan("storage.k8s.io", "storageclasses", None, "/is-default-class").await?;
     if let Some(class) = newest_default(classes, &DEFAULT_CLASS_ANNOTATIONS) {
         claim["spec"]["storageClassName"] = Value::from(meta::name(&class));
     }

@@ -40,7 +40,7 @@ use serde_json::Value;
 use self::settings::AdmissionSettings;
 use self::timer::PluginTimer;
 use crate::authz::Authorizer;
-use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
+use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Upstream's names of the plugins that run unless they are disabled, here or in another stage.
 pub const PLUGINS: [&str; 23] = [
@@ -227,9 +227,9 @@ fn created<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'
 }
 
 /// The newest class that one of these annotations marks as default; ties go to the first by name.
-fn newest_default(classes: Vec<Arc<Value>>, annotations: &[&str]) -> Option<Arc<Value>> {
+fn newest_default(classes: Scan<'_>, annotations: &[&str]) -> Option<Arc<Value>> {
     let says = |class: &Value| annotations.iter().any(|key| meta::annotation(class, key) == Some("true"));
-    classes.into_iter().filter(|class| says(class)).max_by(|a, b| {
+    classes.flatten().filter(|class| says(class)).max_by(|a, b| {
         let by_age = meta::creation_timestamp(a).cmp(&meta::creation_timestamp(b));
         by_age.then_with(|| meta::name(b).cmp(meta::name(a)))
     })

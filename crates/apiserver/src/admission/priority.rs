@@ -106,8 +106,8 @@ async fn resolve(lookup: &dyn Lookup, asked: &str) -> Result<Option<Resolved>, A
 
 /// The default class. If a race created several, the one with the lowest value.
 async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Value>>, ApiError> {
-    let classes = lookup.list_readable(GROUP, CLASSES, None).await?;
-    let defaults = classes.into_iter().filter(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
+    let classes = lookup.scan(GROUP, CLASSES, None, "\"globalDefault\":true").await?;
+    let defaults = classes.flatten().filter(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
     Ok(defaults.min_by_key(|class| class.get("value").and_then(Value::as_i64)))
 }
 

@@ -144,7 +144,10 @@ impl RemoteApiService {
             if !status.is_success() {
                 return Err(failed(&format!("bad status from {url}: {}", status.as_u16())));
             }
-            webhook::whole(answer.into_body(), MAX_RESPONSE_BYTES)
+            client
+                .routes
+                .responses
+                .read(answer.into_body(), MAX_RESPONSE_BYTES)
                 .await
                 .map_err(|error| failed(&error.to_string()))
         };

@@ -1,6 +1,6 @@
 //! Node port allocation: one key per port, whose value names the Service.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::field::Path;
@@ -20,6 +20,8 @@ const PREFIX: &str = "/skiff/allocations/node-ports/";
 pub(super) const REPAIR_KEY: &str = "/skiff/allocations/node-port-repair";
 /// Allocations that are read from the store at a time.
 const PAGE_SIZE: usize = 1000;
+/// Ports that one write looks up before it lists all allocations.
+const MAX_LOOKUPS: usize = 32;
 
 pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
@@ -58,21 +60,68 @@ pub(super) async fn remove_if_leaked(allocator: &ServiceAllocator, claim: &Item)
     Ok(allocator.backend.commit(txn).await? != Committed::Conflict)
 }
 
-/// The node ports that are allocated.
-async fn taken(allocator: &ServiceAllocator, bitmaps: &Bitmaps) -> Result<BTreeSet<u16>, ApiError> {
-    let in_bitmap = |port: u16| bitmaps.get(Slot::Port(port));
-    let mut taken = BTreeSet::new();
-    if !bitmaps.0.is_empty() {
-        taken.extend(allocator.node_ports.clone().filter(|port| in_bitmap(*port) == Some(true)));
-    }
-    for claim in claims(allocator).await? {
-        let Some(port) = number(&claim) else { continue };
-        // A stock server that deletes a Service clears only its bitmap.
-        if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &claim).await? {
-            taken.insert(port);
+/// The node ports that are allocated. They are looked up one by one, and listed only if that takes many reads.
+struct TakenPorts<'a> {
+    allocator: &'a ServiceAllocator,
+    bitmaps: &'a Bitmaps,
+    known: BTreeSet<u16>,
+    /// Above [`MAX_LOOKUPS`], all are known.
+    lookups: usize,
+}
+
+impl TakenPorts<'_> {
+    async fn contains(&mut self, port: u16) -> Result<bool, ApiError> {
+        if self.lookups <= MAX_LOOKUPS && !self.known.contains(&port) {
+            self.lookups += 1;
+            let allocator = self.allocator;
+            let (ports, claims) = match self.lookups > MAX_LOOKUPS {
+                true => (allocator.node_ports.clone(), claims(allocator).await?),
+                false => {
+                    let claim = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
+                    (port..=port, Vec::from_iter(claim))
+                }
+            };
+            let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
+            self.known.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
+            for claim in claims {
+                let Some(port) = number(&claim) else { continue };
+                // A stock server that deletes a Service clears only its bitmap.
+                if in_bitmap(port) != Some(false) || !remove_if_leaked(allocator, &claim).await? {
+                    self.known.insert(port);
+                }
+            }
         }
+        Ok(self.known.contains(&port))
     }
-    Ok(taken)
+
+    /// Takes a free port.
+    async fn take_free(&mut self) -> Result<Option<u16>, ApiError> {
+        while let Some(port) = free(self.allocator, &self.known) {
+            if !self.contains(port).await? {
+                self.known.insert(port);
+                return Ok(Some(port));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds a requested port to `mine`, or returns why it is unavailable.
+    async fn claim(&mut self, port: u64, mine: &mut BTreeSet<u16>) -> Result<Option<String>, ApiError> {
+        let range = &self.allocator.node_ports;
+        let Some(port) = u16::try_from(port).ok().filter(|port| range.contains(port) || mine.contains(port))
+        else {
+            return Ok(Some(format!(
+                "provided port is not in the valid range. The range of valid ports is {}-{}",
+                range.start(),
+                range.end()
+            )));
+        };
+        if !mine.contains(&port) && self.contains(port).await? {
+            return Ok(Some("provided port is already allocated".to_owned()));
+        }
+        mine.insert(port);
+        Ok(None)
+    }
 }
 
 /// Allocates a Service's missing node ports and checks the requested ones; `held` are those it already has.
@@ -93,28 +142,29 @@ pub(super) async fn allocate(
     if !missing && (!checked || health != 0) && ports.iter().map(node_port).chain([health]).all(is_held) {
         return Ok(());
     }
-    let (mut mine, mut taken) = (held.clone(), taken(allocator, bitmaps).await?);
+    let (mut mine, mut taken) =
+        (held.clone(), TakenPorts { allocator, bitmaps, known: BTreeSet::new(), lookups: 0 });
     for (index, port) in ports.iter().enumerate() {
         let Some(wanted) = port.get("nodePort").and_then(Value::as_u64).filter(|port| *port != 0) else {
             continue;
         };
-        if let Err(why) = claim(allocator, &taken, wanted, &mut mine) {
+        if let Some(why) = taken.claim(wanted, &mut mine).await? {
             let spec = Path::new("spec");
             return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), wanted, why));
         }
     }
     if health != 0
-        && let Err(why) = claim(allocator, &taken, health, &mut mine)
+        && let Some(why) = taken.claim(health, &mut mine).await?
     {
         let why = format!("failed to allocate requested HealthCheck NodePort {health}: {why}");
         return Err(ApiError::internal(why));
     }
-    taken.extend(&mine);
+    taken.known.extend(&mine);
     if missing {
-        fill(allocator, service, &mut taken)?;
+        fill(service, &mut taken).await?;
     }
     if checked && health == 0 {
-        let port = free(allocator, &taken);
+        let port = taken.take_free().await?;
         let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
         service["spec"]["healthCheckNodePort"] = port.ok_or_else(full)?.into();
     }
@@ -126,47 +176,22 @@ fn node_port(port: &Value) -> u64 {
 }
 
 /// Allocates the missing node ports. As upstream, one port number with several protocols shares a node port.
-fn fill(
-    allocator: &ServiceAllocator,
-    service: &mut Value,
-    taken: &mut BTreeSet<u16>,
-) -> Result<(), ApiError> {
-    let mut given: Vec<(u64, String, u16)> = Vec::new();
-    let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten();
-    for port in ports.filter(|port| node_port(port) == 0) {
-        let number = port.get("port").and_then(Value::as_u64).unwrap_or(0);
+async fn fill(service: &mut Value, taken: &mut TakenPorts<'_>) -> Result<(), ApiError> {
+    let mut given: BTreeMap<u64, Vec<(String, u16)>> = BTreeMap::new();
+    let Some(ports) = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut) else { return Ok(()) };
+    for port in ports {
+        if node_port(port) != 0 {
+            continue;
+        }
+        let given = given.entry(port.get("port").and_then(Value::as_u64).unwrap_or(0)).or_default();
         let protocol = port.get("protocol").and_then(Value::as_str).unwrap_or("TCP").to_owned();
-        let shared = given.iter().find(|(other, with, _)| *other == number && *with != protocol);
-        let chosen = shared.map(|(_, _, node)| *node).or_else(|| free(allocator, taken));
+        let shared = given.iter().find(|(with, _)| *with != protocol).map(|(_, node)| *node);
+        let chosen = if shared.is_some() { shared } else { taken.take_free().await? };
         let chosen =
             chosen.ok_or_else(|| ApiError::internal("failed to allocate a nodePort: range is full"))?;
-        taken.insert(chosen);
-        given.push((number, protocol, chosen));
+        given.push((protocol, chosen));
         port["nodePort"] = chosen.into();
     }
-    Ok(())
-}
-
-/// Adds a requested port to `mine`, or returns why it is unavailable.
-fn claim(
-    allocator: &ServiceAllocator,
-    taken: &BTreeSet<u16>,
-    port: u64,
-    mine: &mut BTreeSet<u16>,
-) -> Result<(), String> {
-    let range = &allocator.node_ports;
-    let Some(port) = u16::try_from(port).ok().filter(|port| range.contains(port) || mine.contains(port))
-    else {
-        return Err(format!(
-            "provided port is not in the valid range. The range of valid ports is {}-{}",
-            range.start(),
-            range.end()
-        ));
-    };
-    if !mine.contains(&port) && taken.contains(&port) {
-        return Err("provided port is already allocated".to_owned());
-    }
-    mine.insert(port);
     Ok(())
 }
 

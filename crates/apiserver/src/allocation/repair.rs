@@ -63,10 +63,15 @@ struct Repair {
     unused_bits: BTreeMap<(Arc<str>, usize), Instant>,
 }
 
-/// A Service that has an address.
+/// A Service that has an address. It is not kept decoded, since a comparison has all Services.
 struct Holder {
     service: Arc<Cached>,
-    value: Arc<Value>,
+}
+
+impl Holder {
+    fn value(&self) -> Arc<Value> {
+        self.service.content().unwrap_or_default()
+    }
 }
 
 impl Repair {
@@ -113,7 +118,7 @@ impl Repair {
         let Some((service, address)) = service.zip(event.object.name().parse().ok()) else { return Ok(()) };
         let value = service.content().unwrap_or_default();
         if Assigned::of(&value).addresses.contains(&address) {
-            self.restore(address, &Holder { service, value }).await?;
+            self.restore(address, &Holder { service }).await?;
         }
         Ok(())
     }
@@ -121,11 +126,11 @@ impl Repair {
     /// Creates an IPAddress, unless it exists or its Service has changed.
     async fn restore(&self, address: IpAddr, holder: &Holder) -> Result<(), ApiError> {
         let key = addresses::key(address);
-        let bytes = addresses::object(&self.allocator, address, &holder.value)?;
+        let bytes = addresses::object(&self.allocator, address, &holder.value())?;
         let txn = unchanged(&holder.service).when(key.as_str(), Compare::Absent).put(key.as_str(), bytes);
         if let storage::Committed::Done(_) = self.allocator.backend.commit(txn).await? {
             let note = format!("Cluster IP [{}]: {address} is not allocated; repairing", family(address));
-            self.emit_event(&holder.value, address, "ClusterIPNotAllocated", note).await;
+            self.emit_event(&holder.value(), address, "ClusterIPNotAllocated", note).await;
         }
         Ok(())
     }
@@ -232,13 +237,13 @@ impl Repair {
                 let note = format!(
                     "Cluster IP [{family}]: {address} is not within any configured Service CIDR; please recreate service"
                 );
-                self.emit_event(&holder.value, address, "ClusterIPOutOfRange", note).await;
+                self.emit_event(&holder.value(), address, "ClusterIPOutOfRange", note).await;
             }
             if index != rightful {
                 let note = format!(
                     "Cluster IP [{family}]:{address} was assigned to multiple services; please recreate service"
                 );
-                self.emit_event(&holder.value, address, "ClusterIPAlreadyAllocated", note).await;
+                self.emit_event(&holder.value(), address, "ClusterIPAlreadyAllocated", note).await;
             }
         }
     }
@@ -312,7 +317,7 @@ fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) ->
     for service in services {
         let value = service.content().unwrap_or_default();
         for one in of(Assigned::of(&value)) {
-            holders.entry(one).or_default().push(Holder { service: service.clone(), value: value.clone() });
+            holders.entry(one).or_default().push(Holder { service: service.clone() });
         }
     }
     holders

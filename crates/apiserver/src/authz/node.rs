@@ -204,27 +204,27 @@ impl NodeAuthorizer {
                 let pod = self.lookup.get("", "pods", namespace, name).await?;
                 Ok(pod.is_some_and(|pod| references::node_name(&pod) == node))
             }
-            "secrets" => self.used(node, namespace, |pod| references::secrets(pod).contains(&name)).await,
+            "secrets" => {
+                self.used(node, namespace, name, |pod| references::secrets(pod).contains(&name)).await
+            }
             "configmaps" => {
-                self.used(node, namespace, |pod| references::config_maps(pod).contains(&name)).await
+                self.used(node, namespace, name, |pod| references::config_maps(pod).contains(&name)).await
             }
             "serviceaccounts" => {
-                self.used(node, namespace, |pod| references::text(pod, "/spec/serviceAccountName") == name)
-                    .await
+                self.used(node, namespace, name, |pod| {
+                    references::text(pod, "/spec/serviceAccountName") == name
+                })
+                .await
             }
-            "persistentvolumeclaims" => {
-                self.used(node, namespace, |pod| references::claims(pod).iter().any(|claim| claim == name))
-                    .await
-            }
+            "persistentvolumeclaims" => self.uses_claim(node, namespace, name).await,
             "persistentvolumes" => {
                 let volume = self.lookup.get("", "persistentvolumes", "", name).await?;
                 let Some(volume) = volume else { return Ok(false) };
                 let claim = references::text(&volume, "/spec/claimRef/name");
-                let place = references::text(&volume, "/spec/claimRef/namespace");
-                self.used(node, place, |pod| references::claims(pod).iter().any(|name| name == claim)).await
+                self.uses_claim(node, references::text(&volume, "/spec/claimRef/namespace"), claim).await
             }
             "resourceclaims" => {
-                self.used(node, namespace, |pod| references::device_claims(pod).contains(&name)).await
+                self.used(node, namespace, name, |pod| references::device_claims(pod).contains(&name)).await
             }
             plural @ ("volumeattachments" | "resourceslices" | "podcertificaterequests") => {
                 let found = self.lookup.get(&info.api_group, plural, namespace, name).await?;
@@ -234,14 +234,22 @@ impl NodeAuthorizer {
         }
     }
 
-    /// Whether a pod of the node in this namespace does `what`.
+    async fn uses_claim(&self, node: &str, namespace: &str, claim: &str) -> Result<bool, ApiError> {
+        let uses = |pod: &Value| references::claims(pod).iter().any(|name| name == claim);
+        // The PVC of an ephemeral volume is not named in its pod.
+        Ok(self.used(node, namespace, claim, uses).await?
+            || self.used(node, namespace, "\"ephemeral\":", uses).await?)
+    }
+
+    /// Whether a pod of the node in this namespace does `what`. Only pods whose JSON contains `text` are decoded.
     async fn used(
         &self,
         node: &str,
         namespace: &str,
+        text: &str,
         what: impl Fn(&Value) -> bool + Send,
     ) -> Result<bool, ApiError> {
-        Ok(self.lookup.pods_on(node, namespace).await?.iter().any(|pod| what(pod)))
+        Ok(self.lookup.pods_on(node, namespace, text).await?.flatten().any(|pod| what(&pod)))
     }
 }
 

@@ -1,10 +1,10 @@
 //! Role-based access control (RBAC): roles and bindings compiled into a table that is indexed by subject.
 //!
-//! The table is recompiled only when a role or binding changes. Before a request is denied, the cache catches up and
+//! A change to a role or binding updates only its own entries. Before a request is denied, the cache catches up and
 //! the request is evaluated again, so a permission takes effect as soon as it is granted.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use api_machinery::field::go_quote;
 use api_machinery::meta;
@@ -19,34 +19,38 @@ use crate::types::{Lookup, RequestInfo, UserInfo};
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 const RESOURCES: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", "rolebindings"];
 
-/// A binding with its role's rules.
+/// The namespace, which is empty for cluster scope, and the name of a role or binding.
+type ObjectKey = (String, String);
+
+/// What a binding gives to one of its subjects.
 #[derive(Debug)]
-struct Bound {
-    /// `ClusterRoleBinding "x" of ClusterRole "y"`, to which the subject is added.
-    origin: String,
-    /// The rules, or why there are none.
-    rules: Result<Arc<[Rule]>, String>,
+struct Grant {
+    binding: String,
+    /// The role, or why the reference is invalid.
+    role: Result<ObjectKey, String>,
+    /// The reason of a request that it allows.
+    reason: String,
 }
 
-/// The namespace (empty for all) and the subject of a binding. Users are `u:NAME`, groups `g:NAME`.
-type Key = (String, String);
+#[derive(Clone, Copy, Debug)]
+enum SubjectKind {
+    User,
+    Group,
+}
 
-/// All bindings by subject.
+/// The grants in one namespace or in the whole cluster, by kind and name of the subject, in order of binding.
+type Subjects = [BTreeMap<String, Vec<Grant>>; 2];
+
+/// All roles, and all bindings by subject.
 #[derive(Debug, Default)]
 struct Table {
-    bound: BTreeMap<Key, Vec<(Arc<Bound>, String)>>,
-}
-
-/// Roles by namespace (empty for cluster roles) and name.
-type Roles = BTreeMap<(String, String), Arc<[Rule]>>;
-
-fn roles(cluster: &[Arc<Value>], namespaced: &[Arc<Value>]) -> Roles {
-    let all = cluster.iter().chain(namespaced);
-    all.map(|role| {
-        let key = (meta::namespace(role).to_owned(), meta::name(role).to_owned());
-        (key, Rule::of_role(role).into())
-    })
-    .collect()
+    /// The latest change of each of [`RESOURCES`] that it includes; `None` until it is filled.
+    at: Option<[u64; 4]>,
+    roles: BTreeMap<ObjectKey, Arc<[Rule]>>,
+    /// By namespace.
+    grants: BTreeMap<String, Subjects>,
+    /// The subjects of each binding, to find its grants.
+    bindings: BTreeMap<ObjectKey, Vec<(SubjectKind, String)>>,
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -54,55 +58,98 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 impl Table {
-    fn compile(roles: &Roles, bindings: &[Arc<Value>]) -> Table {
-        let mut table = Table::default();
-        for binding in bindings {
-            table.add(roles, binding);
+    /// Adds, replaces or removes an object of one of [`RESOURCES`].
+    fn set(&mut self, resource: &str, (namespace, name): (&str, &str), object: Option<&Value>) {
+        let key = (namespace.to_owned(), name.to_owned());
+        match (resource.ends_with("bindings"), object) {
+            (false, Some(role)) => drop(self.roles.insert(key, Rule::of_role(role).into())),
+            (false, None) => drop(self.roles.remove(&key)),
+            (true, binding) => {
+                self.remove_binding(&key);
+                if let Some(binding) = binding {
+                    self.add_binding(key, binding);
+                }
+            }
         }
-        table
     }
 
-    fn add(&mut self, roles: &Roles, binding: &Value) {
-        let namespace = meta::namespace(binding);
-        let null = Value::Null;
-        let role = binding.get("roleRef").unwrap_or(&null);
-        let (kind, name) = (text(role, "kind"), text(role, "name"));
-        let (bound_as, binding_name) = if namespace.is_empty() {
-            ("ClusterRoleBinding", meta::name(binding).to_owned())
-        } else {
-            ("RoleBinding", format!("{}/{namespace}", meta::name(binding)))
+    fn add_binding(&mut self, key: ObjectKey, binding: &Value) {
+        let (namespace, name) = (&key.0, &key.1);
+        let (kind, role) = (text(&binding["roleRef"], "kind"), text(&binding["roleRef"], "name"));
+        let origin = match namespace.is_empty() {
+            true => format!("ClusterRoleBinding {}", go_quote(name)),
+            false => format!("RoleBinding {}", go_quote(&format!("{name}/{namespace}"))),
         };
-        let bound = Arc::new(Bound {
-            origin: format!("{bound_as} {} of {kind} {}", go_quote(&binding_name), go_quote(name)),
-            rules: resolve(roles, kind, name, namespace),
-        });
-        for subject in binding.get("subjects").and_then(Value::as_array).into_iter().flatten() {
-            let Some((key, described)) = subject_key(subject, namespace) else { continue };
-            let of = self.bound.entry((namespace.to_owned(), key)).or_default();
-            of.push((bound.clone(), described));
+        let mut subjects = Vec::new();
+        for subject in binding["subjects"].as_array().into_iter().flatten() {
+            let Some((subject_kind, subject, described)) = read_subject(subject, namespace) else { continue };
+            let reason = format!("RBAC: allowed by {origin} of {kind} {} to {described}", go_quote(role));
+            let by_name = &mut self.grants.entry(namespace.clone()).or_default()[subject_kind as usize];
+            let grants = by_name.entry(subject.clone()).or_insert_with(|| Vec::with_capacity(1));
+            let position = grants.partition_point(|grant| grant.binding <= *name);
+            grants.insert(
+                position,
+                Grant { binding: name.clone(), role: role_key(kind, role, namespace), reason },
+            );
+            subjects.push((subject_kind, subject));
+        }
+        self.bindings.insert(key, subjects);
+    }
+
+    fn remove_binding(&mut self, key: &ObjectKey) {
+        let (Some(subjects), Some(by_kind)) = (self.bindings.remove(key), self.grants.get_mut(&key.0)) else {
+            return;
+        };
+        for (kind, subject) in subjects {
+            let Some(grants) = by_kind[kind as usize].get_mut(&subject) else { continue };
+            grants.retain(|grant| grant.binding != key.1);
+            if grants.is_empty() {
+                by_kind[kind as usize].remove(&subject);
+            }
+        }
+        if by_kind.iter().all(BTreeMap::is_empty) {
+            self.grants.remove(&key.0);
         }
     }
 
-    /// Every binding that applies to the user, those of the whole cluster first.
-    fn of<'a>(
-        &'a self,
-        user: &'a UserInfo,
-        namespace: &'a str,
-    ) -> impl Iterator<Item = &'a (Arc<Bound>, String)> {
-        let places = std::iter::once("").chain((!namespace.is_empty()).then_some(namespace));
-        places.flat_map(move |place| {
-            let name = std::iter::once(format!("u:{}", user.name));
-            let groups = user.groups.iter().map(|group| format!("g:{group}"));
-            name.chain(groups).filter_map(move |key| self.bound.get(&(place.to_owned(), key))).flatten()
+    /// Applies the changes since the table was last updated. Returns false if they are not known.
+    fn catch_up(&mut self, lookup: &dyn Lookup) -> bool {
+        // Read before the changes, so that a concurrent one is applied again next time.
+        let (Some(before), now) = (self.at, changed_at(lookup)) else { return false };
+        for index in (0..RESOURCES.len()).filter(|index| before[*index] != now[*index]) {
+            // The cache may have been in the middle of that revision.
+            let changes = lookup.changes(GROUP, RESOURCES[index], before[index].saturating_sub(1));
+            let Some(changes) = changes.filter(|_| before[index] < now[index]) else { return false };
+            for (key, object) in changes {
+                self.set(RESOURCES[index], key.split_once('/').unwrap_or(("", &key)), object.as_deref());
+            }
+        }
+        self.at = Some(now);
+        true
+    }
+
+    /// Every grant to the user, those for the whole cluster first.
+    fn of<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
+        let namespaces = std::iter::once("").chain((!namespace.is_empty()).then_some(namespace));
+        namespaces.filter_map(|namespace| self.grants.get(namespace)).flat_map(|[users, groups]| {
+            let of_groups = user.groups.iter().filter_map(|group| groups.get(group));
+            users.get(&user.name).into_iter().chain(of_groups).flatten()
         })
     }
 
+    /// The rules of a role, or why there are none.
+    fn rules(&self, role: &Result<ObjectKey, String>) -> Result<&Arc<[Rule]>, String> {
+        let role = role.as_ref().map_err(String::clone)?;
+        let word = if role.0.is_empty() { "clusterrole" } else { "role" };
+        self.roles.get(role).ok_or_else(|| format!("{word}.{GROUP} {} not found", go_quote(&role.1)))
+    }
+
     fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Verdict {
-        let mut errors: Vec<&str> = Vec::new();
-        for (bound, subject) in self.of(user, &info.namespace) {
-            match &bound.rules {
+        let mut errors = Vec::new();
+        for grant in self.of(user, &info.namespace) {
+            match self.rules(&grant.role) {
                 Ok(rules) if rules.iter().any(|rule| rule.allows(info)) => {
-                    return Verdict::Allow(format!("RBAC: allowed by {} to {subject}", bound.origin));
+                    return Verdict::Allow(grant.reason.clone());
                 }
                 Ok(_) => {}
                 Err(error) => errors.push(error),
@@ -116,27 +163,31 @@ impl Table {
     }
 }
 
-fn resolve(roles: &Roles, kind: &str, name: &str, namespace: &str) -> Result<Arc<[Rule]>, String> {
-    let (place, word) = match kind {
-        "ClusterRole" => ("", "clusterrole"),
-        "Role" => (namespace, "role"),
-        other => return Err(format!("unsupported role reference kind: {}", go_quote(other))),
-    };
-    let found = roles.get(&(place.to_owned(), name.to_owned()));
-    found.cloned().ok_or_else(|| format!("{word}.{GROUP} {} not found", go_quote(name)))
+fn changed_at(lookup: &dyn Lookup) -> [u64; 4] {
+    RESOURCES.map(|resource| lookup.changed_at(GROUP, resource))
 }
 
-/// The key of a subject and how it is described.
-fn subject_key(subject: &Value, namespace: &str) -> Option<(String, String)> {
+/// The role that a binding in `namespace` refers to.
+fn role_key(kind: &str, name: &str, namespace: &str) -> Result<ObjectKey, String> {
+    match kind {
+        "ClusterRole" => Ok((String::new(), name.to_owned())),
+        "Role" => Ok((namespace.to_owned(), name.to_owned())),
+        other => Err(format!("unsupported role reference kind: {}", go_quote(other))),
+    }
+}
+
+/// The kind and name under which a subject authenticates, and how it is described.
+fn read_subject(subject: &Value, namespace: &str) -> Option<(SubjectKind, String, String)> {
     let (kind, name) = (text(subject, "kind"), text(subject, "name"));
     match kind {
-        "User" => Some((format!("u:{name}"), format!("User {}", go_quote(name)))),
-        "Group" => Some((format!("g:{name}"), format!("Group {}", go_quote(name)))),
+        "User" => Some((SubjectKind::User, name.to_owned(), format!("User {}", go_quote(name)))),
+        "Group" => Some((SubjectKind::Group, name.to_owned(), format!("Group {}", go_quote(name)))),
         "ServiceAccount" => {
             let own = text(subject, "namespace");
-            let place = if own.is_empty() { namespace } else { own };
-            let described = format!("ServiceAccount {}", go_quote(&format!("{name}/{place}")));
-            (!place.is_empty()).then(|| (format!("u:system:serviceaccount:{place}:{name}"), described))
+            let namespace = if own.is_empty() { namespace } else { own };
+            let described = format!("ServiceAccount {}", go_quote(&format!("{name}/{namespace}")));
+            let user = format!("system:serviceaccount:{namespace}:{name}");
+            (!namespace.is_empty()).then_some((SubjectKind::User, user, described))
         }
         _ => None,
     }
@@ -145,52 +196,50 @@ fn subject_key(subject: &Value, namespace: &str) -> Option<(String, String)> {
 /// The RBAC authorizer.
 pub struct Rbac {
     lookup: Arc<dyn Lookup>,
-    compiled: RwLock<Option<Compiled>>,
-}
-
-#[derive(Clone)]
-struct Compiled {
-    at: [u64; 4],
-    table: Arc<Table>,
-    roles: Arc<Roles>,
+    table: RwLock<Table>,
 }
 
 impl Rbac {
     pub fn new(lookup: Arc<dyn Lookup>) -> Rbac {
-        Rbac { lookup, compiled: RwLock::new(None) }
+        Rbac { lookup, table: RwLock::default() }
     }
 
-    fn changed_at(&self) -> [u64; 4] {
-        RESOURCES.map(|resource| self.lookup.changed_at(GROUP, resource))
+    fn table(&self) -> RwLockReadGuard<'_, Table> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn compiled(&self) -> Result<Compiled, ApiError> {
-        // Read before the lists, so that a concurrent change causes another compilation.
-        let at = self.changed_at();
-        let held = self.compiled.read().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(held) = held.filter(|held| held.at == at) {
-            return Ok(held);
+    /// Brings the table up to date with the cache.
+    async fn update(&self) -> Result<(), ApiError> {
+        let (lookup, write) = (&*self.lookup, || self.table.write().unwrap_or_else(PoisonError::into_inner));
+        let at = Some(changed_at(lookup));
+        if self.table().at == at {
+            return Ok(());
         }
-        let list = |resource: &'static str| self.lookup.list_readable(GROUP, resource, None);
-        let roles = Arc::new(roles(&list("clusterroles").await?, &list("roles").await?));
-        let mut bindings = list("clusterrolebindings").await?;
-        bindings.extend(list("rolebindings").await?);
-        let compiled = Compiled { at, table: Arc::new(Table::compile(&roles, &bindings)), roles };
-        *self.compiled.write().unwrap_or_else(PoisonError::into_inner) = Some(compiled.clone());
-        Ok(compiled)
+        if write().catch_up(lookup) {
+            return Ok(());
+        }
+        let mut rebuilt = Table { at, ..Table::default() };
+        for resource in RESOURCES {
+            for object in lookup.scan(GROUP, resource, None, "").await?.flatten() {
+                rebuilt.set(resource, (meta::namespace(&object), meta::name(&object)), Some(&object));
+            }
+        }
+        let mut table = write();
+        *table = rebuilt;
+        // Another request may have seen later changes already. If they are not known, the next one rebuilds.
+        table.catch_up(lookup);
+        Ok(())
     }
 
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
-        let first = self.compiled().await?;
-        let verdict = first.table.decide(user, info);
+        self.update().await?;
+        let verdict = self.table().decide(user, info);
         if matches!(verdict, Verdict::Allow(_)) {
             return Ok(verdict);
         }
         self.lookup.fresh().await?;
-        if self.changed_at() == first.at {
-            return Ok(verdict);
-        }
-        Ok(self.compiled().await?.table.decide(user, info))
+        self.update().await?;
+        Ok(self.table().decide(user, info))
     }
 
     /// The rules of a role, or why there are none.
@@ -201,23 +250,24 @@ impl Rbac {
         namespace: &str,
     ) -> Result<Result<Arc<[Rule]>, String>, ApiError> {
         self.lookup.fresh().await?;
-        Ok(resolve(&self.compiled().await?.roles, kind, name, namespace))
+        self.update().await?;
+        Ok(self.table().rules(&role_key(kind, name, namespace)).cloned())
     }
 
-    /// All rules that apply to a user in a namespace, or to whole cluster when that is empty, and what went wrong on the
-    /// way.
+    /// All rules that apply to a user in a namespace, or in the whole cluster if that is empty, and the errors of bindings
+    /// whose role is missing.
     pub async fn rules(
         &self,
         user: &UserInfo,
         namespace: &str,
     ) -> Result<(Vec<Rule>, Vec<String>), ApiError> {
         self.lookup.fresh().await?;
-        let compiled = self.compiled().await?;
-        let (mut rules, mut errors) = (Vec::new(), Vec::new());
-        for (bound, _) in compiled.table.of(user, namespace) {
-            match &bound.rules {
+        self.update().await?;
+        let (table, mut rules, mut errors) = (self.table(), Vec::new(), Vec::new());
+        for grant in table.of(user, namespace) {
+            match table.rules(&grant.role) {
                 Ok(found) => rules.extend(found.iter().cloned()),
-                Err(error) => errors.push(error.clone()),
+                Err(error) => errors.push(error),
             }
         }
         Ok((rules, errors))
@@ -236,7 +286,6 @@ mod tests {
                 "rules": [{"verbs": [verb], "apiGroups": [""], "resources": ["pods"]}],
             }))
         };
-        let roles = roles(&[role("", "reader", "get")], &[role("a", "writer", "create")]);
         let binding = |namespace: &str, kind: &str, role: &str, subject: Value| {
             Arc::new(json!({
                 "metadata": {"name": format!("to-{role}"), "namespace": namespace},
@@ -244,15 +293,34 @@ mod tests {
             }))
         };
         let group = json!({"kind": "Group", "name": "readers"});
-        Table::compile(
-            &roles,
-            &[
-                binding("", "ClusterRole", "reader", group),
-                binding("a", "Role", "writer", json!({"kind": "ServiceAccount", "name": "sa"})),
-                binding("b", "ClusterRole", "reader", json!({"kind": "User", "name": "ann"})),
-                binding("b", "Role", "writer", json!({"kind": "User", "name": "ann"})),
-            ],
-        )
+        let mut table = Table::default();
+        for (resource, object) in [
+            ("clusterroles", role("", "reader", "get")),
+            ("roles", role("a", "writer", "create")),
+            ("clusterrolebindings", binding("", "ClusterRole", "reader", group)),
+            ("rolebindings", binding("a", "Role", "writer", json!({"kind": "ServiceAccount", "name": "sa"}))),
+            ("rolebindings", binding("b", "ClusterRole", "reader", json!({"kind": "User", "name": "ann"}))),
+            ("rolebindings", binding("b", "Role", "writer", json!({"kind": "User", "name": "ann"}))),
+        ] {
+            table.set(resource, (meta::namespace(&object), meta::name(&object)), Some(&object));
+        }
+        table
+    }
+
+    #[test]
+    fn removing_all_objects_leaves_nothing() {
+        let mut table = table();
+        table.set("rolebindings", ("b", "to-reader"), None);
+        assert_eq!(
+            table.of(&UserInfo::new("ann", &[]), "b").map(|grant| &*grant.binding).collect::<Vec<_>>(),
+            ["to-writer"]
+        );
+        table.set("roles", ("a", "writer"), None);
+        table.set("clusterroles", ("", "reader"), None);
+        for key in [("", "to-reader"), ("a", "to-writer"), ("b", "to-writer")] {
+            table.set("rolebindings", key, None);
+        }
+        assert_eq!((table.roles.len(), table.grants.len(), table.bindings.len()), (0, 0, 0));
     }
 
     #[test]

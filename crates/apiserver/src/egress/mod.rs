@@ -114,12 +114,22 @@ pub struct Routes {
     tunnels: Tunnels,
     lookup: Arc<dyn Lookup>,
     turn: AtomicUsize,
+    /// The memory for the responses of webhooks and aggregated servers.
+    pub(crate) responses: webhook::ResponseBudget,
 }
 
 impl Routes {
     /// No tunnels yet. Reads nodes through `lookup`; `services` is the Services' range.
-    pub fn new(mode: Mode, services: Option<Range>, lookup: Arc<dyn Lookup>) -> Routes {
-        Routes { mode, services, tunnels: Tunnels::default(), lookup, turn: AtomicUsize::default() }
+    pub fn new(mode: Mode, services: Option<Range>, lookup: Arc<dyn Lookup>, memory_limit: u64) -> Routes {
+        let responses = webhook::ResponseBudget::new(memory_limit);
+        Routes {
+            mode,
+            services,
+            tunnels: Tunnels::default(),
+            lookup,
+            turn: AtomicUsize::default(),
+            responses,
+        }
     }
 
     /// Connects to an endpoint of a Service port, round robin, trying further ones on failure. Also returns its
@@ -165,12 +175,11 @@ impl Routes {
                     // Every node can route to every Service.
                     return self.tunnels.any();
                 }
-                let nodes = self.lookup.list_readable("", "nodes", None).await.unwrap_or_else(|error| {
+                let nodes = self.lookup.scan("", "nodes", None, "").await.inspect_err(|error| {
                     tracing::warn!(message = error.message(), "failed to list nodes; dialing directly");
-                    Vec::new()
                 });
-                let node = nodes.iter().find(|node| is_on(node, address));
-                node.map(|node| self.tunnels.of(api_machinery::meta::name(node))).unwrap_or_default()
+                let node = nodes.ok().and_then(|nodes| nodes.flatten().find(|node| is_on(node, address)));
+                node.map(|node| self.tunnels.of(api_machinery::meta::name(&node))).unwrap_or_default()
             }
             _ => Vec::new(),
         }

@@ -75,9 +75,10 @@ async fn serving(
     port: &str,
     trust: Trust,
 ) -> Result<Vec<Destination>, ApiError> {
-    let slices = lookup.list_readable("discovery.k8s.io", "endpointslices", Some(namespace)).await?;
+    let slices =
+        lookup.labelled(("discovery.k8s.io", "endpointslices"), namespace, (SERVICE_NAME, name)).await?;
     let mut found = Vec::new();
-    for slice in slices.iter().filter(|slice| meta::label(slice, SERVICE_NAME) == Some(name)) {
+    for slice in &slices {
         let Some(port) = served_at(slice, port) else { continue };
         for endpoint in items(slice, "endpoints").filter(|endpoint| is_ready(endpoint)) {
             found.extend(destination(lookup, namespace, endpoint, port, trust).await?);

@@ -8,11 +8,13 @@ use api_machinery::field::go_quote;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{Request, Response};
+use http_body::Body as _;
 use http_body_util::BodyExt;
 pub use http_client::tls_config;
 use http_client::{describe_tls_error, status_message};
 use rustls_pki_types::ServerName;
 use streaming::Stream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::service::{ServicePort, Trust};
 use super::{Destination, Egress, Routes, ServiceError};
@@ -23,6 +25,8 @@ use crate::types::Body;
 
 /// Large enough for the base64-encoded patch of a large object.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
+/// Responses of up to this size are bounded by the number of requests in flight.
+const UNCHARGED_BYTES: usize = 64 << 10;
 /// How much of an error response is quoted.
 const MAX_ERROR_BYTES: usize = 2048;
 /// Go's error text for a timeout.
@@ -71,7 +75,7 @@ pub async fn post(
             Err(ExchangeError::Timeout) => return Err(transport(DEADLINE_EXCEEDED.to_owned())),
             Err(error) => return Err(transport(error.to_string())),
         };
-        read(response).await.map_err(|error| match error {
+        read(&routes.responses, response).await.map_err(|error| match error {
             ReadError::TooLarge => CallError::TooLarge,
             ReadError::Broken(why) => transport(why),
             ReadError::Error(error) => error,
@@ -129,43 +133,103 @@ pub enum ReadError {
     Error(#[from] CallError),
 }
 
-pub async fn whole(body: Body, limit: usize) -> Result<Bytes, ReadError> {
-    collect(body, limit, false).await
+/// Reads a body of at most `limit` bytes, outside of the budget.
+pub async fn whole(mut body: Body, limit: usize) -> Result<Bytes, ReadError> {
+    let mut bytes = BytesMut::new();
+    if read_into(&mut bytes, &mut body, limit).await? { Ok(bytes.freeze()) } else { Err(ReadError::TooLarge) }
 }
 
-async fn read(response: Response<Body>) -> Result<Bytes, ReadError> {
-    let (parts, body) = response.into_parts();
+/// The memory for responses that are being read or decoded. A large response waits for it within its call's timeout.
+pub struct ResponseBudget {
+    /// In KiB.
+    free: Arc<Semaphore>,
+    capacity: usize,
+}
+
+/// A response that holds its share of the budget.
+struct ChargedResponse {
+    bytes: Bytes,
+    _share: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for ChargedResponse {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl ResponseBudget {
+    /// A sixteenth of the memory limit, and enough for the largest document beside a webhook response.
+    pub fn new(memory_limit: u64) -> ResponseBudget {
+        let capacity = (memory_limit / 16 / 1024).clamp(24 << 10, 1 << 20) as usize;
+        ResponseBudget { free: Arc::new(Semaphore::new(capacity)), capacity }
+    }
+
+    /// Reads a body of at most `limit` bytes. One of unknown length is charged for the limit until it has ended.
+    pub async fn read(&self, mut body: Body, limit: usize) -> Result<Bytes, ReadError> {
+        let announced = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
+        let mut bytes = BytesMut::new();
+        if read_into(&mut bytes, &mut body, UNCHARGED_BYTES.min(limit)).await? {
+            return Ok(bytes.freeze());
+        }
+        let kib = announced.unwrap_or(limit).min(limit).div_ceil(1024).min(self.capacity);
+        let share = self.free.clone().acquire_many_owned(kib as u32).await;
+        let mut share = share.map_err(|error| ReadError::Broken(error.to_string()))?;
+        if !read_into(&mut bytes, &mut body, limit).await? {
+            return Err(ReadError::TooLarge);
+        }
+        drop(share.split(kib.saturating_sub(bytes.len().div_ceil(1024))));
+        Ok(Bytes::from_owner(ChargedResponse { bytes: bytes.freeze(), _share: share }))
+    }
+}
+
+async fn read(budget: &ResponseBudget, response: Response<Body>) -> Result<Bytes, ReadError> {
+    let (parts, mut body) = response.into_parts();
     let media = parts.headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     if !(200..=206).contains(&parts.status.as_u16()) {
         let readable = media.is_empty() || media.starts_with("text/");
-        let said = if readable { collect(body, MAX_ERROR_BYTES, true).await } else { Ok(Bytes::new()) };
-        let said = String::from_utf8_lossy(&said.unwrap_or_default()).trim().to_owned();
+        let mut said = BytesMut::new();
+        if readable && read_into(&mut said, &mut body, MAX_ERROR_BYTES).await.is_err() {
+            said.clear();
+        }
+        let said = String::from_utf8_lossy(&said[..said.len().min(MAX_ERROR_BYTES)]).trim().to_owned();
         let said = if readable { said } else { "unknown".to_owned() };
         return Err(ReadError::Error(CallError::Status(status_message(parts.status, &said))));
     }
-    let bytes = collect(body, MAX_RESPONSE_BYTES, false).await?;
+    let bytes = budget.read(body, MAX_RESPONSE_BYTES).await?;
     if bytes.is_empty() {
         return Err(ReadError::Error(CallError::Empty(parts.status.as_u16(), media.to_owned())));
     }
     Ok(bytes)
 }
 
-/// Reads a body; with `beginning`, a longer one is truncated instead of rejected.
-async fn collect(mut body: Body, limit: usize, beginning: bool) -> Result<Bytes, ReadError> {
-    let mut bytes = BytesMut::new();
-    while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| ReadError::Broken(error.to_string()))?.into_data() else {
-            continue;
-        };
-        let room = limit - bytes.len();
-        if data.len() > room {
-            if !beginning {
-                return Err(ReadError::TooLarge);
-            }
-            bytes.extend_from_slice(&data[..room]);
-            break;
+/// Reads until the body ends or `bytes` exceed `limit`. Returns whether it ended.
+async fn read_into(bytes: &mut BytesMut, body: &mut Body, limit: usize) -> Result<bool, ReadError> {
+    while bytes.len() <= limit {
+        let Some(frame) = body.frame().await else { return Ok(true) };
+        if let Ok(data) = frame.map_err(|error| ReadError::Broken(error.to_string()))?.into_data() {
+            bytes.extend_from_slice(&data);
         }
-        bytes.extend_from_slice(&data);
     }
-    Ok(bytes.freeze())
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn large_responses_wait_for_the_budget_and_small_ones_do_not() {
+        let budget = ResponseBudget::new(0);
+        let read = |length: usize| budget.read(full(vec![b'x'; length]), 8 << 20).now_or_never();
+        let held = [read(8 << 20), read(8 << 20), read(8 << 20)];
+        assert!(held.iter().all(|read| matches!(read, Some(Ok(bytes)) if bytes.len() == 8 << 20)));
+        assert!(read(1 << 20).is_none());
+        assert!(matches!(read(UNCHARGED_BYTES), Some(Ok(_))));
+        drop(held);
+        assert!(matches!(read(1 << 20), Some(Ok(_))));
+        assert!(matches!(read((8 << 20) + 1), Some(Err(ReadError::TooLarge))));
+    }
 }

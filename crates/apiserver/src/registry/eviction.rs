@@ -159,11 +159,14 @@ async fn budgets_of(
     pod: &Value,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
     registry.cache.fresh().await?;
-    let mut budgets = registry.cache.list("policy", "poddisruptionbudgets", Some(&call.namespace)).await?;
-    budgets.retain(|budget| {
-        LabelSelector::from_object(budget.pointer("/spec/selector"))
-            .is_ok_and(|selector| selector.matches(meta::labels(pod)))
-    });
+    let mut budgets = Vec::new();
+    for budget in registry.cache.scan("policy", "poddisruptionbudgets", Some(&call.namespace), "").await? {
+        let budget = budget?;
+        let selector = LabelSelector::from_object(budget.pointer("/spec/selector"));
+        if selector.is_ok_and(|selector| selector.matches(meta::labels(pod))) {
+            budgets.push(budget);
+        }
+    }
     Ok(budgets)
 }
 

@@ -7,7 +7,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
-use bytes::Bytes;
 use flow_control::estimate::Work;
 use flow_control::{
     Attributes, Class, Demand, Dispatcher, Paced, Pacer, Rejected, Seat, WatchRegistration, WatchTracker,
@@ -15,19 +14,19 @@ use flow_control::{
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
-use http_body::{Body as _, Frame, SizeHint};
-use http_body_util::BodyExt;
+use http_body::Body as _;
 use instrumentation::{API_SERVER, Collector, Kind, Page};
 use jiff::Timestamp;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use transport::fair::ConnectionHandle;
 
+use crate::body::{PolledFrame, data_length, intercepted};
 use crate::call::Call;
 use crate::call::query::Query;
 use crate::limits::{self, FlowControl, Limits, UserLimit};
 use crate::response::encode;
-use crate::types::{ANONYMOUS, Body, BoxError, InProcessUser, PeerAddress, Permit, RequestInfo, UserInfo};
+use crate::types::{ANONYMOUS, Body, InProcessUser, PeerAddress, Permit, RequestInfo, UserInfo};
 use crate::watch::Cache;
 
 /// The path of the debug tables, up to their name.
@@ -315,10 +314,9 @@ impl FlowStage {
         }
         state.release_within(STREAMING_GRACE);
         let FlowState { seats, watch, is_watch, .. } = state;
-        let pacer = self.pacer.clone();
-        response.map(|body| {
-            PacedBody { body, pacer, paced, seats, is_watch, bulk: true, _watch: watch }.boxed_unsync()
-        })
+        let mut pacer =
+            BodyPacer { pacer: self.pacer.clone(), paced, seats, is_watch, bulk: true, _watch: watch };
+        response.map(|body| intercepted(body, move |body, context| pacer.poll(body, context)))
     }
 
     /// Serves a table below [`DUMP_PATH`].
@@ -373,9 +371,8 @@ impl PacedRead<'_> {
     }
 }
 
-/// A list or a watch, which is encoded while it is sent.
-struct PacedBody {
-    body: Body,
+/// Paces a list or a watch, which is encoded while it is sent.
+struct BodyPacer {
     pacer: Arc<Pacer>,
     paced: Paced,
     seats: Option<Seats>,
@@ -385,43 +382,25 @@ struct PacedBody {
     _watch: Option<WatchRegistration>,
 }
 
-impl http_body::Body for PacedBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let PacedBody { body, pacer, paced, seats, is_watch, bulk, .. } = self.get_mut();
-        let polled = if *bulk {
-            ready!(paced.poll_turn(pacer, context));
-            paced.measure(pacer, || Pin::new(body).poll_frame(context))
+impl BodyPacer {
+    fn poll(&mut self, body: Pin<&mut Body>, context: &mut Context<'_>) -> PolledFrame {
+        let polled = if self.bulk {
+            ready!(self.paced.poll_turn(&self.pacer, context));
+            self.paced.measure(&self.pacer, || body.poll_frame(context))
         } else {
-            Pin::new(body).poll_frame(context)
+            body.poll_frame(context)
         };
-        let length = match &polled {
-            Poll::Ready(Some(Ok(frame))) => frame.data_ref().map_or(0, |data| data.len() as u64),
-            _ => 0,
-        };
+        let length = data_length(&polled);
         if length >= BULK_BYTES {
-            paced.charge_bytes(pacer, length);
+            self.paced.charge_bytes(&self.pacer, length);
         }
-        let continues = !*is_watch || length >= BULK_BYTES;
+        let continues = !self.is_watch || length >= BULK_BYTES;
         if polled.is_ready() {
-            *bulk = continues;
+            self.bulk = continues;
         }
         if !continues || matches!(polled, Poll::Ready(None)) {
-            *seats = None;
+            self.seats = None;
         }
         polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

@@ -2,20 +2,18 @@
 //!
 //! The pipeline lends the request's attributes to each step, so an observer copies only what it needs.
 
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::Poll;
 
-use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri};
-use http_body::{Body as _, Frame, SizeHint};
-use http_body_util::BodyExt;
+use http_body::Body as _;
 use tokio::time::Instant;
 
 use super::metrics::RequestMetrics;
+use crate::body::{data_length, intercepted};
 use crate::telemetry::{self, RequestScope};
-use crate::types::{Body, BoxError, RequestInfo, UserInfo};
+use crate::types::{Body, RequestInfo, UserInfo};
 
 /// What is known about a request so far. It is dropped when the request ends, which includes a client that disconnects
 /// before the response, and the end of a watch, a streamed list or an upgraded connection.
@@ -70,7 +68,21 @@ impl Observation {
             self.response_bytes = length;
             return response;
         }
-        response.map(|body| ObservedBody { body, observation: Some(self) }.boxed_unsync())
+        // The request ends when the body does, or is dropped.
+        let mut observation = Some(self);
+        response.map(|body| {
+            intercepted(body, move |body, context| {
+                let polled = body.poll_frame(context);
+                match (&polled, &mut observation) {
+                    (Poll::Ready(Some(Ok(_))), Some(observation)) => {
+                        observation.response_bytes += data_length(&polled)
+                    }
+                    (Poll::Ready(_), observation) => *observation = None,
+                    (Poll::Pending, _) => {}
+                }
+                polled
+            })
+        })
     }
 }
 
@@ -85,38 +97,5 @@ impl Drop for Observation {
             elapsed = ?self.started.elapsed(),
             "request completed"
         );
-    }
-}
-
-/// A streamed response body, which ends the request when it ends or is dropped.
-struct ObservedBody {
-    body: Body,
-    observation: Option<Observation>,
-}
-
-impl http_body::Body for ObservedBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(context));
-        match (&frame, &mut self.observation) {
-            (Some(Ok(frame)), Some(observation)) => {
-                observation.response_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
-            }
-            (_, observation) => *observation = None,
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

@@ -1,5 +1,6 @@
 //! Decoded objects from the watch cache, for admission and authorization.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 
 use api_machinery::status::ApiError;
@@ -11,7 +12,7 @@ use super::object::Cached;
 use super::resource::ResourceCache;
 use super::selection::Selection;
 use crate::storage_keys::key;
-use crate::types::Lookup;
+use crate::types::{ChangedObject, Lookup, Scan};
 
 /// Recently looked-up objects that stay decoded: admission reads the same few on every write.
 const MAX_RECENT_OBJECTS: usize = 64;
@@ -27,9 +28,22 @@ impl Cache {
         }
     }
 
-    fn values(&self, group: &str, plural: &str, selection: &Selection) -> Vec<Arc<Value>> {
-        let objects = self.by_name(group, plural).map(|cache| cache.list(selection)).unwrap_or_default();
-        objects.iter().filter_map(|object| self.decode_recent(object)).collect()
+    /// The selected objects whose JSON contains `text`, and the errors of unreadable ones.
+    fn scan_selected<'a>(
+        &'a self,
+        group: &str,
+        plural: &str,
+        selection: &Selection,
+        text: &'a str,
+    ) -> Scan<'a> {
+        let Some(cache) = self.by_name(group, plural) else { return Box::new(std::iter::empty()) };
+        let objects = cache.list(selection).into_iter().filter(move |object| {
+            let contains = || std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text));
+            text.is_empty() || object.is_unreadable() || contains()
+        });
+        Box::new(objects.map(move |object| {
+            self.decode_recent(&object).ok_or_else(|| object.read_error(cache.resource()))
+        }))
     }
 
     /// Decodes an object, and keeps it decoded while it is among the recent ones.
@@ -68,25 +82,47 @@ impl Lookup for Cache {
         plural: &str,
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Value>>, ApiError> {
-        let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
-        let objects = cache.list(&Selection::all(namespace.unwrap_or_default()));
-        objects
-            .iter()
-            .map(|object| self.decode_recent(object).ok_or_else(|| object.read_error(cache.resource())))
-            .collect()
+        self.scan_selected(group, plural, &Selection::all(namespace.unwrap_or_default()), "").collect()
     }
 
-    async fn list_readable(
-        &self,
+    async fn scan<'a>(
+        &'a self,
         group: &str,
         plural: &str,
         namespace: Option<&str>,
-    ) -> Result<Vec<Arc<Value>>, ApiError> {
-        Ok(self.values(group, plural, &Selection::all(namespace.unwrap_or_default())))
+        text: &'a str,
+    ) -> Result<Scan<'a>, ApiError> {
+        Ok(self.scan_selected(group, plural, &Selection::all(namespace.unwrap_or_default()), text))
     }
 
-    async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
-        Ok(self.values("", "pods", &Selection::by(namespace, "spec.nodeName", node)))
+    async fn pods_on<'a>(
+        &'a self,
+        node: &'a str,
+        namespace: &str,
+        text: &'a str,
+    ) -> Result<Scan<'a>, ApiError> {
+        Ok(self.scan_selected("", "pods", &Selection::by(namespace, "spec.nodeName", node), text))
+    }
+
+    async fn labelled(
+        &self,
+        (group, plural): (&str, &str),
+        namespace: &str,
+        (key, value): (&str, &str),
+    ) -> Result<Vec<Arc<Value>>, ApiError> {
+        let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
+        let selection = Selection::parse(cache.resource(), namespace, &format!("{key}={value}"), "")?;
+        Ok(self.scan_selected(group, plural, &selection, "").flatten().collect())
+    }
+
+    fn changes(&self, group: &str, plural: &str, after: u64) -> Option<Vec<ChangedObject>> {
+        let cache = self.by_name(group, plural)?;
+        let keys = BTreeSet::from_iter(cache.changed_keys(after)?);
+        let with_value = |key: Box<str>| {
+            let value = cache.get(&key).and_then(|object| object.content());
+            (key, value)
+        };
+        Some(keys.into_iter().map(with_value).collect())
     }
 
     async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {

@@ -13,9 +13,13 @@ use serde_json::Value;
 use super::matching::MatchCriteria;
 use super::subject::Subject;
 use crate::catalog::Catalog;
+use crate::memory::estimate;
 use crate::references::{items, text};
 use crate::types::Lookup;
 use crate::watch::Cache;
+
+/// The memory of the parameters that one binding selects.
+const MAX_PARAMS_BYTES: usize = 32 << 20;
 
 /// A policy with its bindings.
 pub struct BoundPolicy {
@@ -113,10 +117,11 @@ impl BoundPolicy {
             let selector = LabelSelector::from_object(reference.get("selector"));
             let selector = selector.map_err(|error| error.to_string())?;
             let within = resource.namespaced().then_some(namespace);
-            let all = cache.list(group, plural, within).await;
-            all.map(|all| {
-                all.into_iter().filter(|one| selector.matches(meta::labels(one))).collect::<Vec<_>>()
-            })
+            let is_selected = |one: &Result<Arc<Value>, ApiError>| {
+                one.as_ref().ok().is_none_or(|one| selector.matches(meta::labels(one)))
+            };
+            let all = cache.scan(group, plural, within, "").await;
+            all.and_then(|all| within_limit(all.filter(is_selected)))
         } else {
             cache.get(group, plural, namespace, name).await.map(|found| found.into_iter().collect())
         };
@@ -178,6 +183,24 @@ impl Binding {
             actions: actions.collect(),
         }
     }
+}
+
+/// Collects parameters, unless they take too much memory together.
+fn within_limit(
+    params: impl Iterator<Item = Result<Arc<Value>, ApiError>>,
+) -> Result<Vec<Arc<Value>>, ApiError> {
+    let mut bytes = 0;
+    let counted = params.map(|one| {
+        bytes += one.as_deref().map_or(0, estimate::value);
+        if bytes > MAX_PARAMS_BYTES {
+            return Err(ApiError::too_large(format_args!(
+                "the params that paramRef.selector selects take more than {} MiB when decoded",
+                MAX_PARAMS_BYTES >> 20
+            )));
+        }
+        one
+    });
+    counted.collect()
 }
 
 /// The namespace of a request's object; a namespace itself has none.

@@ -56,10 +56,12 @@ pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
 /// Each annotation of a pod or template names a container and a profile, and agrees with that container's effective field.
 pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
     let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list));
+    let mut positions = None;
     for (key, annotation) in annotations.entries() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
+        let positions = positions.get_or_insert_with(|| lists.each_ref().map(At::positions_by_name));
         let container =
-            lists.iter().flat_map(|list| list.items()).find(|found| found.get("name").text() == name);
+            lists.iter().zip(positions.iter()).find_map(|(list, at)| Some(list.index(*at.get(name)?)));
         if container.is_none() {
             annotation.invalid_as(e, name, "container not found");
         }

@@ -28,7 +28,7 @@ const AFTER_MOUNTS: &Table = &[
 
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
-pub(crate) fn all(spec: &At, volumes: &[&Value], e: &mut Errors) {
+pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, e: &mut Errors) {
     let (main, init, ephemeral) =
         (spec.get("containers"), spec.get("initContainers"), spec.get("ephemeralContainers"));
     if main.is_empty() {
@@ -69,7 +69,7 @@ pub(super) fn trimmed_image(container: &At, e: &mut Errors) {
     }
 }
 
-fn common(container: &At, spec: &At, volumes: &[&Value], e: &mut Errors) {
+fn common(container: &At, spec: &At, volumes: &volumes::Volumes, e: &mut Errors) {
     follow(container, BEFORE_MOUNTS, e);
     volumes::mounts(container, volumes, e);
     follow(container, AFTER_MOUNTS, e);

@@ -25,9 +25,10 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
     }
     let (spec, before) = (root.get("spec"), before.get("spec"));
     let (list, known) = (spec.get("ephemeralContainers"), before.get("ephemeralContainers"));
+    let positions = list.positions_by_name();
     for old in known.items() {
         let name = old.get("name").text().to_owned();
-        match list.items().find(|one| one.get("name").text() == name) {
+        match positions.get(name.as_str()).map(|at| list.index(*at)) {
             None => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be removed\n"))
             }

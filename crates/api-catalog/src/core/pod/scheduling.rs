@@ -1,6 +1,6 @@
 //! Validation of scheduling constraints: tolerations, affinity, topology spread and scheduling gates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check;
 use crate::check::table::{LABEL, QUALIFIED, Rule, Table, follow};
+use crate::fill::text;
 
 const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
@@ -164,14 +165,18 @@ fn label_keys(term: &At, e: &mut Errors) {
     }
     // A pod's keys have been merged into its selector by now, so only a second use is the client's.
     let mut selected: BTreeSet<&str> = selector.get("matchLabels").entries().map(|(key, _)| key).collect();
+    let listed = matching.array().iter().enumerate();
+    let last: BTreeMap<&str, usize> =
+        listed.filter_map(|(index, key)| Some((key.as_str()?, index))).collect();
     for requirement in selector.get("matchExpressions").items() {
         let key = requirement.get("key").text();
-        let index = matching.array().iter().rposition(|listed| listed == key);
+        let index = last.get(key).copied();
         if let (false, Some(index)) = (selected.insert(key), index) {
             term.index(index).invalid_as(e, key, "exists in both matchLabelKeys and labelSelector");
         }
     }
-    for key in matching.items().filter(|key| mismatching.texts().any(|other| other == key.text())) {
+    let mismatching: BTreeSet<&str> = mismatching.texts().collect();
+    for key in matching.items().filter(|key| mismatching.contains(key.text())) {
         key.invalid_text(e, "exists in both matchLabelKeys and mismatchLabelKeys");
     }
 }
@@ -188,9 +193,9 @@ const SPREAD: &Table = &[
 ];
 
 pub(crate) fn spread(constraints: &At, e: &mut Errors) {
-    let same = |one: &Value, other: &Value| {
-        ["topologyKey", "whenUnsatisfiable"].iter().all(|field| one.get(field) == other.get(field))
-    };
+    let pairs =
+        constraints.array().iter().map(|one| [text(one, "topologyKey"), text(one, "whenUnsatisfiable")]);
+    let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect();
     for (place, constraint) in constraints.items().enumerate() {
         let (skew, least) = (constraint.get("maxSkew"), constraint.get("minDomains"));
         let (key, when) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));
@@ -204,7 +209,7 @@ pub(crate) fn spread(constraints: &At, e: &mut Errors) {
             when.not_supported(e, &["DoNotSchedule", "ScheduleAnyway"]);
         }
         // Upstream names the first of two.
-        if constraints.array()[place + 1..].iter().any(|later| same(&constraints.array()[place], later)) {
+        if last.get(&[key.text(), when.text()]).is_some_and(|last| *last > place) {
             let pair = format!("{{{}, {}}}", key.text(), when.text());
             constraint.get("{topologyKey, whenUnsatisfiable}").duplicate_as(e, Value::from(pair));
         }

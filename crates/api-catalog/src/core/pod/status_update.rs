@@ -1,6 +1,6 @@
 //! `pods/status`: what an update keeps from the stored pod, and what it must satisfy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::resource::copy_field;
@@ -26,9 +26,10 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
             keep_old(status, before, field);
         }
     }
+    let known = before["conditions"].as_array().into_iter().flatten().rev();
+    let known: BTreeMap<&str, &Value> = known.map(|known| (text(known, "type"), known)).collect();
     for condition in each_mut(status, "conditions").filter(|c| get(c, "observedGeneration").is_none()) {
-        let mut known = before["conditions"].as_array().into_iter().flatten();
-        if let Some(known) = known.find(|known| text(known, "type") == text(condition, "type")) {
+        if let Some(known) = known.get(text(condition, "type")).copied() {
             keep_old(condition, known, "observedGeneration");
         }
     }
@@ -74,9 +75,10 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     for (list, containers) in
         [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")]
     {
+        let containers = spec.get(containers);
+        let positions = containers.positions_by_name();
         for container in status.get(list).items() {
-            let declared =
-                items(&new["spec"], containers).find(|one| one["name"] == container.get("name").text());
+            let declared = positions.get(container.get("name").text()).map(|at| &containers.array()[*at]);
             container
                 .get("allocatedResourcesStatus")
                 .items()
@@ -112,10 +114,10 @@ fn addresses(list: &At, e: &mut Errors) {
 }
 
 fn claim_statuses(statuses: &At, claims: &At, e: &mut Errors) {
-    let mut seen = BTreeSet::new();
+    let (mut seen, declared) = (BTreeSet::new(), claims.positions_by_name());
     for status in statuses.items() {
         let name = status.get("name");
-        if !claims.array().iter().any(|claim| text(claim, "name") == name.text()) {
+        if !declared.contains_key(name.text()) {
             name.invalid_text(e, "must match the name of an entry in `spec.resourceClaims`");
         }
         if !seen.insert(name.text()) {
@@ -187,15 +189,13 @@ fn linux_user(user: &At, spec: &At, e: &mut Errors) {
 
 /// A terminated container that does not restart may not leave that state.
 fn no_revival(new: &At, old: &At, spec: &Value, e: &mut Errors) {
+    let running = new.array().iter().filter(|now| at(now, &["state", "terminated"]).is_none());
+    let running: BTreeSet<&str> = running.map(|now| text(now, "name")).collect();
     for (index, before) in old.array().iter().enumerate() {
         let (Some(ended), name) = (at(before, &["state", "terminated"]), text(before, "name")) else {
             continue;
         };
-        let revived = new
-            .array()
-            .iter()
-            .any(|now| text(now, "name") == name && at(now, &["state", "terminated"]).is_none());
-        if revived && !restarts(spec, name, ended["exitCode"].as_i64().unwrap_or(0)) {
+        if running.contains(name) && !restarts(spec, name, ended["exitCode"].as_i64().unwrap_or(0)) {
             new.index(index).get("state").forbidden(e, "may not be transitioned to non-terminated state");
         }
     }

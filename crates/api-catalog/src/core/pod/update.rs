@@ -1,6 +1,6 @@
 //! Validation of pod updates: few fields of the spec are mutable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
@@ -71,14 +71,11 @@ fn deadline(new: &At, old: &At, e: &mut Errors) -> bool {
 }
 
 fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
-    let essence = |toleration: &Value| {
-        let mut toleration = toleration.clone();
-        remove(&mut toleration, "tolerationSeconds");
-        toleration
-    };
-    let now: Vec<Value> = new.array().iter().map(essence).collect();
-    let kept = |t: &Value| now.iter().any(|n| check::same(Some(n), Some(&essence(t))));
-    if !old.array().iter().all(kept) {
+    fn essence(toleration: &Value) -> [&str; 4] {
+        ["key", "operator", "value", "effect"].map(|field| text(toleration, field))
+    }
+    let now: BTreeSet<[&str; 4]> = new.array().iter().map(essence).collect();
+    if !old.array().iter().all(|toleration| now.contains(&essence(toleration))) {
         new.forbidden(e, "existing toleration can not be modified except its tolerationSeconds");
     }
 }
@@ -87,9 +84,10 @@ fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
     // A name that is added twice is reported at its last index.
     let last: BTreeMap<&str, usize> =
         new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect();
+    let known = old.positions_by_name();
     for (index, gate) in new.items().enumerate() {
         let name = gate.get("name").text();
-        if last.get(name) == Some(&index) && !old.array().iter().any(|old| text(old, "name") == name) {
+        if last.get(name) == Some(&index) && !known.contains_key(name) {
             let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
             gate.get("name").forbidden(e, &detail);
         }

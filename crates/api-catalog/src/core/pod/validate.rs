@@ -361,3 +361,38 @@ fn security_for(context: &At, windows: bool, e: &mut Errors) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fill::READS;
+
+    /// The fields that are read to validate a pod, and an update of it, whose lists have `length` items.
+    fn reads(length: usize) -> usize {
+        let list =
+            |item: fn(String) -> Value| Value::from_iter((0..length).map(|index| item(format!("n{index}"))));
+        let mut object = json!({"metadata": {"name": "a"}, "spec": {
+            "volumes": list(|name| json!({"name": name, "emptyDir": {}})),
+            "tolerations": list(|name| json!({"key": name, "operator": "Exists"})),
+            "schedulingGates": list(|name| json!({"name": name})),
+            "containers": [{
+                "name": "c", "image": "i",
+                "env": list(|name| json!({"name": name, "value": "v"})),
+                "volumeMounts": list(|name| json!({"mountPath": format!("/{name}"), "name": name})),
+            }],
+        }});
+        super::super::defaults::pod(&mut object);
+        let (before, mut errors) = (READS.get(), Errors::new());
+        pod(&object, &mut errors);
+        super::super::update::validate(&object, &object, &mut errors);
+        assert!(errors.is_empty(), "{:?}", errors.into_vec());
+        READS.get() - before
+    }
+
+    #[test]
+    fn validation_is_linear_in_the_length_of_lists() {
+        assert!(reads(1000) <= 10 * reads(100));
+    }
+}

@@ -1,6 +1,6 @@
 //! Validation of a pod's volumes and of the mounts and devices in its containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::{Errors, go_quote};
 use serde_json::Value;
@@ -76,25 +76,28 @@ pub(crate) fn surplus_source(holder: &At, field: &str, e: &mut Errors) {
     holder.get(shown).forbidden(e, "may not specify more than 1 volume type");
 }
 
+/// Volumes by name.
+pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
+
 /// Returns the volumes that are valid: containers can mount only those. A template has no `pod_name`.
-pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, e: &mut Errors) -> Vec<&'v Value> {
-    let mut valid: Vec<&Value> = Vec::new();
+pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, e: &mut Errors) -> Volumes<'v> {
+    let mut valid = Volumes::new();
+    let ephemeral = list.array().iter().filter(|volume| volume["ephemeral"].is_object());
+    let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect();
     for volume in list.items() {
         let (before, name) = (e.len(), volume.get("name"));
         sources(&volume, pod_name, e);
         check::required_name(&name, LABEL, e);
-        if volume_named(valid.iter().copied(), name.text()).is_some() {
+        if valid.contains_key(name.text()) {
             name.duplicate(e);
         }
         if e.len() == before {
-            valid.extend(volume.value());
+            valid.extend(volume.value().map(|value| (name.text(), value)));
         }
         let source = volume.get("persistentVolumeClaim");
         let claim = source.get("claimName");
         let owner = pod_name.and_then(|pod| claim.text().strip_prefix(pod)?.strip_prefix('-'));
-        if owner.is_some_and(|owner| {
-            list.array().iter().any(|v| v["name"] == owner && v["ephemeral"].is_object())
-        }) {
+        if owner.is_some_and(|owner| ephemeral.contains(owner)) {
             claim.invalid(e, "must not reference a PVC that gets created for an ephemeral volume");
         }
     }
@@ -372,14 +375,14 @@ pub(crate) fn no_backsteps(path: &At, e: &mut Errors) {
     }
 }
 
-pub(crate) fn mounts(container: &At, volumes: &[&Value], e: &mut Errors) {
+pub(crate) fn mounts(container: &At, volumes: &Volumes, e: &mut Errors) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
     let (names, paths) = (texts(&devices, "name"), texts(&devices, "devicePath"));
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         name.must_be_set(e);
-        if volume_named(volumes.iter().copied(), name.text()).is_none() {
+        if !volumes.contains_key(name.text()) {
             name.not_found(e);
         }
         path.must_be_set(e);
@@ -402,10 +405,6 @@ fn texts<'v>(list: &At<'_, 'v>, field: &str) -> BTreeSet<&'v str> {
     list.array().iter().map(|item| text(item, field)).collect()
 }
 
-fn volume_named<'v>(mut volumes: impl Iterator<Item = &'v Value>, name: &str) -> Option<&'v Value> {
-    volumes.find(|volume| text(volume, "name") == name)
-}
-
 /// Service account token projections need a service account.
 pub(crate) fn no_tokens(volumes: &At, e: &mut Errors) {
     for volume in volumes.items() {
@@ -420,14 +419,16 @@ pub(crate) fn no_tokens(volumes: &At, e: &mut Errors) {
 
 /// A `fileKeyRef` must name an `emptyDir` volume of the pod.
 pub(crate) fn files_of_environments(spec: &At, e: &mut Errors) {
-    let volumes = spec.get("volumes");
+    // Of several volumes with one name, the last counts.
+    let volumes: Volumes =
+        spec.get("volumes").array().iter().map(|volume| (text(volume, "name"), volume)).collect();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             for variable in container.get("env").items() {
                 let from = variable.get("valueFrom");
                 let file = from.get("fileKeyRef");
                 let name = file.get("volumeName");
-                match volume_named(volumes.array().iter().rev(), name.text()) {
+                match volumes.get(name.text()) {
                     _ if !file.is_set() => {}
                     None => name.not_found(e),
                     Some(volume) if volume["emptyDir"].is_object() => {}
@@ -471,7 +472,7 @@ fn propagation(mounts: &At, mount: &At, container: &At, e: &mut Errors) {
     }
 }
 
-fn devices_of(devices: &At, volumes: &[&Value], mounts: &At, e: &mut Errors) {
+fn devices_of(devices: &At, volumes: &Volumes, mounts: &At, e: &mut Errors) {
     let (mounted, mount_paths) = (texts(mounts, "name"), texts(mounts, "mountPath"));
     let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
     for device in devices.items() {
@@ -480,7 +481,7 @@ fn devices_of(devices: &At, volumes: &[&Value], mounts: &At, e: &mut Errors) {
         if !name.is_empty() && !names.insert(name.text()) {
             name.invalid(e, "must be unique");
         }
-        match volume_named(volumes.iter().copied(), name.text()) {
+        match volumes.get(name.text()) {
             None => name.not_found(e),
             Some(volume)
                 if volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object() => {}

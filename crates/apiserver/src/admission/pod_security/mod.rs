@@ -10,6 +10,7 @@ mod restricted;
 mod violation;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
@@ -22,7 +23,7 @@ use self::violation::Violation;
 use super::{forbidden, is};
 use crate::references::{items, spec, text};
 use crate::telemetry;
-use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
+use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Pod subresources that cannot affect the checks.
 const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
@@ -197,23 +198,29 @@ async fn namespace(
             "namespace {name:?} is exempt from Pod Security, and the policy will be ignored"
         )]);
     }
-    let mut pods = lookup.list("", "pods", Some(name)).await?;
-    pods.retain(|pod| !settings.exempts_runtime(pod));
-    Ok(existing(name, &new, &pods.iter().map(|pod| &**pod).collect::<Vec<_>>()))
+    existing(name, &new, settings, lookup.scan("", "pods", Some(name), "").await?)
 }
 
-/// The warnings about existing pods that violate a new level.
-fn existing(namespace: &str, standard: &Standard, pods: &[&Value]) -> Vec<String> {
-    let mut broken: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for pod in pods.iter().take(MAX_CHECKED_PODS) {
-        let violations = violations(standard, pod);
+/// The warnings about existing pods that violate a new level. One pod at a time is decoded.
+fn existing(
+    namespace: &str,
+    standard: &Standard,
+    settings: &PodSecuritySettings,
+    mut pods: Scan<'_>,
+) -> Result<Vec<String>, ApiError> {
+    let mut broken: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let is_checked =
+        |pod: &Result<Arc<Value>, ApiError>| !pod.as_ref().is_ok_and(|pod| settings.exempts_runtime(pod));
+    for pod in pods.by_ref().filter(is_checked).take(MAX_CHECKED_PODS) {
+        let pod = pod?;
+        let violations = violations(standard, &pod);
         if !violations.is_empty() {
-            broken.entry(violation::reasons(&violations)).or_default().push(meta::name(pod));
+            broken.entry(violation::reasons(&violations)).or_default().push(meta::name(&pod).to_owned());
         }
     }
     let mut warnings = Vec::new();
-    if pods.len() > MAX_CHECKED_PODS {
-        let all = pods.len();
+    if let (_, Some(unchecked @ 1..)) = pods.size_hint() {
+        let all = MAX_CHECKED_PODS + unchecked;
         warnings.push(format!(
             "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {all} existing pods"
         ));
@@ -226,7 +233,7 @@ fn existing(namespace: &str, standard: &Standard, pods: &[&Value]) -> Vec<String
     let mut lines: Vec<String> = broken
         .into_iter()
         .map(|(reasons, names)| {
-            let first = names.iter().min().copied().unwrap_or_default();
+            let first = names.iter().min().map_or("", String::as_str);
             match names.len() {
                 1 => format!("{first}: {reasons}"),
                 2 => format!("{first} (and 1 other pod): {reasons}"),
@@ -236,7 +243,7 @@ fn existing(namespace: &str, standard: &Standard, pods: &[&Value]) -> Vec<String
         .collect();
     lines.sort();
     warnings.extend(lines);
-    warnings
+    Ok(warnings)
 }
 
 #[cfg(test)]

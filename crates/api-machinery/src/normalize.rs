@@ -23,8 +23,35 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Normalizes an object and returns whether that changed it. Of a custom resource only the metadata has a Go type.
 pub fn object(resource: &Resource, object: &mut Value) -> bool {
+    run(resource, object, Stage::Stored)
+}
+
+/// Applies the defaults of the schema and of the kind, and normalizes the result.
+pub fn with_defaults(resource: &Resource, value: &mut Value) {
+    run_with_defaults(resource, value, Stage::Stored);
+}
+
+/// Like [`object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
+/// in this form, so the sender of such a list owns it.
+pub fn decoded(resource: &Resource, object: &mut Value) {
+    run(resource, object, Stage::Decoded);
+}
+
+/// Like [`with_defaults`], for the form of [`decoded`].
+pub fn decoded_with_defaults(resource: &Resource, value: &mut Value) {
+    run_with_defaults(resource, value, Stage::Decoded);
+}
+
+/// How far an object is in its round trip.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Decoded,
+    Stored,
+}
+
+fn run(resource: &Resource, object: &mut Value, stage: Stage) -> bool {
     let schema = resource.schema.view();
-    let mut normalizer = Normalizer { changed: false };
+    let mut normalizer = Normalizer { stage, changed: false };
     if resource.defined.is_none() {
         normalizer.value(object, schema);
     } else if let Some(metadata) = schema.field("metadata") {
@@ -33,12 +60,11 @@ pub fn object(resource: &Resource, object: &mut Value) -> bool {
     normalizer.changed
 }
 
-/// Applies the defaults of the schema and of the kind, and normalizes the result.
-pub fn with_defaults(resource: &Resource, value: &mut Value) {
+fn run_with_defaults(resource: &Resource, value: &mut Value, stage: Stage) {
     let pass = |value: &mut Value| {
         structural::apply_defaults(value, resource.schema.view());
         (resource.rules.default)(value);
-        object(resource, value)
+        run(resource, value, stage)
     };
     // A zero value that was dropped, or a struct that was filled in, may have defaults.
     if pass(value) {
@@ -47,6 +73,7 @@ pub fn with_defaults(resource: &Resource, value: &mut Value) {
 }
 
 struct Normalizer {
+    stage: Stage,
     changed: bool,
 }
 
@@ -127,6 +154,9 @@ impl Normalizer {
             Presence::Optional => !is_time(schema) || !is_empty(value, schema),
             Presence::OmitEmpty => !is_empty(value, schema),
             Presence::Nullable => true,
+            Presence::Always if self.stage == Stage::Decoded && (value.is_array() || value.is_object()) => {
+                true
+            }
             Presence::Always => {
                 // Typed Rust clients fail on a required time that is null: see `timestamp::fill_required`.
                 let becomes_null = is_null_when_empty(schema) && !(required && is_time(schema));

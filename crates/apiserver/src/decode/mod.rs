@@ -132,9 +132,9 @@ pub fn object(
     Ok(call.to_stored(value))
 }
 
-/// The normal form of a pruned object, or the error of Go's decoder.
+/// A pruned object as Go decodes it, or the error of its decoder. [`default`] completes the normal form.
 pub fn typed(resource: &Resource, mut value: Value) -> Result<Value, String> {
-    normalize::object(resource, &mut value);
+    normalize::decoded(resource, &mut value);
     unmarshal::error(resource, &value).map_or(Ok(value), Err)
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use api_machinery::apply::Tracked;
-use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::{meta, normalize};
 use http::StatusCode;
 use serde_json::Value;
 
@@ -172,7 +172,7 @@ pub fn warnings_of(resource: &Resource, object: &Value) -> Vec<String> {
     warnings
 }
 
-/// Removes the metadata that only the server sets, and applies defaults.
+/// Removes the metadata that only the server sets, and applies defaults. The result is the form that managers own.
 pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     set_namespace_from_path(&call.stored, &call.namespace, object)?;
     let metadata = meta::metadata_mut(object);
@@ -187,7 +187,7 @@ pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), A
     ] {
         metadata.remove(field);
     }
-    decode::default(&call.stored, object);
+    normalize::decoded_with_defaults(&call.stored, object);
     Ok(())
 }
 

@@ -29,6 +29,7 @@ pub async fn review(
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     create::wipe_and_default(call, &mut object)?;
     let owners = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
+    decode::default(&call.stored, &mut object);
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     registry.admission.mutate(&admission, Some(&mut object), warnings).await?;

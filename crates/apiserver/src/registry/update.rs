@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use api_machinery::apply::Tracked;
-use api_machinery::meta;
 use api_machinery::outline::{Outline, Section};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
+use api_machinery::{meta, normalize};
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
@@ -292,16 +292,21 @@ impl Change<'_> {
             return Err(other_name(meta::name(&new), meta::name(&old)));
         }
         self.check_revision(&new, &old)?;
-        let stage = if self.call.info.verb == "patch" { Stage::Admission } else { Stage::Request };
-        warnings.extend(owner_references::deduplicate(&mut new, stage));
+        let is_patch = self.call.info.verb == "patch";
+        if !is_patch {
+            warnings.extend(owner_references::deduplicate(&mut new, Stage::Request));
+        }
         // A manager owns what it sent, not what the kind's strategy makes of it. A subresource owns only its own part.
         if owners.is_none() && *self.lens == Lens::Main {
             keep_metadata(&mut new, &old);
-            decode::default(&self.call.stored, &mut new);
+            normalize::decoded_with_defaults(&self.call.stored, &mut new);
             owners = self.track(base, &new, &old);
             if owners.is_none() {
                 return Ok(Attempt::NeedsWhole);
             }
+        }
+        if is_patch {
+            warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
         self.prepare(&mut new, &old)?;
         let Some(owners) = owners.or_else(|| self.track(base, &new, &old)) else {

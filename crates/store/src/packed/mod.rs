@@ -14,10 +14,9 @@ use crate::unreadable;
 
 /// Shorter values are kept whole.
 const MIN_BYTES: usize = 128;
-/// A delta may be this fraction of its value. A value without so small a delta becomes a base for others.
-const MAX_DELTA_DIVISOR: usize = 5;
-/// UIDs and timestamps differ even between small objects, whose delta may be half their size up to this.
-const SMALL_DELTA_BYTES: usize = 320;
+/// How large a delta may be: a fraction of its value, up to so many bytes. UIDs and timestamps differ between all objects,
+/// so small values are allowed a larger fraction. A value without such a delta becomes a base for others.
+const DELTA_LIMITS: [(usize, usize); 3] = [(2, 320), (3, 1024), (5, usize::MAX)];
 /// The bases that are tried for one value.
 const MAX_ATTEMPTS: usize = 3;
 /// The recently used bases that are remembered for each resource.
@@ -180,7 +179,8 @@ impl Packer {
 
 /// A delta against the first base that gives a small one, or else the whole value.
 fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Packed {
-    let limit = (value.len() / MAX_DELTA_DIVISOR).max(SMALL_DELTA_BYTES.min(value.len() / 2));
+    let limit =
+        DELTA_LIMITS.iter().fold(0, |limit, (divisor, most)| (value.len() / divisor).min(*most).max(limit));
     let mut tried: Vec<&Packed> = Vec::with_capacity(MAX_ATTEMPTS);
     // A delta keeps its base alive, so that must not be much larger.
     for base in bases.filter(|base| (value.len() - limit..=2 * value.len()).contains(&base.size())) {

@@ -287,8 +287,12 @@ def errors(theirs, folder):
     differences = {}
     wait_until_allocating(Server(theirs))
     with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
-        for some in pool.map(lambda file: differences_of(theirs, file), sorted(glob.glob(folder + "/*.txt"))):
-            differences |= some
+        files = sorted(glob.glob(folder + "/*.txt"))
+        # While a webhook or a policy of these fixtures exists, it would intercept the requests of the others.
+        last = [file for file in files if re.search("webhooks|policies|policybindings", os.path.basename(file))]
+        for group in ([file for file in files if file not in last], last):
+            for some in pool.map(lambda file: differences_of(theirs, file), group):
+                differences |= some
     return differences
 
 

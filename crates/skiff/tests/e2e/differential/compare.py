@@ -81,7 +81,7 @@ def signature(category: str, kind: str, text: str) -> str:
     )
     text = re.sub(r" \((e\.g\.|regex used).*", "", text)
     text = re.sub(r'"(\\.|[^"\\])*"', "S", text)
-    text = re.sub(r"(compilation failed|must consist of|has invalid value).*", r"\1", text)
+    text = re.sub(r"(compilation failed|must consist of|has invalid value|by factor of).*", r"\1", text)
     text = re.sub(r"\[[^\[\]]*\]", "[]", text)
     text = re.sub(r"(?<![\w.])-?\d+(\.\d+)?\b", "N", text)
     text = re.sub(r"value: (S|N|\{\}|\[\]|null|true|false)", "value", text)
@@ -150,6 +150,8 @@ def compare_texts(category: str, kind: str, ours: set[str], theirs: set[str]) ->
 
 
 def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
+    if is_blank(stock) and not is_blank(skiff):
+        return [Difference("stored the stock server returns a blank object", json.dumps(skiff), json.dumps(stock))]
     if skiff.get("kind") != stock.get("kind"):
         return [Difference(signature("stored", kind, "kind"), str(skiff.get("kind")), str(stock.get("kind")))]
     (ours, our_owners), (theirs, their_owners) = comparable(kind, skiff), comparable(kind, stock)
@@ -171,6 +173,11 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
         for path in sorted(only)
         if not any(path.startswith((f"{other}.", f"{other}[")) for other in only)
     ]
+
+
+def is_blank(document: Json) -> bool:
+    """Whether an object has no metadata. That is normal for a Status and for reviews."""
+    return document.get("kind") != "Status" and not any((document.get("metadata") or {}).values())
 
 
 def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:

@@ -7,9 +7,9 @@ from pathlib import Path
 from .compare import Difference
 from .sequence import Outcome
 
-KNOWN_LISTS = ("skew.txt", "deliberate.txt", "faults.txt")
-# The lists hold exactly the signatures of these seeds.
-LISTED_SEEDS = range(1080)
+KNOWN_LISTS = ("skew.txt", "deliberate.txt")
+# A soak of this length is expected to show every listed signature.
+SOAK_SEQUENCES = 100_000
 MAX_SHOWN_LENGTH = 1500
 
 
@@ -60,7 +60,7 @@ class Report:
                 print(f"{signature}\n    {name}, {self.counts[signature]} times, as with seed {seed}")
                 for label, text in (("Skiff", difference.skiff), ("stock", difference.stock), ("after", request)):
                     print(f"    {label} {text[:MAX_SHOWN_LENGTH]}")
-        if self.seeds.issuperset(LISTED_SEEDS):
+        if len(self.seeds) >= SOAK_SEQUENCES:
             for signature, name in self.known.missing_from(self.counts).items():
                 print(f"{signature}\n    STALE, not seen: remove it from {name}")
         print(f"{len(self.seeds)} sequences; requests that the stock server accepted, of all that were compared:")

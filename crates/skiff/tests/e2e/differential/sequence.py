@@ -1,6 +1,7 @@
 """One seeded sequence of requests about one object, sent to both servers."""
 
 import json
+import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ MAX_UPDATES = 6
 RULES = 5
 MAX_POLLS = 3000
 POLL_INTERVAL_SECONDS = 0.02
+TOKEN_VOLUME = re.compile(r"kube-api-access-[a-z0-9]{5}")
 # Kinds whose name must match their content.
 FIXED_NAMES = {"APIService", "CustomResourceDefinition", "IPAddress"}
 SUBRESOURCE_FIELDS: dict[str, Location] = {
@@ -174,7 +176,7 @@ class Sequence:
         else:
             edits = self.mutator.edits(olds[1], self.random.choice((1, 1, 2)), SUBRESOURCE_FIELDS.get(part, ()))
             edits = [edit for edit in edits if edit.location != ("metadata",)]
-        pairs = [(old, edited(old, edits)) for old in olds]
+        pairs = [(old, with_own_token_volume(edited(old, edits), old)) for old in olds]
         operation = self.random.choice(["update", "update", "json-patch", "merge-patch", "strategic-merge-patch"])
         if operation == "update":
             encoding = self._encoding([new for _, new in pairs])
@@ -245,6 +247,12 @@ class Sequence:
                 body = edited(request.body, [Edit(version, lookup(client.get(self.path).body, version))])
                 response = client.send(Request("PUT", request.path, body, request.content_type, request.accept))
         return response
+
+
+def with_own_token_volume(new: Json, old: Json) -> Json:
+    """Edits may copy the name that the stock server generated for a pod's token volume."""
+    own = TOKEN_VOLUME.search(json.dumps(old))
+    return json.loads(TOKEN_VOLUME.sub(own[0], json.dumps(new))) if own else new
 
 
 def describe(request: Request) -> str:

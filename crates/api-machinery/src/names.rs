@@ -58,9 +58,11 @@ pub fn is_wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
 /// `IsQualifiedName`: `name`, or `prefix/name` with a DNS prefix.
 pub fn is_qualified_name(value: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    let (prefix, name) = match value.split('/').collect::<Vec<_>>()[..] {
-        [name] => (None, name),
-        [prefix, name] => (Some(prefix), name),
+    let (prefix, name) = match value.bytes().position(|byte| byte == b'/') {
+        None => (None, value),
+        Some(slash) if !value.as_bytes()[slash + 1..].contains(&b'/') => {
+            (Some(&value[..slash]), &value[slash + 1..])
+        }
         _ => {
             let shape =
                 regex_error(QUALIFIED_NAME_MESSAGE, QUALIFIED_NAME, &["MyName", "my.name", "123-abc"]);
@@ -265,12 +267,16 @@ fn regex_error(message: &str, pattern: &str, examples: &[&str]) -> String {
 }
 
 fn dns1123_label(value: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    !value.is_empty() && value.bytes().all(inner) && !value.starts_with('-') && !value.ends_with('-')
+    is_label(value.as_bytes())
+}
+
+fn is_label(label: &[u8]) -> bool {
+    let inner = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    !matches!(label, [] | [b'-', ..] | [.., b'-']) && label.iter().all(inner)
 }
 
 fn dns1123_subdomain(value: &str) -> bool {
-    value.split('.').all(dns1123_label)
+    value.as_bytes().split(|byte| *byte == b'.').all(is_label)
 }
 
 fn qualified_name(value: &str) -> bool {

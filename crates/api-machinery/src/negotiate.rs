@@ -112,6 +112,13 @@ impl Clause<'_> {
 /// Chooses the supported representation that the client prefers.
 pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> {
     let header = header.map(str::trim).filter(|header| !header.is_empty()).unwrap_or("*/*");
+    // Most clients offer one type.
+    if !header.contains(',')
+        && let Some(clause) = Clause::parse(header).filter(|clause| clause.quality > 0.0)
+        && let Some(accepted) = clause.accepted(offer)
+    {
+        return Ok(accepted);
+    }
     let mut clauses: Vec<Clause<'_>> =
         header.split(',').filter_map(Clause::parse).filter(|clause| clause.quality > 0.0).collect();
     clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));

@@ -164,12 +164,15 @@ impl Series {
     }
 }
 
-/// FNV-1a, mixed at the end because the trie branches on the high bits.
+/// Mixes in eight bytes at a time. The trie branches on the high bits.
 fn hash(values: &[&str]) -> u64 {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    let step = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     let mut hash = 0xcbf2_9ce4_8422_2325;
     for value in values {
-        hash = step(value.bytes().fold(hash, step), TERMINATOR);
+        let (words, rest) = value.as_bytes().as_chunks::<8>();
+        hash = words.iter().fold(hash, |hash, word| step(hash, u64::from_le_bytes(*word)));
+        hash =
+            step(hash, rest.iter().fold(u64::from(TERMINATOR), |word, byte| (word << 8) | u64::from(*byte)));
     }
     hash.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -4,20 +4,26 @@ use api_machinery::status::ApiError;
 use tokio::time::Instant;
 
 use crate::metrics::AdmissionStep;
-use crate::types::AdmissionRequest;
+use crate::types::{AdmissionRequest, Operation};
 
-/// Attributes the time since the previous plugin to the next one. A plugin that ignores the resource is not recorded, which keeps
+/// Attributes the time since the previous plugin to the next one. A plugin that ignores the request is not recorded, which keeps
 /// the cost for most writes at two observations.
 pub struct PluginTimer<'a> {
     step: AdmissionStep,
     plural: &'a str,
+    subresource: &'a str,
     last: Instant,
 }
 
 impl<'a> PluginTimer<'a> {
     pub fn new(request: &AdmissionRequest<'a>, is_mutating: bool) -> Self {
         let step = AdmissionStep { operation: request.operation, is_mutating };
-        Self { step, plural: &request.resource.plural, last: Instant::now() }
+        Self {
+            step,
+            plural: &request.resource.plural,
+            subresource: &request.info.subresource,
+            last: Instant::now(),
+        }
     }
 
     /// Records a plugin that cannot reject a request.
@@ -32,23 +38,27 @@ impl<'a> PluginTimer<'a> {
     }
 
     fn record(&mut self, plugin: &str, rejected: bool) {
-        if rejected || handles(plugin, self.plural) {
+        if rejected || self.handles(plugin) {
             let previous = std::mem::replace(&mut self.last, Instant::now());
             self.step.record_plugin(plugin, rejected, self.last - previous);
         }
     }
-}
 
-fn handles(plugin: &str, plural: &str) -> bool {
-    match plugin {
-        "NamespaceLifecycle" | "NodeRestriction" => true,
-        "LimitRanger" => matches!(plural, "pods" | "persistentvolumeclaims"),
-        "DefaultStorageClass" | "PersistentVolumeClaimResize" => plural == "persistentvolumeclaims",
-        "StorageObjectInUseProtection" => plural.starts_with("persistentvolume"),
-        "TaintNodesByCondition" => plural == "nodes",
-        "DefaultIngressClass" => plural == "ingresses",
-        "DenyServiceExternalIPs" => plural == "services",
-        "EventRateLimit" => plural == "events",
-        _ => plural == "pods",
+    fn handles(&self, plugin: &str) -> bool {
+        let (plural, operation) = (self.plural, self.step.operation);
+        let creates_pod = plural == "pods" && operation == Operation::Create && self.subresource.is_empty();
+        let updates_pod = plural == "pods" && operation == Operation::Update && self.subresource != "status";
+        match plugin {
+            "NamespaceLifecycle" | "NodeRestriction" => true,
+            "LimitRanger" => creates_pod || updates_pod || plural == "persistentvolumeclaims",
+            "DefaultStorageClass" | "PersistentVolumeClaimResize" => plural == "persistentvolumeclaims",
+            "StorageObjectInUseProtection" => plural.starts_with("persistentvolume"),
+            "TaintNodesByCondition" => plural == "nodes",
+            "DefaultIngressClass" => plural == "ingresses",
+            "DenyServiceExternalIPs" => plural == "services",
+            "EventRateLimit" => plural == "events",
+            "PodTopologyLabels" => creates_pod || self.subresource == "binding",
+            _ => creates_pod || updates_pod,
+        }
     }
 }

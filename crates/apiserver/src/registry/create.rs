@@ -14,7 +14,7 @@ use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::replicas::{CreateRequest, PreparedObject};
-use super::{changes, intake, quota, storable, validate};
+use super::{changes, intake, quota, sections, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -165,13 +165,6 @@ async fn create_prepared(
     }
 }
 
-/// The warnings about a new object.
-pub fn warnings_of(resource: &Resource, object: &Value) -> Vec<String> {
-    let mut warnings = (resource.rules.warnings.object)(object, None);
-    warnings.extend(field_support::api::warnings(&resource.group, &resource.kind, object));
-    warnings
-}
-
 /// Removes the metadata that only the server sets, and applies defaults. The result is the form that managers own.
 pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     set_namespace_from_path(&call.stored, &call.namespace, object)?;
@@ -293,9 +286,11 @@ async fn create_named(
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
-    let own_warnings = warnings_of(&call.stored, object);
-    let has_warnings = !own_warnings.is_empty();
-    warnings.extend(own_warnings);
+    let earlier = warnings.len();
+    warnings.extend((call.stored.rules.warnings.object)(object, None));
+    warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
+    let may_warn = warnings.len() > earlier && call.stored.rules.section.is_some();
+    let has_warnings = may_warn && sections::has_warnings(&call.stored, object);
     let name = meta::name(object).to_owned();
     // Kept so that allocations can be redone after a conflict.
     let unclaimed = allocation::holds(&call.stored).then(|| object.clone());

@@ -15,6 +15,8 @@ const SENT_COPIES: usize = 4;
 pub const STORED_COPIES: usize = 3;
 /// What any write takes, with the defaults of a small object.
 const BASE_BYTES: usize = 16 << 10;
+/// Nodes and components do not wait for small writes, so a body and an object of this length together are not measured.
+const MAX_UNMEASURED_BYTES: usize = 16 << 10;
 
 /// Reads a body of at most `limit` bytes. It holds the memory of the write until it is dropped.
 pub async fn receive(
@@ -25,12 +27,17 @@ pub async fn receive(
 ) -> Result<Body, ApiError> {
     let (memory, tenant) = (&registry.memory, Tenant::of(&call.user));
     let mut body = decode::read_charged((&memory.uploads, tenant), &call.headers, body, limit).await?;
-    let sent = estimate::body(&body.media, &body.bytes);
-    body.max_decoded_bytes = Some(memory.max_decoded_bytes()).filter(|limit| sent > *limit / 4);
     let stored = match call.info.name.is_empty() {
         true => None,
         false => registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key())),
     };
+    let can_multiply = body.media.ends_with("yaml") || body.media.ends_with("json-patch+json");
+    let length = body.bytes.len() + stored.as_ref().map_or(0, |object| object.size());
+    if tenant.is_system && !can_multiply && length <= MAX_UNMEASURED_BYTES {
+        return Ok(body);
+    }
+    let sent = estimate::body(&body.media, &body.bytes);
+    body.max_decoded_bytes = Some(memory.max_decoded_bytes()).filter(|limit| sent > *limit / 4);
     let stored = stored.map_or(0, |object| estimate::json(&object.bytes()));
     let needed = BASE_BYTES + sent.saturating_mul(SENT_COPIES).saturating_add(stored * STORED_COPIES);
     body.reservation = memory.reserve(tenant, needed).await?;

@@ -51,7 +51,7 @@ pub async fn patch(
 ) -> Result<Answer, ApiError> {
     decode::audit_patch(body, if body.media == apply::MEDIA { Format::Yaml } else { Format::Json });
     if body.media == apply::MEDIA {
-        return apply::apply(registry, call, body, warnings).await;
+        return Box::pin(apply::apply(registry, call, body, warnings)).await;
     }
     let options = WriteOptions::parse_patch(&call.query, false)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;

@@ -18,7 +18,7 @@ const SLOTS: usize = 1 << 16;
 pub enum Known {
     /// It has this release's defaults and normal form.
     Normal,
-    /// It also causes no warnings.
+    /// It also causes no warnings in an update.
     NormalWithoutWarnings,
 }
 
@@ -69,6 +69,14 @@ impl KnownSections {
             self.add(resource, after, || known == Known::Normal);
         }
     }
+}
+
+/// Whether an update of this object's spec would cause warnings.
+pub fn has_warnings(resource: &Resource, object: &Value) -> bool {
+    // An old object in which everything differs.
+    let old = Some(&Value::Null);
+    !(resource.rules.warnings.object)(object, old).is_empty()
+        || !field_support::api::warnings(&resource.group, &resource.kind, object).is_empty()
 }
 
 fn section_outline(resource: &Resource, encoded: &Bytes) -> Option<Outline> {

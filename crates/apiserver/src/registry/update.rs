@@ -427,7 +427,7 @@ impl Change<'_> {
         storable::check_limits(&bytes, &before)?;
         registry.memory.check_stored(&bytes, &before, *self.lens == Lens::Status)?;
         if !base.withholds_section() {
-            registry.sections.add(resource, &bytes, || !create::warnings_of(resource, new).is_empty());
+            registry.sections.add(resource, &bytes, || sections::has_warnings(resource, new));
         }
         Ok(bytes)
     }

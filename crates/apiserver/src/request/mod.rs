@@ -228,7 +228,7 @@ impl RequestHandler {
         let work = async move {
             let mut warnings = Vec::new();
             let (written, in_webhooks) =
-                with_webhook_time(registry::write(&this.registry, &call, &body, &mut warnings)).await;
+                with_webhook_time(pin!(registry::write(&this.registry, &call, &body, &mut warnings))).await;
             let outcome = match written {
                 Ok(answer) => {
                     Ok(response::send(&this.responder, &call, answer.with_warnings(warnings), permit).await?)

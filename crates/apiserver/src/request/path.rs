@@ -139,7 +139,7 @@ fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
         return Err(uri_too_long());
     }
     let (own, tail) = raw.split_at(proxy_end(raw).unwrap_or(raw.len()));
-    for segment in tail.split('/') {
+    for segment in tail.split_terminator('/') {
         let bad = |why: &str| ApiError::bad_request(format!("invalid path segment {segment:?}: {why}"));
         let decoded: Vec<u8> = percent_decode_str(segment).collect();
         if matches!(decoded.as_slice(), b"." | b"..") {
@@ -159,10 +159,18 @@ fn segments(raw: &str) -> Result<Vec<String>, ApiError> {
     if inner.is_empty() {
         return Ok(Vec::new());
     }
-    inner.split('/').map(segment).collect()
+    let mut segments = Vec::with_capacity(8);
+    for raw in inner.split('/') {
+        segments.push(segment(raw)?);
+    }
+    Ok(segments)
 }
 
 fn segment(raw: &str) -> Result<String, ApiError> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+    if !matches!(raw, "" | "." | "..") && raw.bytes().all(is_plain) {
+        return Ok(raw.to_owned());
+    }
     let bad = |why: &str| ApiError::bad_request(format!("invalid path segment {raw:?}: {why}"));
     let decoded = percent_decode_str(raw).decode_utf8().map_err(|_| bad("not valid UTF-8"))?;
     if decoded.is_empty() {

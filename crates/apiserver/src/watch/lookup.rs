@@ -36,7 +36,9 @@ impl Cache {
         selection: &Selection,
         text: &'a str,
     ) -> Scan<'a> {
-        let Some(cache) = self.by_name(group, plural) else { return Box::new(std::iter::empty()) };
+        let Some(cache) = self.by_name(group, plural).filter(|cache| cache.object_count() > 0) else {
+            return Box::new(std::iter::empty());
+        };
         let objects = cache.list(selection).into_iter().filter(move |object| {
             let contains = || std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(text));
             text.is_empty() || object.is_unreadable() || contains()

@@ -1,5 +1,6 @@
 //! A server over an embedded store on a simulated disk, behind a permissive gate, with client helpers.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,11 @@ use store::{EmbeddedStore, Options};
 
 /// How long a test waits for something that should happen.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+thread_local! {
+    /// Whether the stored object that [`OpenGate`] last validated had its containers decoded.
+    pub static OLD_HAS_CONTAINERS: Cell<Option<bool>> = const { Cell::new(None) };
+}
 
 /// The identity of the tests.
 pub fn tester() -> UserInfo {
@@ -59,7 +65,11 @@ impl Gate for OpenGate {
         Ok(Vec::new())
     }
 
-    async fn check(&self, _: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+    async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
+        if let Some(spec) = request.old.and_then(|old| old.get("spec")) {
+            let lists = [&spec["containers"], &spec["template"]["spec"]["containers"]];
+            OLD_HAS_CONTAINERS.set(Some(lists.iter().any(|list| list[0].is_object())));
+        }
         Ok(Vec::new())
     }
 
@@ -112,12 +122,21 @@ impl Fixture {
 
     /// A server on a disk.
     pub async fn with(config: Config, kubelets: Arc<dyn Kubelets>, disk: SimDisk) -> Fixture {
+        Fixture::start(config, kubelets, disk, Clock::system()).await
+    }
+
+    /// A server on an empty disk, with this clock.
+    pub async fn at(clock: Clock) -> Fixture {
+        Fixture::start(Config::default(), Arc::new(NoKubelets), SimDisk::new(1), clock).await
+    }
+
+    async fn start(config: Config, kubelets: Arc<dyn Kubelets>, disk: SimDisk, clock: Clock) -> Fixture {
         let store = EmbeddedStore::open(Arc::new(disk.clone()), Options::simulated(1)).expect("a store");
         let store = Arc::new(store);
         let dependencies = Dependencies {
             store: store.clone(),
             catalog: Catalog::built_in(),
-            clock: Clock::system(),
+            clock,
             entropy: Entropy::seeded(1),
             kubelets,
         };

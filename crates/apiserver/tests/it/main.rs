@@ -16,6 +16,7 @@ mod metrics;
 mod quotas;
 mod scenario;
 mod secret_errors;
+mod sections;
 mod servers;
 mod startup;
 mod storable;

@@ -77,7 +77,10 @@ pub async fn charge<'a>(
 ) -> Result<Charge<'a>, ApiError> {
     let nothing = Ok(Charge::nothing());
     let Some(kind) = kind(admission, object) else { return nothing };
-    let Some(cache) = registry.cache.by_name("", "resourcequotas") else { return nothing };
+    let Some(cache) = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0)
+    else {
+        return nothing;
+    };
     let found = cache.list(&Selection::all(&call.namespace));
     if found.is_empty() || !registry.gate.runs_plugin("ResourceQuota") {
         return nothing;

@@ -26,7 +26,7 @@ fn cells_are_what_kubectl_shows() {
                     .unwrap_or_else(|| panic!("no column {name}"));
                 assert_eq!(&table::cell(column, object, now), expected, "{file}: {name} of {object}");
             }
-            assert_stored_row(resource, object, now);
+            assert_stored_row(&resource, object, now);
         }
     }
 }

@@ -9,6 +9,7 @@ mod kill;
 mod ledger;
 mod limits;
 mod model;
+mod packed;
 mod power;
 mod repair;
 mod secrets;

@@ -64,3 +64,19 @@ async fn deletes_and_compaction_end_a_nospace_alarm() {
     put(&store, "/registry/later", "x").await.expect("writes work again");
     assert_eq!(store.space(), Space::Ample);
 }
+
+#[tokio::test]
+async fn the_create_that_crosses_the_quota_is_reported_as_it_ended() {
+    let etcd = Etcd::start_with(1, &[&format!("--quota-backend-bytes={QUOTA}")]).await;
+    let store = EtcdStore::open(etcd.options("ours")).await.expect("opened");
+    for number in 0..200 {
+        let key = format!("/registry/{number}");
+        let outcome = store.commit(Txn::new().put_unique(&*key, vec![number; 500_000])).await;
+        let stored = store.get(&key).await.expect("read");
+        let Some(item) = stored else {
+            return assert!(matches!(outcome, Err(StoreError::DiskFull(_))), "{outcome:?}");
+        };
+        assert_eq!(outcome, Ok(Outcome::Committed { revision: item.mod_revision }));
+    }
+    panic!("the quota has no effect");
+}

@@ -96,11 +96,18 @@ fn all_seeds(test: &str) {
     }
 }
 
-/// 200 nodes and 10,000 pods. Takes a minute, so that `make check` leaves it to `make test`.
+/// 200 nodes and 10,000 pods in a soak, and a fifth of that in `make test`. `make check` leaves it out.
 #[test]
 fn a_large_crowd() {
     let text = std::fs::read_to_string(folder().join("large/crowd.txt")).expect("the scenario is there");
-    let scenario: Scenario = text.parse().unwrap_or_else(|error| panic!("{error}"));
+    let divisor = if std::env::var_os("SKIFF_SOAK").is_some() { 1 } else { 5 };
+    let mut parts = text.split("SIZE(");
+    let mut sized = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (number, rest) = part.split_once(')').expect("a closing parenthesis");
+        sized += &format!("{}{rest}", number.parse::<usize>().expect("a number") / divisor);
+    }
+    let scenario: Scenario = sized.parse().unwrap_or_else(|error| panic!("{error}"));
     if let Err(failed) = run(&scenario, 1) {
         panic!("{failed}");
     }

@@ -287,12 +287,13 @@ struct RawEvent<'a> {
     object: &'a RawValue,
 }
 
-fn event<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<WatchEvent<K>> {
+/// The decoders are those of objects that exist, and of deleted ones.
+fn event<K>(json: &str, [decode, deleted]: [Decoder<K>; 2]) -> serde_json::Result<WatchEvent<K>> {
     let of = |kind, object: &str| {
         Ok(match kind {
             EventType::Added => WatchEvent::Added(decode(object)?),
             EventType::Modified => WatchEvent::Modified(decode(object)?),
-            EventType::Deleted => WatchEvent::Deleted(decode(object)?),
+            EventType::Deleted => WatchEvent::Deleted(deleted(object)?),
             EventType::Bookmark => WatchEvent::Bookmark(serde_json::from_str(object)?),
             EventType::Error => WatchEvent::Error(serde_json::from_str(object)?),
         })
@@ -368,7 +369,7 @@ impl<K: Object> Api<K> {
         parameters: &WatchParams,
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
-        events(&self.client, built(self.request.watch(parameters, from))?, K::decode).await
+        events(&self.client, built(self.request.watch(parameters, from))?, [K::decode as Decoder<K>; 2]).await
     }
 
     /// Creates an object without decoding the response.
@@ -516,7 +517,7 @@ impl ListWatch {
         events(
             &self.client,
             accept_placeholders(built(request(&self.request, parameters, from))?),
-            self.decode,
+            [self.decode, undecodable::deleted],
         )
         .await
     }
@@ -531,7 +532,7 @@ fn accept_placeholders(mut request: http::Request<Vec<u8>>) -> http::Request<Vec
 async fn events<K: Send + 'static>(
     client: &Client,
     request: http::Request<Vec<u8>>,
-    decode: Decoder<K>,
+    decode: [Decoder<K>; 2],
 ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
     let lines = lines(client, request).await?;
     Ok(lines.map(move |line| event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
@@ -585,7 +586,7 @@ mod tests {
     #[test]
     fn watch_events_decode_by_type() {
         let event = |kind: &str, object: &str| {
-            event(&format!(r#"{{"type":"{kind}","object":{object}}}"#), ConfigMap::decode)
+            event(&format!(r#"{{"type":"{kind}","object":{object}}}"#), [ConfigMap::decode as Decoder<ConfigMap>; 2])
         };
         assert!(matches!(event("ADDED", OBJECT), Ok(WatchEvent::Added(_))));
         assert!(matches!(event("MODIFIED", OBJECT), Ok(WatchEvent::Modified(_))));

@@ -2,12 +2,15 @@
 //! separate identities and receive identical JSON, which is decoded, packed and stored once.
 //!
 //! Entries are keyed by the SHA-256 digest of the text, so different texts are never confused, whoever wrote them.
+//! Runtimes share nothing: each has its own time, and a simulation must not depend on an earlier one.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256};
+use tokio::runtime::Handle;
 
 use crate::packing::Stored;
 use crate::untyped::Untyped;
@@ -59,7 +62,11 @@ pub(crate) fn shared(
     decode: fn(&str) -> serde_json::Result<Arc<dyn Untyped>>,
 ) -> serde_json::Result<Arc<Stored>> {
     let mut key = ([0; 32], representation);
-    key.0.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
+    let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
+    let mut digest = Context::new(&SHA256);
+    digest.update(&BuildHasherDefault::<DefaultHasher>::new().hash_one(runtime).to_le_bytes());
+    digest.update(text.as_bytes());
+    key.0.copy_from_slice(digest.finish().as_ref());
     if let Some(stored) = pool().get(&key) {
         return Ok(stored);
     }

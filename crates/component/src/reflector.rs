@@ -341,18 +341,16 @@ impl Reflector {
                     let seen = advance(version, object.object_meta().resource_version.as_deref());
                     self.shared.apply(&object.key(), Some(stored), seen);
                 }
-                Ok(Some(WatchEvent::Deleted(Ok(stored)))) => {
-                    let object = stored.get();
-                    let seen = advance(version, object.object_meta().resource_version.as_deref());
-                    self.shared.apply(&object.key(), None, seen);
-                }
                 Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
                     self.shared.isolate(&object);
                     self.shared.see(advance(version, object.resource_version.as_deref()));
                 }
-                Ok(Some(WatchEvent::Deleted(Err(object)))) => {
-                    let seen = advance(version, object.resource_version.as_deref());
-                    self.shared.apply(&object.key, None, seen);
+                Ok(Some(WatchEvent::Deleted(object))) => {
+                    let (key, last) = match object {
+                        Ok(stored) => (stored.get().key(), stored.get().object_meta().resource_version.clone()),
+                        Err(object) => (object.key, object.resource_version),
+                    };
+                    self.shared.apply(&key, None, advance(version, last.as_deref()));
                 }
                 Ok(Some(WatchEvent::Bookmark(bookmark))) => {
                     let seen = advance(version, Some(&bookmark.metadata.resource_version));

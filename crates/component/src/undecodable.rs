@@ -13,7 +13,7 @@ use crate::packing::Stored;
 /// An object of a list or a watch event.
 pub(crate) type Received = Result<Arc<Stored>, Undecodable>;
 
-/// An object that exists but cannot be decoded, here or by the API server.
+/// An object that cannot be decoded, here or by the API server, or that need not be because it was deleted.
 pub(crate) struct Undecodable {
     pub(crate) key: ObjectKey,
     pub(crate) resource_version: Option<String>,
@@ -45,12 +45,21 @@ pub(crate) fn classify(json: &str, decoded: serde_json::Result<Arc<Stored>>) -> 
         Ok(_) => "the API server cannot read it from its storage".to_owned(),
         Err(error) => error.to_string(),
     };
+    identified(json, reason)
+}
+
+fn identified(json: &str, reason: String) -> serde_json::Result<Received> {
     let Identity { name, namespace, resource_version, .. } = identity(json)?;
     Ok(Err(Undecodable {
         key: ObjectKey::new(namespace.unwrap_or_default(), name),
         resource_version,
         reason,
     }))
+}
+
+/// Only the key and version of a deleted object: its last state is in the cache.
+pub(crate) fn deleted(json: &str) -> serde_json::Result<Received> {
+    identified(json, String::new())
 }
 
 fn identity(json: &str) -> serde_json::Result<Identity> {

@@ -586,7 +586,10 @@ mod tests {
     #[test]
     fn watch_events_decode_by_type() {
         let event = |kind: &str, object: &str| {
-            event(&format!(r#"{{"type":"{kind}","object":{object}}}"#), [ConfigMap::decode as Decoder<ConfigMap>; 2])
+            event(
+                &format!(r#"{{"type":"{kind}","object":{object}}}"#),
+                [ConfigMap::decode as Decoder<ConfigMap>; 2],
+            )
         };
         assert!(matches!(event("ADDED", OBJECT), Ok(WatchEvent::Added(_))));
         assert!(matches!(event("MODIFIED", OBJECT), Ok(WatchEvent::Modified(_))));

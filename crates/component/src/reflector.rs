@@ -347,7 +347,9 @@ impl Reflector {
                 }
                 Ok(Some(WatchEvent::Deleted(object))) => {
                     let (key, last) = match object {
-                        Ok(stored) => (stored.get().key(), stored.get().object_meta().resource_version.clone()),
+                        Ok(stored) => {
+                            (stored.get().key(), stored.get().object_meta().resource_version.clone())
+                        }
                         Err(object) => (object.key, object.resource_version),
                     };
                     self.shared.apply(&key, None, advance(version, last.as_deref()));

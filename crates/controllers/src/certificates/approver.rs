@@ -11,7 +11,7 @@ use std::sync::Arc;
 use api_machinery::LOCAL_CONNECTION_EXTRA;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
+use component::informer::{Index, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
@@ -22,7 +22,7 @@ use kube::api::PostParams;
 use tokio::sync::Mutex;
 
 use super::api_servers::{ApiServerNames, ApiServers};
-use super::names::{NamesInUse, is_listed, is_unreachable, normalize};
+use super::names::{NamesInUse, is_listed, is_unreachable, normalize, requested_hosts, service_hosts};
 use super::request::{self, NODES, ParsedCsr};
 use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK, condition, with_condition,
@@ -38,7 +38,7 @@ struct Approver {
     client: kube::Client,
     requests: Informer<CertificateSigningRequest>,
     nodes: Informer<Node>,
-    services: Informer<Service>,
+    services_by_host: Index<Service>,
     service_cidrs: Informer<ServiceCIDR>,
     endpoints: Informer<Endpoints>,
     api_servers: Arc<Mutex<ApiServerNames>>,
@@ -73,7 +73,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         client: context.client.clone(),
         requests: informers.certificate_requests.clone(),
         nodes: informers.nodes.clone(),
-        services: informers.services.clone(),
+        services_by_host: informers.services.index(service_hosts),
         service_cidrs: informers.service_cidrs.clone(),
         endpoints: informers.endpoints.clone(),
         server_node: api_servers.node_name.clone(),
@@ -172,7 +172,7 @@ pub(super) fn decide(
 }
 
 impl Approver {
-    async fn names_in_use(&self, signer: &str) -> NamesInUse {
+    async fn names_in_use(&self, signer: &str, csr: &ParsedCsr) -> NamesInUse {
         let server_node = self.server_node.clone();
         if signer == API_CLIENT {
             return NamesInUse { server_node, ..NamesInUse::default() };
@@ -190,7 +190,7 @@ impl Approver {
             api_servers,
             server_node,
             nodes: self.nodes.list(),
-            services: self.services.list(),
+            services: requested_hosts(csr).flat_map(|host| self.services_by_host.get(&host)).collect(),
             service_ranges: ranges.filter_map(|range| range.parse().ok()).collect(),
             signer_omits_loopback: self.own_signer,
         }
@@ -208,7 +208,7 @@ impl Approver {
         };
         let node = csr.node().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
         // Read after the requester's Node, so that of two nodes racing for an address the later sees the earlier.
-        let in_use = self.names_in_use(&found.spec.signer_name).await;
+        let in_use = self.names_in_use(&found.spec.signer_name, &csr).await;
         let message = match decide(&found, &csr, node.as_deref(), &in_use) {
             Verdict::Conflict(why) => {
                 tracing::warn!(request = name, why, "CSR needs manual approval");

@@ -23,6 +23,7 @@ pub(super) struct NamesInUse {
     /// Names that only the other servers of the cluster have: those of their machines. The same rule applies to them.
     pub peer_servers: BTreeSet<String>,
     pub nodes: Vec<Arc<Node>>,
+    /// At least those that have one of the CSR's [`requested_hosts`].
     pub services: Vec<Arc<Service>>,
     pub service_ranges: Vec<Range>,
     /// Whether the signer is known to leave loopback addresses out.
@@ -126,6 +127,19 @@ impl NamesInUse {
     fn other_nodes(&self, node: &str) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.iter().filter(move |other| other.metadata.name.as_deref() != Some(node))
     }
+}
+
+/// The short name and the addresses of a Service, for an index.
+pub(super) fn service_hosts(service: &Service) -> Vec<String> {
+    let parts =
+        [&service.metadata.name, &service.metadata.namespace].map(|part| part.as_deref().unwrap_or_default());
+    service_addresses(service).map(|address| address.to_string()).chain([parts.join(".")]).collect()
+}
+
+/// The [`service_hosts`] that a CSR would conflict with.
+pub(super) fn requested_hosts(csr: &ParsedCsr) -> impl Iterator<Item = String> {
+    let addresses = csr.addresses.iter().map(|address| address.to_canonical().to_string());
+    csr.dns_names.iter().map(|name| normalize(name)).chain(addresses)
 }
 
 /// Cluster IPs and load balancer IPs. External IPs are left out: they are usually nodes' own addresses.

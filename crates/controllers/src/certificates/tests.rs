@@ -324,3 +324,19 @@ fn loopback_is_omitted_from_the_encoded_names() {
     let expected = csr("system:node:a", "system:nodes", &["a", "192.0.2.1", "2001:db8::1"]);
     assert_eq!(older.alternatives, expected.alternatives);
 }
+
+#[test]
+fn the_index_finds_the_service_that_a_csr_conflicts_with() {
+    let service = serde_json::from_value(json!({
+        "metadata": {"name": "web", "namespace": "shop"},
+        "spec": {"clusterIPs": ["2001:DB8:0::7"]},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.200"}]}},
+    }));
+    let hosts = super::names::service_hosts(&service.unwrap());
+    for (name, found) in
+        [("web.shop", true), ("2001:db8::7", true), ("::ffff:192.0.2.200", true), ("web", false)]
+    {
+        let csr = csr("system:node:a", "system:nodes", &[name]);
+        assert_eq!(super::names::requested_hosts(&csr).any(|host| hosts.contains(&host)), found, "{name}");
+    }
+}

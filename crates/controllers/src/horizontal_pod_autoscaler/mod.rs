@@ -250,9 +250,7 @@ impl Controller {
     }
 
     fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PartialPod>> {
-        let exact = |key: &str| Some((key.to_owned(), selector.exact(key)?.to_owned()));
-        let labels: Labels = selector.requirements().iter().filter_map(|one| exact(one.key())).collect();
-        let candidates = self.pods_by_label.candidates(namespace, Some(&labels));
+        let candidates = self.pods_by_label.selectable(namespace, selector);
         let mut pods = candidates.unwrap_or_else(|| self.pods.in_namespace(namespace));
         pods.retain(|pod| labels::matches(selector, pod.metadata.labels.as_ref()));
         pods
@@ -269,10 +267,12 @@ impl Controller {
         if let Some(selector) = selector {
             states.entry(key.clone()).or_default().selector = Some(selector.clone());
         }
-        let selects = |selector: &LabelSelector| {
-            pods.iter().any(|pod| labels::matches(selector, pod.metadata.labels.as_ref()))
-        };
-        let of_namespace = states.iter().filter(|(other, _)| other.namespace == key.namespace);
+        let mut distinct: Vec<Option<&Labels>> =
+            pods.iter().map(|pod| pod.metadata.labels.as_ref()).collect();
+        distinct.dedup();
+        let selects = |selector: &LabelSelector| distinct.iter().any(|own| labels::matches(selector, *own));
+        let of_namespace = states.range(ObjectKey::new(&key.namespace, "")..);
+        let of_namespace = of_namespace.take_while(|(other, _)| other.namespace == key.namespace);
         let overlapping = of_namespace.filter(|(_, memory)| memory.selector.as_ref().is_some_and(selects));
         overlapping.map(|(other, _)| other.clone()).collect()
     }

@@ -29,7 +29,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
-use crate::batching;
+use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, Failure, PodControl};
@@ -53,6 +53,7 @@ struct Controller {
     archive: RevisionStore,
     set_writes: Expectations,
     backoffs: FailedPodBackoff,
+    statuses: Batching,
     queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
@@ -76,6 +77,7 @@ pub fn start(context: &Context, informers: &Informers) {
         archive: RevisionStore::new(context, informers, REVISION_LABEL),
         set_writes: Expectations::default(),
         backoffs: FailedPodBackoff::default(),
+        statuses: Batching::new(MAX_STATUS_DELAY),
         queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
@@ -107,6 +109,7 @@ impl Controller {
             self.control.writes.forget(key);
             self.set_writes.forget(key);
             self.archive.forget(key);
+            self.statuses.forget(key);
             return Ok(Next::Done);
         };
         let selector = labels::compile(Some(&set.spec.selector))?;
@@ -135,7 +138,11 @@ impl Controller {
         let plan = world.plan(|node| self.backoffs.until(uid, node, now).is_some());
         let acted = self.act(key, &set, &hash, &plan).await;
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
-        self.write_status(key, &set, world.status(collisions)).await?;
+        let counts = world.status(collisions);
+        let delay = self.statuses.wait(key, acted.is_err() || !plan::can_wait(&set, &counts));
+        if delay.is_none() {
+            self.write_status(key, &set, counts).await?;
+        }
         acted?;
         let names = history.all.iter().filter(|revision| {
             let hash = revision.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL));
@@ -145,7 +152,7 @@ impl Controller {
             names.filter_map(|revision| revision.metadata.name.clone()).collect();
         used.extend(history.newest.metadata.name.clone());
         self.archive.prune(key, &history, &used, set.spec.revision_history_limit.unwrap_or(10)).await?;
-        Ok(self.next(uid, &owned, &world, now))
+        Ok(self.next(uid, &owned, &world, now).or_sooner(delay.map_or(Next::Done, Next::After)))
     }
 
     fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {

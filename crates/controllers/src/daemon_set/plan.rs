@@ -255,3 +255,9 @@ impl<'a> Snapshot<'a> {
         times.filter(|at| *at > self.now).min()
     }
 }
+
+/// Whether a status changes only the counts of a set that is still on its way.
+pub(crate) fn can_wait(set: &DaemonSet, new: &DaemonSetStatus) -> bool {
+    let Some(old) = set.status.as_ref().filter(|old| *old != new) else { return false };
+    old.observed_generation == new.observed_generation && new.number_unavailable.is_some()
+}

@@ -30,7 +30,7 @@ use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
-use crate::batching;
+use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByOwner, Selector};
@@ -67,6 +67,7 @@ struct Controller {
     pod_writes: Expectations,
     set_writes: Expectations,
     claim_writes: Expectations,
+    statuses: Batching,
     queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
@@ -98,6 +99,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pod_writes: Expectations::default(),
         set_writes: Expectations::default(),
         claim_writes: Expectations::default(),
+        statuses: Batching::new(MAX_STATUS_DELAY),
         queue: queue.clone(),
         events: Recorder::new(context, "statefulset-controller", None),
     });
@@ -116,6 +118,7 @@ impl Controller {
             let all = [&self.pod_writes, &self.set_writes, &self.claim_writes];
             all.into_iter().for_each(|writes| writes.forget(key));
             self.archive.forget(key);
+            self.statuses.forget(key);
             return Ok(Next::Done);
         };
         let selector = labels::compile(Some(&set.spec.selector))?;
@@ -146,14 +149,17 @@ impl Controller {
                 break;
             }
         }
-        self.write_status(key, &set, plan.status).await?;
+        let delay = self.statuses.wait(key, done.is_err() || !plan::can_wait(&set, &plan.status));
+        if delay.is_none() {
+            self.write_status(key, &set, plan.status).await?;
+        }
         done?;
         let mut used: BTreeSet<String> = owned.iter().map(|pod| identity::revision(pod).to_owned()).collect();
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         self.archive.prune(key, &history, &used, limit).await?;
         let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(self.clock.now())).ok());
-        Ok(wait.map_or(Next::Done, Next::After))
+        Ok(wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After))
     }
 
     fn sets_api(&self, key: &ObjectKey) -> Api<StatefulSet> {

@@ -253,3 +253,12 @@ pub(crate) fn differs(old: Option<&StatefulSetStatus>, new: &StatefulSetStatus) 
             || old.update_revision != new.update_revision
     })
 }
+
+/// Whether a status changes only the counts of a set that is still on its way.
+pub(crate) fn can_wait(set: &StatefulSet, new: &StatefulSetStatus) -> bool {
+    let Some(old) = set.status.as_ref().filter(|old| differs(Some(old), new)) else { return false };
+    let wanted = set.spec.replicas.unwrap_or(1);
+    (old.observed_generation, &old.current_revision, &old.update_revision)
+        == (new.observed_generation, &new.current_revision, &new.update_revision)
+        && (new.replicas, new.available_replicas.unwrap_or(0)) != (wanted, wanted)
+}

@@ -1,5 +1,6 @@
 //! Every scenario of `scenarios/` with every one of its seeds. `SKIFF_SOAK=N` runs N times as many seeds.
 
+mod bursts;
 mod checkers;
 mod collector;
 mod unreadable;

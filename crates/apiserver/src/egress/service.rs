@@ -4,7 +4,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::is_ordinary;
 use serde_json::Value;

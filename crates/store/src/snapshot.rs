@@ -19,6 +19,8 @@ use crate::wal::random_salt;
 
 /// The size at which a block is written out.
 const BLOCK_BYTES: usize = 256 << 10;
+/// A large snapshot is synced in steps of this size. Syncing gigabytes at once would hold up the WAL on the same disk.
+const SYNC_BYTES: u64 = 32 << 20;
 
 /// Why a snapshot was not written.
 #[derive(Debug)]
@@ -127,10 +129,15 @@ impl<'a> Writer<'a> {
 
     fn flush(&mut self) -> Result<(), StoreError> {
         let bytes = self.block.finish(self.salt, self.block_number, self.block_items);
-        self.file.write_all_at(bytes, self.end).map_err(|error| {
+        let end = self.end + bytes.len() as u64;
+        let mut written = self.file.write_all_at(bytes, self.end);
+        if end / SYNC_BYTES > self.end / SYNC_BYTES {
+            written = written.and_then(|()| self.file.sync());
+        }
+        written.map_err(|error| {
             layout::failed(format!("writing snapshot {}", self.disk.describe(self.name)), error)
         })?;
-        self.end += bytes.len() as u64;
+        self.end = end;
         self.items += u64::from(self.block_items);
         self.block_number += 1;
         self.block_items = 0;

@@ -89,8 +89,10 @@ impl Informer<PartialObjectMeta<DynamicObject>> {
         api: kube::Api<DynamicObject>,
         selection: Selection,
     ) -> Self {
-        let packing = packing::<PartialObjectMeta<DynamicObject>>();
-        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection, Some(packing))
+        // A Lease would be packed and unpacked between any two renewals.
+        let is_lease = api.resource_url() == "/apis/coordination.k8s.io/v1/leases";
+        let packing = (!is_lease).then(packing::<PartialObjectMeta<DynamicObject>>);
+        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection, packing)
     }
 }
 

@@ -130,13 +130,12 @@ impl<'a> Writer<'a> {
     fn flush(&mut self) -> Result<(), StoreError> {
         let bytes = self.block.finish(self.salt, self.block_number, self.block_items);
         let end = self.end + bytes.len() as u64;
-        let mut written = self.file.write_all_at(bytes, self.end);
-        if end / SYNC_BYTES > self.end / SYNC_BYTES {
-            written = written.and_then(|()| self.file.sync());
-        }
-        written.map_err(|error| {
+        self.file.write_all_at(bytes, self.end).map_err(|error| {
             layout::failed(format!("writing snapshot {}", self.disk.describe(self.name)), error)
         })?;
+        if end / SYNC_BYTES > self.end / SYNC_BYTES {
+            layout::sync(self.disk, &mut *self.file, self.name)?;
+        }
         self.end = end;
         self.items += u64::from(self.block_items);
         self.block_number += 1;

@@ -110,8 +110,8 @@ impl Datastore {
         config: &apiserver::Config,
         has_data_dir: bool,
     ) -> Result<Arc<dyn Store>> {
-        if config.encryption.is_none() && !self.is_shared() {
-            return providers::require_none(&*self.store()).await.map(|()| self.store());
+        if let (None, Datastore::Embedded(store)) = (&config.encryption, self) {
+            return providers::require_none(store).map(|()| self.store());
         }
         let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
         Ok(providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await)

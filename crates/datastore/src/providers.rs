@@ -7,7 +7,7 @@ use apiserver::Foreign;
 use apiserver::catalog::Catalog;
 use apiserver::storage_keys::{REGISTRY, prefix_of};
 use encryption::{ConfigFile, EncryptedStore, KeyLayout};
-use store::{KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
+use store::{EmbeddedStore, KEYS_PREFIX, PROVIDER_PREFIX, Store};
 
 /// The prefixes that the data directory's own key encrypts.
 pub fn encrypted_prefixes() -> Vec<String> {
@@ -37,15 +37,17 @@ pub async fn wrap(
 }
 
 /// Refuses an embedded store with objects that only an EncryptionConfiguration can decrypt.
-pub async fn require_none(store: &dyn Store) -> Result<()> {
-    let items = store.list(REGISTRY, ListOptions::default()).await?.items;
-    let mut encrypted = items.iter().filter(|item| item.value.starts_with(PROVIDER_PREFIX));
-    if let Some(first) = encrypted.next() {
+pub fn require_none(store: &EmbeddedStore) -> Result<()> {
+    // A list would expand every value at once.
+    let (_, entries) = store.entries();
+    let mut encrypted =
+        entries.iter().filter(|(key, value)| key.starts_with(REGISTRY) && value.starts_with(PROVIDER_PREFIX));
+    if let Some((first, _)) = encrypted.next() {
         bail!(
             "{} objects in the store, such as {:?}, are encrypted by an EncryptionConfiguration; pass \
              --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)",
             encrypted.count() + 1,
-            first.key
+            first
         );
     }
     Ok(())

@@ -21,7 +21,16 @@ pub fn intercepted(
     body: Body,
     poll: impl FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Send + Unpin + 'static,
 ) -> Body {
-    InterceptedBody { body, poll }.boxed_unsync()
+    intercepted_after(None, body, poll)
+}
+
+/// Like [`intercepted`], for a body whose `first` frame was already taken.
+pub fn intercepted_after(
+    first: Option<Result<Frame<Bytes>, BoxError>>,
+    body: Body,
+    poll: impl FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Send + Unpin + 'static,
+) -> Body {
+    InterceptedBody { first, body, poll }.boxed_unsync()
 }
 
 /// The length of the data that a poll has yielded.
@@ -33,6 +42,7 @@ pub fn data_length(polled: &PolledFrame) -> u64 {
 }
 
 struct InterceptedBody<F> {
+    first: Option<Result<Frame<Bytes>, BoxError>>,
     body: Body,
     poll: F,
 }
@@ -44,16 +54,21 @@ impl<F: FnMut(Pin<&mut Body>, &mut Context<'_>) -> PolledFrame + Unpin> http_bod
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> PolledFrame {
-        let InterceptedBody { body, poll } = self.get_mut();
-        poll(Pin::new(body), context)
+        let InterceptedBody { first, body, poll } = self.get_mut();
+        match first.take() {
+            Some(first) => Poll::Ready(Some(first)),
+            None => poll(Pin::new(body), context),
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.first.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let first = self.first.iter().flatten().filter_map(Frame::data_ref).map(Bytes::len).sum::<usize>();
+        let rest = self.body.size_hint().exact();
+        rest.map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first as u64))
     }
 }
 

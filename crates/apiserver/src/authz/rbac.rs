@@ -276,6 +276,9 @@ impl Rbac {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::Ordering::Relaxed;
+
     use super::*;
     use serde_json::json;
 
@@ -420,5 +423,66 @@ mod tests {
         let rbac = Rbac::new(Arc::new(Behind(false.into())));
         let verdict = rbac.decide(&UserInfo::new("ann", &[]), &info).await.expect("decided");
         assert!(matches!(verdict, Verdict::Allow(_)), "{verdict:?}");
+    }
+
+    /// At revision N there are N bindings. It counts those that it hands out.
+    #[derive(Default)]
+    struct Growing {
+        revision: AtomicU64,
+        read: AtomicU64,
+    }
+
+    impl Growing {
+        fn bindings(&self, plural: &str, after: u64) -> Vec<Arc<Value>> {
+            let binding = |number: u64| {
+                self.read.fetch_add(1, Relaxed);
+                let subjects = json!([{"kind": "User", "name": number.to_string()}]);
+                let reference = json!({"kind": "ClusterRole", "name": "r"});
+                Arc::new(
+                    json!({"metadata": {"name": number.to_string()}, "roleRef": reference, "subjects": subjects}),
+                )
+            };
+            (after + 1..=self.changed_at(GROUP, plural)).map(binding).collect()
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl Lookup for Growing {
+        async fn get(&self, _: &str, _: &str, _: &str, _: &str) -> Result<Option<Arc<Value>>, ApiError> {
+            Ok(None)
+        }
+
+        async fn list(&self, _: &str, plural: &str, _: Option<&str>) -> Result<Vec<Arc<Value>>, ApiError> {
+            let role =
+                json!({"metadata": {"name": "r"}, "rules": [{"verbs": ["get"], "nonResourceURLs": ["*"]}]});
+            Ok(if plural == "clusterroles" { vec![Arc::new(role)] } else { self.bindings(plural, 0) })
+        }
+
+        fn changes(&self, _: &str, plural: &str, after: u64) -> Option<Vec<crate::types::ChangedObject>> {
+            let changed = self.bindings(plural, after).into_iter();
+            Some(changed.map(|binding| (meta::name(&binding).into(), Some(binding))).collect())
+        }
+
+        fn changed_at(&self, _: &str, plural: &str) -> u64 {
+            if plural == "clusterrolebindings" { self.revision.load(Relaxed) } else { 0 }
+        }
+
+        async fn fresh(&self) -> Result<(), ApiError> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_binding_is_read_without_the_others() {
+        let lookup = Arc::new(Growing::default());
+        let (rbac, info) =
+            (Rbac::new(lookup.clone()), RequestInfo { verb: "get".into(), ..RequestInfo::default() });
+        for revision in 1..=200_u64 {
+            lookup.revision.store(revision, Relaxed);
+            let verdict =
+                rbac.decide(&UserInfo::new(&revision.to_string(), &[]), &info).await.expect("decided");
+            assert!(matches!(verdict, Verdict::Allow(_)), "{verdict:?}");
+        }
+        assert!(lookup.read.load(Relaxed) <= 400);
     }
 }

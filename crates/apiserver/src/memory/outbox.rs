@@ -5,25 +5,25 @@
 //! reading are closed. Below the limit, a client may be as slow as it likes.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use api_machinery::status::ApiError;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::tenant::{STRIPES, Tenant};
-use crate::types::{Body, BoxError};
+use crate::body::intercepted_after;
+use crate::types::Body;
 
 /// Complete responses up to this size are bounded by their number alone.
 const MAX_UNCHARGED_BYTES: u64 = 4 << 10;
@@ -182,7 +182,20 @@ impl ConnectionAccount {
             None => None,
         };
         let first = first.map(|frame| frame.map(|frame| frame.map_data(|data| self.charge(tenant, data))));
-        MeteredBody { body, account: self, tenant, first, paused: None }.boxed_unsync()
+        let mut paused: Option<BoxFuture<'static, ()>> = None;
+        intercepted_after(first, body, move |body, context| {
+            if paused.is_none() && !self.may_encode(tenant) && !body.is_end_stream() {
+                paused = Some(Box::pin(self.clone().resume(tenant)));
+            }
+            if let Some(resuming) = &mut paused {
+                ready!(resuming.poll_unpin(context));
+                paused = None;
+            }
+            let frame = ready!(body.poll_frame(context));
+            Poll::Ready(
+                frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.charge(tenant, data)))),
+            )
+        })
     }
 
     fn may_encode(&self, tenant: Tenant) -> bool {
@@ -262,54 +275,13 @@ impl Drop for UnsentFrame {
     }
 }
 
-struct MeteredBody {
-    body: Body,
-    account: Arc<ConnectionAccount>,
-    tenant: Tenant,
-    /// A frame that is already charged.
-    first: Option<Result<Frame<Bytes>, BoxError>>,
-    paused: Option<BoxFuture<'static, ()>>,
-}
-
-impl http_body::Body for MeteredBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let this = self.get_mut();
-        if let Some(first) = this.first.take() {
-            return Poll::Ready(Some(first));
-        }
-        if this.paused.is_none() && !this.account.may_encode(this.tenant) && !this.body.is_end_stream() {
-            this.paused = Some(Box::pin(this.account.clone().resume(this.tenant)));
-        }
-        if let Some(paused) = &mut this.paused {
-            ready!(paused.poll_unpin(context));
-            this.paused = None;
-        }
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
-        let charge = |data| this.account.charge(this.tenant, data);
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(charge))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.first.is_none() && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        let first = self.first.iter().flatten().filter_map(Frame::data_ref).map(Bytes::len).sum::<usize>();
-        let rest = self.body.size_hint().exact();
-        rest.map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + first as u64))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use http_body::Frame;
+
     use super::*;
     use crate::body::full;
+    use crate::types::BoxError;
 
     const MIB: usize = 1 << 20;
     const USER: Tenant = Tenant { id: 1, is_system: false };

@@ -387,6 +387,17 @@ impl Change<'_> {
         warnings
     }
 
+    fn admission<'a>(&'a self, base: &Base<'_>, old: &'a Value) -> AdmissionAttributes<'a> {
+        AdmissionAttributes {
+            call: self.call,
+            operation: Operation::Update,
+            old: Some(old),
+            dry_run: self.dry_run,
+            options: &self.options,
+            built_in_only: base.built_in_only,
+        }
+    }
+
     /// Mutating admission, and the fields that the server derives afterwards.
     async fn mutate(
         &self,
@@ -442,15 +453,7 @@ impl Change<'_> {
         owners: &Tracked,
     ) -> Result<Attempt, ApiError> {
         let (call, old, stored) = (self.call, &*before, base.stored);
-        let (dry_run, options, built_in_only) = (self.dry_run, &self.options, base.built_in_only);
-        let admission = AdmissionAttributes {
-            call,
-            operation: Operation::Update,
-            old: Some(old),
-            dry_run,
-            options,
-            built_in_only,
-        };
+        let admission = self.admission(base, old);
         self.mutate(registry, &admission, (&mut new, old), base, warnings).await?;
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);

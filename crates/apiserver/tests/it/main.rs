@@ -20,6 +20,7 @@ mod sections;
 mod servers;
 mod startup;
 mod storable;
+mod store_reads;
 mod tls;
 mod unreadable;
 mod usage;

@@ -46,6 +46,12 @@ fn pod_steps() -> Vec<Step> {
     let health = json!({"status": {"containerStatuses": [{"name": "c", "allocatedResourcesStatus": [{"name": "a.b/c"}]}]}});
     let annotation =
         |key: &str| Write::Patch("merge", json!({"metadata": {"annotations": {key: "runtime/default"}}}));
+    let claim = |resource: &str| {
+        let mapping = json!({"containerName": "c", "resourceName": resource, "requestName": "r"});
+        strategic(
+            json!({"status": {"extendedResourceClaimStatus": {"resourceClaimName": "a", "requestMappings": [mapping]}}}),
+        )
+    };
     let finalizer = json!([{"op": "add", "path": "/metadata/finalizers", "value": ["a.b/c"]}]);
     vec![
         (
@@ -68,6 +74,9 @@ fn pod_steps() -> Vec<Step> {
         ),
         (POD, "/status", Write::Put(|pod| pod["spec"]["unknown"] = 1.into()), 200, true),
         (POD, "/status", strategic(json!({"status": {"podIP": 1}})), 422, false),
+        (POD, "/status", claim("cpu"), 200, true),
+        (POD, "/status", claim("a.b/c"), 422, true),
+        (POD, "/status", strategic(json!({"status": {"extendedResourceClaimStatus": null}})), 200, false),
         (POD, "/status", strategic(health), 422, true),
         (POD, "/status", strategic(json!({"spec": {"nodeName": "ignored"}})), 200, true),
         (POD, "", annotation("a"), 200, false),

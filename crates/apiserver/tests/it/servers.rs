@@ -26,9 +26,13 @@ pub async fn server(store: &Arc<EmbeddedStore>, last: u8) -> Arc<ApiServer> {
 }
 
 pub async fn server_with(store: &Arc<EmbeddedStore>, last: u8, config: Config) -> Arc<ApiServer> {
+    server_on(store.clone(), last, config).await
+}
+
+pub async fn server_on(store: Arc<dyn store::Store>, last: u8, config: Config) -> Arc<ApiServer> {
     let config = Config { advertise_address: IpAddr::from([192, 0, 2, last]), shared_store: true, ..config };
     let dependencies = Dependencies {
-        store: store.clone(),
+        store,
         catalog: Catalog::built_in(),
         clock: Clock::system(),
         entropy: Entropy::seeded(u64::from(last)),

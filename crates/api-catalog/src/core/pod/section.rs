@@ -10,7 +10,7 @@ use crate::fill::items;
 pub(crate) const SPEC: Section = Section {
     path: &["spec"],
     kept: &["nodeName", "os", "resourceClaims", "restartPolicy", "terminationGracePeriodSeconds"],
-    status_is_independent: |new, _| !reports_device_health(new),
+    status_is_independent: |new, _| !reports_devices(new),
     update_is_independent: Some(|new, old| security_annotations(new).eq(security_annotations(old))),
 };
 
@@ -25,8 +25,11 @@ pub(crate) const TEMPLATE: Section = Section {
 /// The template of a Deployment or ReplicaSet, whose other fields depend only on its labels.
 pub(crate) const REPLICA_TEMPLATE: Section = Section { update_is_independent: Some(|_, _| true), ..TEMPLATE };
 
-/// The health of devices is validated against the resources of their container.
-fn reports_device_health(pod: &Value) -> bool {
+/// The health of devices and the claim for extended resources are validated against the resources of containers.
+fn reports_devices(pod: &Value) -> bool {
+    if !pod["status"]["extendedResourceClaimStatus"].is_null() {
+        return true;
+    }
     let lists = ["containerStatuses", "initContainerStatuses"].into_iter();
     lists
         .flat_map(|list| items(&pod["status"], list))

@@ -190,16 +190,14 @@ impl Shared {
                 known.object_meta().resource_version == object.object_meta().resource_version
                     && known.object_meta().uid == object.object_meta().uid
             });
-            if !same {
+            // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
+            if !same && self.packer.packs() && !*self.synced.borrow() {
+                self.apply(&key, Some(stored), 0);
+            } else if !same {
+                self.packer.track(&stored);
                 listing.changed.push((key.clone(), stored));
             }
             listing.seen.insert(key);
-        }
-        // The first list of a numerous kind is never decoded all at once.
-        if self.packer.packs() && !*self.synced.borrow() {
-            for (key, stored) in listing.changed.drain(..) {
-                self.apply(&key, Some(stored), 0);
-            }
         }
     }
 
@@ -207,12 +205,17 @@ impl Shared {
     fn replace(&self, Listing { seen, undecodable, changed }: Listing, revision: u64) {
         let handlers = self.handlers();
         let gone: Vec<ObjectKey> = self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
-        let mut changes: Vec<_> =
-            changed.into_iter().map(|(key, stored)| self.store(&key, Some(stored))).collect();
-        changes.extend(gone.iter().map(|key| self.store(key, None)));
+        let changed = changed.into_iter().map(|(key, stored)| (key, Some(stored)));
+        let mut changes = Vec::new();
+        for (key, new) in changed.chain(gone.into_iter().map(|key| (key, None))) {
+            let old = self.cache().get(&key);
+            self.store(&key, new.clone());
+            changes.push([old, new]);
+        }
         self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
         self.see(revision);
-        for [old, new] in &changes {
+        for change in changes {
+            let [old, new] = change.map(|stored| stored.map(|stored| stored.get()));
             deliver(&handlers, old.as_ref(), new.as_ref());
         }
     }

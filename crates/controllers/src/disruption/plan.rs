@@ -202,8 +202,12 @@ pub(crate) fn is_urgent(
         let desired = status.desired_healthy.unwrap_or(0);
         desired > 0 && status.current_healthy.unwrap_or(0) >= desired
     };
+    // It also refuses all evictions until an edit is observed.
+    let is_edited = |old: &PodDisruptionBudgetStatus| {
+        old.observed_generation > Some(0) && old.observed_generation != new.observed_generation
+    };
     let all = Some(whole(selected));
-    old.is_some_and(|old| allowed(new) < allowed(old) || (is_met(old) && !is_met(new)))
+    old.is_some_and(|old| allowed(new) < allowed(old) || is_edited(old) || (is_met(old) && !is_met(new)))
         || (selected > 0 && new.current_healthy == all && new.expected_pods == all)
 }
 

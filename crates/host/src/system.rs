@@ -6,9 +6,6 @@ use std::path::Path;
 
 /// `CAP_SYS_RESOURCE`: without it no process may lower its own OOM score.
 pub const CAP_SYS_RESOURCE: u32 = 24;
-/// Nanoseconds per `USER_HZ` tick, the unit of CPU time in `/proc` on all architectures.
-const TICK: u64 = 10_000_000;
-
 /// The machine information in a Node's status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
@@ -120,28 +117,6 @@ pub fn memory_use() -> io::Result<MemoryUse> {
         major_faults: count("pgmajfault"),
         swap: (of("SwapTotal"), of("SwapFree")),
     })
-}
-
-/// Resource usage of this process.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OwnProcess {
-    /// Nanoseconds of CPU time so far.
-    pub cpu: u64,
-    /// Resident bytes.
-    pub resident: u64,
-}
-
-/// Reads this process's resource usage.
-pub fn own_process() -> io::Result<OwnProcess> {
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let found = (|| {
-        // The program's name, which may hold anything, ends with the last bracket.
-        let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        let ticks = |at: usize| fields.get(at)?.parse::<u64>().ok();
-        Some(OwnProcess { cpu: (ticks(11)? + ticks(12)?) * TICK, resident: meminfo(&status, "VmRSS")? })
-    })();
-    found.ok_or_else(|| io::Error::other("unexpected format of /proc/self"))
 }
 
 /// Boot time, in seconds since the Unix epoch.
@@ -259,7 +234,6 @@ mod tests {
         let memory = memory_use().expect("readable");
         assert!(memory.working_set() > 0 && memory.working_set() < memory.total, "{memory:?}");
         assert!(began().expect("readable") > 0);
-        assert!(own_process().expect("readable").resident > 100_000);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod api;
 mod measure;
+mod node_credentials;
 pub mod nodes;
 pub mod overload;
 pub mod requests;

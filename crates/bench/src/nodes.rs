@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use component::informer::{Change, Informer, Selection};
+use component::kubeconfig::Kubeconfig;
 use component::options::BaseContext;
 use component::{Api, Context};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -21,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::measure::{figure, seconds};
+use crate::node_credentials::NodeCredentials;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Each node has a watch, and a server limits the streams of a connection.
@@ -52,6 +55,12 @@ pub struct NodesFlags {
     /// Keep the nodes after the pods are scheduled, until interrupted
     #[arg(long, requires = "pods")]
     stay: bool,
+    /// The cluster's client CA; gives each node a connection and a node certificate of its own
+    #[arg(long, requires = "cluster_signing_key_file", value_name = "FILE")]
+    cluster_signing_cert_file: Option<PathBuf>,
+    /// Private key file for --cluster-signing-cert-file
+    #[arg(long, requires = "cluster_signing_cert_file", value_name = "FILE")]
+    cluster_signing_key_file: Option<PathBuf>,
 }
 
 fn script(number: u16) -> NodeScript {
@@ -92,27 +101,15 @@ fn pod(number: u32, spread: bool) -> Value {
 pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     let base = BaseContext::new(&shutdown.child_token());
     let (tasks, stop) = (&base.tasks, &base.shutdown);
-    let context = || base.connect(&flags.kubeconfig);
-    let own = context()?;
-    let began = Instant::now();
-    let mut nodes = Vec::new();
-    for some in (1..=flags.nodes).collect::<Vec<_>>().chunks(NODES_PER_CONNECTION) {
-        let context = context()?;
-        // Until HTTP/2 is negotiated, every request opens its own connection.
-        context.client.apiserver_version().await.context("cannot reach the API server")?;
-        let scripts = some.iter().map(|number| script(*number));
-        if flags.only_place {
-            scripts.for_each(|script| NodeHeartbeat::start(context.clone(), script));
-        } else {
-            nodes.extend(scripts.map(|script| HollowNode::start(context.clone(), script)));
-        }
-    }
+    let own = base.connect(&flags.kubeconfig)?;
     let measuring = async {
-        let all = Api::all(own.client.clone());
-        let ready =
-            MatchCounter::of(&Informer::start(tasks, stop.clone(), all, Selection::default()), takes_pods);
+        let began = Instant::now();
+        let _nodes = start_nodes(&base, &flags).await?;
+        let all = Informer::start(tasks, stop.clone(), Api::all(own.client.clone()), Selection::default());
+        let ready = MatchCounter::of(&all, takes_pods);
         ready.reaches(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
         figure("nodes-ready", seconds(began.elapsed()), "s");
+        report_lost_nodes(&all);
         if let Some(pods) = flags.pods {
             place(&own, &flags, pods).await?;
             if !flags.stay {
@@ -123,10 +120,42 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     };
     let outcome = shutdown.run_until_cancelled(measuring).await.unwrap_or(Ok(()));
     stop.cancel();
-    drop(nodes);
     tasks.close();
     tasks.wait().await;
     outcome
+}
+
+async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<HollowNode>> {
+    let ca = flags.cluster_signing_cert_file.as_deref().zip(flags.cluster_signing_key_file.as_deref());
+    let credentials = ca.map(|(certificate, key)| NodeCredentials::read(certificate, key)).transpose()?;
+    let endpoint = Kubeconfig::read(&flags.kubeconfig)?.endpoint;
+    let scripts: Vec<NodeScript> = (1..=flags.nodes).map(script).collect();
+    let mut nodes = Vec::new();
+    for scripts in scripts.chunks(if credentials.is_some() { 1 } else { NODES_PER_CONNECTION }) {
+        let context = match &credentials {
+            Some(credentials) => base.context(credentials.connect(&endpoint, &scripts[0].name)?),
+            None => base.connect(&flags.kubeconfig)?,
+        };
+        // Until HTTP/2 is negotiated, every request opens its own connection.
+        context.client.apiserver_version().await.context("cannot reach the API server")?;
+        let scripts = scripts.iter().cloned();
+        if flags.only_place {
+            scripts.for_each(|script| NodeHeartbeat::start(context.clone(), script));
+        } else {
+            nodes.extend(scripts.map(|script| HollowNode::start(context.clone(), script)));
+        }
+    }
+    Ok(nodes)
+}
+
+/// Prints a running count whenever a node stops being Ready or is tainted.
+fn report_lost_nodes(nodes: &Informer<Node>) {
+    let lost = AtomicUsize::new(0);
+    nodes.on_change(move |change: Change<'_, Node>| {
+        if change.old.is_some_and(|node| takes_pods(node)) && !change.new.is_some_and(|node| takes_pods(node)) {
+            figure("nodes-not-ready", lost.fetch_add(1, Ordering::Relaxed) + 1, "nodes");
+        }
+    });
 }
 
 /// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.

@@ -99,7 +99,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy", "pod-rules"]),
+    ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy", "pki", "pod-rules"]),
     ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
     ("component-args", &["api-machinery", "apiserver", "cloud", "component", "controllers", "scheduler"]),
     ("data-dir", &["api-machinery", "host", "pki"]),

@@ -52,7 +52,7 @@ bench: release images ## Run the benchmarks
 	scripts/bench
 
 bench-stock: setup-tests release ## Benchmark Skiff beside the stock control plane
-	scripts/bench-load skiff stock
+	scripts/bench-load skiff skiff-etcd stock
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/soak.md)
 	cargo xtask images --applications

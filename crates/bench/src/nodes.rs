@@ -152,7 +152,8 @@ async fn start_nodes(base: &BaseContext, flags: &NodesFlags) -> Result<Vec<Hollo
 fn report_lost_nodes(nodes: &Informer<Node>) {
     let lost = AtomicUsize::new(0);
     nodes.on_change(move |change: Change<'_, Node>| {
-        if change.old.is_some_and(|node| takes_pods(node)) && !change.new.is_some_and(|node| takes_pods(node)) {
+        if change.old.is_some_and(|node| takes_pods(node)) && !change.new.is_some_and(|node| takes_pods(node))
+        {
             figure("nodes-not-ready", lost.fetch_add(1, Ordering::Relaxed) + 1, "nodes");
         }
     });

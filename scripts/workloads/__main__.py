@@ -1,0 +1,29 @@
+"""Runs one workload and prints its figures."""
+
+import argparse
+from pathlib import Path
+
+from . import encodings, fleet, growth
+from .cluster import Cluster
+
+parser = argparse.ArgumentParser(prog="python3 -m workloads")
+parser.add_argument("workload", choices=["fleet", "rest", "reconnect", "encodings", "growth"])
+parser.add_argument("--kubeconfig", type=Path, required=True)
+parser.add_argument("--pids", type=int, nargs="+", required=True, help="the processes of the control plane")
+parser.add_argument("--apps", type=int, default=100)
+parser.add_argument("--replicas", type=int, default=10)
+parser.add_argument("--since", type=float, default=0, help="for reconnect: the Unix time of the restart")
+parser.add_argument("--timeout", type=float, default=3600, help="seconds to wait for a rollout")
+flags = parser.parse_args()
+cluster = Cluster(flags.kubeconfig, flags.pids, flags.timeout)
+match flags.workload:
+    case "fleet":
+        fleet.deploy_and_roll(cluster, flags.apps, flags.replicas)
+    case "rest":
+        fleet.memory_at_rest(cluster, flags.apps, flags.replicas)
+    case "reconnect":
+        fleet.reconnect(cluster, flags.since)
+    case "encodings":
+        encodings.measure(cluster)
+    case "growth":
+        growth.measure(cluster)

@@ -1,0 +1,130 @@
+"""Applications as Helm charts write them: a Deployment with a ConfigMap, a Service and a PodDisruptionBudget each."""
+
+import math
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import datetime
+
+from .cluster import MERGE_PATCH, Cluster, Object, figure
+
+APPS_PER_NAMESPACE = 100
+
+
+def pod_spec(name: str, selector: Object) -> Object:
+    probe = {"httpGet": {"path": "/health", "port": "http"}}
+    container = {
+        "name": "app",
+        "image": f"example.test/{name}:1",
+        "ports": [{"name": "http", "containerPort": 8080}],
+        "env": [{"name": f"SETTING_{number}", "value": f"value-{number}-{name}"} for number in range(12)],
+        "readinessProbe": probe,
+        "livenessProbe": probe,
+        "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
+        "volumeMounts": [{"name": "config", "mountPath": "/etc/app"}],
+    }
+    term = {"weight": 1, "podAffinityTerm": {"labelSelector": selector, "topologyKey": "kubernetes.io/hostname"}}
+    return {
+        "containers": [container],
+        "volumes": [{"name": "config", "configMap": {"name": name}}],
+        "terminationGracePeriodSeconds": 1,
+        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}},
+    }
+
+
+def namespace(app: int) -> str:
+    return f"team-{app // APPS_PER_NAMESPACE}"
+
+
+def deployment_path(app: int) -> str:
+    return f"/apis/apps/v1/namespaces/{namespace(app)}/deployments/app-{app}"
+
+
+def create(cluster: Cluster, app: int, replicas: int) -> None:
+    if app % APPS_PER_NAMESPACE == 0:
+        cluster.send("POST", "/api/v1/namespaces", {"metadata": {"name": namespace(app)}})
+    name = f"app-{app}"
+    labels = {"app.kubernetes.io/instance": "prod", "app.kubernetes.io/name": name}
+    selector = {"matchLabels": labels}
+    template = {"metadata": {"labels": labels}, "spec": pod_spec(name, selector)}
+    objects: list[tuple[str, str, Object]] = [
+        ("api/v1", "configmaps", {"data": {"config": "x" * 500}}),
+        ("api/v1", "services", {"spec": {"selector": labels, "ports": [{"port": 80, "targetPort": "http"}]}}),
+        ("apis/policy/v1", "poddisruptionbudgets", {"spec": {"selector": selector, "maxUnavailable": 1}}),
+        ("apis/apps/v1", "deployments", {"spec": {"replicas": replicas, "selector": selector, "template": template}}),
+    ]
+    for group, resource, fields in objects:
+        body = {"metadata": {"name": name, "labels": labels}, **fields}
+        cluster.send("POST", f"/{group}/namespaces/{namespace(app)}/{resource}", body)
+
+
+def rollout(cluster: Cluster, name: str, apps: range, replicas: int, change: Callable[[int], object]) -> None:
+    """Changes every application, and reports the cost until all its replicas are new and available."""
+    pending = list(apps)
+
+    def is_complete(app: int) -> bool:
+        deployment = cluster.get(deployment_path(app))
+        status = deployment["status"]
+        counts = {status.get(count) for count in ("replicas", "updatedReplicas", "availableReplicas")}
+        return status.get("observedGeneration") == deployment["metadata"]["generation"] and counts == {replicas}
+
+    def all_complete() -> bool:
+        while pending and is_complete(pending[-1]):
+            pending.pop()
+        return not pending
+
+    began, cpu = time.monotonic(), cluster.cpu_ms()
+    for app in apps:
+        change(app)
+    cluster.wait_for(f"the {name} to complete", all_complete)
+    figure(f"{name}-time", time.monotonic() - began, "s")
+    # Endpoints, budgets and terminating pods follow the Deployments, and belong to the cost.
+    cluster.pause(2)
+    figure(f"{name}-cpu", (cluster.cpu_ms() - cpu) / len(apps) / replicas, "ms/pod")
+
+
+def slowest_p99(metrics: str) -> float:
+    """The bucket that holds the p99 of the slowest kind of single-object call, which upstream's SLO limits to 1 s."""
+    calls: dict[str, dict[float, float]] = defaultdict(dict)
+    for text, count in re.findall(r"^apiserver_request_duration_seconds_bucket\{(.*)\} (\S+)$", metrics, re.MULTILINE):
+        labels = dict(re.findall(r'(\w+)="(.*?)"', text))
+        bound = float(labels.pop("le"))
+        if labels["scope"] == "resource" and labels["verb"] not in ("WATCH", "CONNECT"):
+            calls[str(labels)][bound] = float(count)
+    frequent = [buckets for buckets in calls.values() if buckets[math.inf] >= 100]
+    return max(min(bound for bound, count in buckets.items() if count >= 0.99 * buckets[math.inf]) for buckets in frequent)
+
+
+def deploy_and_roll(cluster: Cluster, apps: int, replicas: int) -> None:
+    rollout(cluster, "deploy", range(apps), replicas, lambda app: create(cluster, app, replicas))
+    patch = {"spec": {"template": {"metadata": {"annotations": {"round": "2"}}}}}
+    rollout(cluster, "roll", range(apps), replicas, lambda app: cluster.send("PATCH", deployment_path(app), patch, MERGE_PATCH))
+    figure("peak-memory", cluster.memory_mib("VmHWM"), "MiB")
+    figure("slowest-p99", slowest_p99(cluster.send("GET", "/metrics", accept="text/plain").decode()), "s")
+
+
+def memory_at_rest(cluster: Cluster, apps: int, replicas: int) -> None:
+    """Resident memory a minute after deploying the first namespace, and a minute after deploying the rest."""
+    resident = []
+    for some in (range(APPS_PER_NAMESPACE), range(APPS_PER_NAMESPACE, apps)):
+        rollout(cluster, f"up-to-{some.stop}-apps", some, replicas, lambda app: create(cluster, app, replicas))
+        cluster.pause(60)
+        resident.append(cluster.memory_mib("VmRSS"))
+        figure(f"up-to-{some.stop}-apps-resident", resident[-1], "MiB")
+    further_pods = (apps - APPS_PER_NAMESPACE) * replicas
+    figure("each-further-pod", (resident[1] - resident[0]) * 2**20 / 1000 / further_pods, "kB")
+
+
+def reconnect(cluster: Cluster, since: float) -> None:
+    """Waits until every node has renewed its Lease after a restart, and then for longer than a node's grace period."""
+
+    def all_renewed() -> bool:
+        leases = cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")["items"]
+        return min(datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp() for lease in leases) > since
+
+    figure("restart-until-ready", time.time() - since, "s")
+    cluster.wait_for("all nodes to renew their Leases", all_renewed, interval=2)
+    figure("restart-until-all-nodes-renew", time.time() - since, "s")
+    cluster.pause(60)
+    figure("restart-peak-memory", cluster.memory_mib("VmHWM"), "MiB")

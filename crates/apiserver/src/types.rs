@@ -169,9 +169,9 @@ pub trait Lookup: Send + Sync {
         self.list(group, plural, namespace).await
     }
 
-    /// The pods of a namespace that are on a node.
+    /// The pods on a node, of one namespace or, if that is empty, of all.
     async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
-        let mut pods = self.list("", "pods", Some(namespace)).await?;
+        let mut pods = self.list("", "pods", Some(namespace).filter(|name| !name.is_empty())).await?;
         pods.retain(|pod| crate::references::node_name(pod) == node);
         Ok(pods)
     }

@@ -1,8 +1,7 @@
 //! The Node authorizer: a kubelet may read what the pods on its node reference, and write its own objects.
 //!
-//! There is no graph: the node's pods in the object's namespace are examined on each request. Secrets of
-//! PersistentVolumes are not followed, since no volume plugin here has any. NodeRestriction admission checks writes
-//! whose owner only the body reveals.
+//! There is no graph: the node's pods are examined on each request. NodeRestriction admission checks writes whose owner
+//! only the body reveals.
 
 use std::sync::Arc;
 
@@ -17,6 +16,8 @@ use crate::types::{Lookup, RequestInfo, UserInfo};
 
 pub const NODES: &str = "system:nodes";
 const PREFIX: &str = "system:node:";
+/// The Secrets of a CSI PersistentVolume that the kubelet reads.
+const NODE_SECRET_FIELDS: [&str; 3] = ["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
 pub const LEASES: &str = "kube-node-lease";
 
 /// The node name of a user: `None` if it is not a node, empty if the name is missing.
@@ -204,7 +205,10 @@ impl NodeAuthorizer {
                 let pod = self.lookup.get("", "pods", namespace, name).await?;
                 Ok(pod.is_some_and(|pod| references::node_name(&pod) == node))
             }
-            "secrets" => self.used(node, namespace, |pod| references::secrets(pod).contains(&name)).await,
+            "secrets" => {
+                let by_pod = self.used(node, namespace, |pod| references::secrets(pod).contains(&name)).await?;
+                Ok(by_pod || self.used_by_csi_volume(node, namespace, name).await?)
+            }
             "configmaps" => {
                 self.used(node, namespace, |pod| references::config_maps(pod).contains(&name)).await
             }
@@ -232,6 +236,32 @@ impl NodeAuthorizer {
             }
             _ => Ok(false),
         }
+    }
+
+    /// Whether the kubelet must pass this Secret to the CSI driver of a PV that one of its pods uses. The Secrets of a
+    /// driver's controller do not count.
+    async fn used_by_csi_volume(&self, node: &str, namespace: &str, name: &str) -> Result<bool, ApiError> {
+        for pod in self.lookup.pods_on(node, "").await? {
+            let pod_namespace = references::text(&pod, "/metadata/namespace");
+            for claim in references::claims(&pod) {
+                let pvc = self.lookup.get("", "persistentvolumeclaims", pod_namespace, &claim).await?;
+                let volume = pvc.as_deref().map_or("", |pvc| references::text(pvc, "/spec/volumeName"));
+                if volume.is_empty() {
+                    continue;
+                }
+                let Some(volume) = self.lookup.get("", "persistentvolumes", "", volume).await? else { continue };
+                let refers = |reference: &Value, namespace: &str, name: &str| {
+                    reference["namespace"] == namespace && reference["name"] == name
+                };
+                // A PVC can name any PV: only the PV's `claimRef` shows that they are bound.
+                if refers(&volume["spec"]["claimRef"], pod_namespace, &claim)
+                    && NODE_SECRET_FIELDS.iter().any(|field| refers(&volume["spec"]["csi"][*field], namespace, name))
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Whether a pod of the node in this namespace does `what`.
@@ -378,6 +408,37 @@ mod tests {
         assert!(
             matches!(verdict, Ok(Verdict::NoOpinion(reason)) if reason.contains("no relationship found"))
         );
+    }
+
+    #[tokio::test]
+    async fn a_node_reads_the_node_secrets_of_the_csi_volumes_of_its_pods() {
+        let uses = |claim: &str| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}});
+        let spec = json!({"nodeName": "a", "volumes": [uses("bound"), uses("unbound")]});
+        let mut objects = vec![("", "pods", json!({"metadata": {"name": "p", "namespace": "x"}, "spec": spec}))];
+        for (name, bound_to) in [("bound", "bound"), ("unbound", "another")] {
+            let secret = |call: &str| json!({"namespace": "driver", "name": format!("{name}-{call}")});
+            let csi = json!({
+                "nodeStageSecretRef": secret("stage"), "nodePublishSecretRef": secret("publish"),
+                "nodeExpandSecretRef": secret("expand"), "controllerPublishSecretRef": secret("attach"),
+            });
+            let spec = json!({"claimRef": {"namespace": "x", "name": bound_to}, "csi": csi});
+            objects.push(("", "persistentvolumes", json!({"metadata": {"name": name}, "spec": spec})));
+            let claim = json!({"metadata": {"name": name, "namespace": "x"}, "spec": {"volumeName": name}});
+            objects.push(("", "persistentvolumeclaims", claim));
+        }
+        let authorizer = NodeAuthorizer::new(Objects::of(&objects));
+        for (node, text, want) in [
+            ("system:node:a", "get - driver secrets bound-stage", true),
+            ("system:node:a", "get - driver secrets bound-publish", true),
+            ("system:node:a", "get - driver secrets bound-expand", true),
+            ("system:node:a", "get - driver secrets bound-attach", false),
+            ("system:node:a", "get - x secrets bound-stage", false),
+            ("system:node:a", "get - driver secrets unbound-stage", false),
+            ("system:node:b", "get - driver secrets bound-stage", false),
+        ] {
+            let verdict = authorizer.decide(&UserInfo::new(node, &[NODES]), &info(text)).await.expect("decided");
+            assert_eq!(matches!(verdict, Verdict::Allow(_)), want, "{node} {text}");
+        }
     }
 
     #[tokio::test]

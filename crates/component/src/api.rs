@@ -101,7 +101,7 @@ decoded_here! {
     policy::v1 { PodDisruptionBudget }
     rbac::v1 { ClusterRole }
     resource::v1 { DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice }
-    storage::v1 { CSIDriver, CSINode, StorageClass, VolumeAttachment, VolumeAttributesClass }
+    storage::v1 { CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass }
 }
 
 impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {

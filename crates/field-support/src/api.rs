@@ -1,4 +1,4 @@
-//! The API warnings for kinds, fields and annotations that Skiff stores and does not act on.
+//! The API warnings for fields and annotations that Skiff stores and does not act on.
 
 use serde_json::Value;
 
@@ -29,21 +29,12 @@ pub const ROOTS: &[(&str, &str, &str, &str)] = &[
     ("storage.k8s.io", "CSIDriver", "spec", "CSIDriverSpec"),
 ];
 
-/// Kinds that no Skiff component acts on: group, kinds and explanation.
-pub const STORED_ONLY: &[(&str, &[&str], &str)] =
-    &[("storage.k8s.io", &["CSIStorageCapacity"], "the scheduler does not check storage capacity")];
-
 /// Service annotations whose value `Auto` has no effect.
 pub const TOPOLOGY_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints"];
 
 /// The warnings for a client that creates or updates this object.
 pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
-    if let Some((.., explanation)) =
-        STORED_ONLY.iter().find(|entry| entry.0 == group && entry.1.contains(&kind))
-    {
-        return vec![format!("{kind} is stored but has no effect in Skiff: {explanation}")];
-    }
     let Some((.., root, type_name)) = ROOTS.iter().find(|root| (root.0, root.1) == (group, kind)) else {
         return Vec::new();
     };

@@ -206,7 +206,8 @@ impl NodeAuthorizer {
                 Ok(pod.is_some_and(|pod| references::node_name(&pod) == node))
             }
             "secrets" => {
-                let by_pod = self.used(node, namespace, |pod| references::secrets(pod).contains(&name)).await?;
+                let by_pod =
+                    self.used(node, namespace, |pod| references::secrets(pod).contains(&name)).await?;
                 Ok(by_pod || self.used_by_csi_volume(node, namespace, name).await?)
             }
             "configmaps" => {
@@ -249,13 +250,17 @@ impl NodeAuthorizer {
                 if volume.is_empty() {
                     continue;
                 }
-                let Some(volume) = self.lookup.get("", "persistentvolumes", "", volume).await? else { continue };
+                let Some(volume) = self.lookup.get("", "persistentvolumes", "", volume).await? else {
+                    continue;
+                };
                 let refers = |reference: &Value, namespace: &str, name: &str| {
                     reference["namespace"] == namespace && reference["name"] == name
                 };
                 // A PVC can name any PV: only the PV's `claimRef` shows that they are bound.
                 if refers(&volume["spec"]["claimRef"], pod_namespace, &claim)
-                    && NODE_SECRET_FIELDS.iter().any(|field| refers(&volume["spec"]["csi"][*field], namespace, name))
+                    && NODE_SECRET_FIELDS
+                        .iter()
+                        .any(|field| refers(&volume["spec"]["csi"][*field], namespace, name))
                 {
                     return Ok(true);
                 }
@@ -414,7 +419,8 @@ mod tests {
     async fn a_node_reads_the_node_secrets_of_the_csi_volumes_of_its_pods() {
         let uses = |claim: &str| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}});
         let spec = json!({"nodeName": "a", "volumes": [uses("bound"), uses("unbound")]});
-        let mut objects = vec![("", "pods", json!({"metadata": {"name": "p", "namespace": "x"}, "spec": spec}))];
+        let mut objects =
+            vec![("", "pods", json!({"metadata": {"name": "p", "namespace": "x"}, "spec": spec}))];
         for (name, bound_to) in [("bound", "bound"), ("unbound", "another")] {
             let secret = |call: &str| json!({"namespace": "driver", "name": format!("{name}-{call}")});
             let csi = json!({
@@ -436,7 +442,8 @@ mod tests {
             ("system:node:a", "get - driver secrets unbound-stage", false),
             ("system:node:b", "get - driver secrets bound-stage", false),
         ] {
-            let verdict = authorizer.decide(&UserInfo::new(node, &[NODES]), &info(text)).await.expect("decided");
+            let verdict =
+                authorizer.decide(&UserInfo::new(node, &[NODES]), &info(text)).await.expect("decided");
             assert_eq!(matches!(verdict, Verdict::Allow(_)), want, "{node} {text}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use field_support::api::{STORED_ONLY, TOPOLOGY_ANNOTATIONS};
+use field_support::api::TOPOLOGY_ANNOTATIONS;
 use field_support::table::{API, CONFIG, FieldTable, Support};
 
 const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p field-support";
@@ -32,13 +32,8 @@ fn field_rows(table: &FieldTable) -> String {
 }
 
 fn page() -> String {
-    let kinds: Vec<String> = STORED_ONLY
-        .iter()
-        .map(|(_, kinds, explanation)| format!("| {} | {explanation} |", kinds.join(", ")))
-        .collect();
     include_str!("../differences.template.md")
         .replace("{update}", UPDATE)
-        .replace("{kinds}", &kinds.join("\n"))
         .replace("{annotations}", &TOPOLOGY_ANNOTATIONS.join("` and `"))
         .replace("{api}", &field_rows(&API))
         .replace("{config}", &field_rows(&CONFIG))

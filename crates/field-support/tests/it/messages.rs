@@ -25,12 +25,12 @@ fn pods_and_templates_warn_about_unsupported_values_only() {
 
 #[test]
 fn other_kinds_warn() {
-    assert_eq!(warned_paths("storage.k8s.io", "CSIStorageCapacity", &json!({})), ["CSIStorageCapacity"]);
+    assert_eq!(warned_paths("storage.k8s.io", "CSIStorageCapacity", &json!({})), [""; 0]);
     let class =
         json!({"spec": {"selectors": [{"cel": {"expression": "true"}}], "extendedResourceName": "a.b/c"}});
     assert_eq!(warned_paths("resource.k8s.io", "DeviceClass", &class), ["spec.extendedResourceName"]);
-    let driver = json!({"spec": {"storageCapacity": true, "seLinuxMount": false}});
-    assert_eq!(warned_paths("storage.k8s.io", "CSIDriver", &driver), ["spec.storageCapacity"]);
+    let driver = json!({"spec": {"storageCapacity": true, "requiresRepublish": true, "seLinuxMount": true}});
+    assert_eq!(warned_paths("storage.k8s.io", "CSIDriver", &driver), ["spec.seLinuxMount"]);
     let annotations = json!({"service.kubernetes.io/topology-mode": "Auto"});
     let service = json!({"metadata": {"annotations": annotations}, "spec": {"ipFamilies": ["IPv4"]}});
     assert_eq!(

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_catalog::catalog;
 use api_machinery::schema::View;
-use field_support::api::{ROOTS, STORED_ONLY};
+use field_support::api::ROOTS;
 use field_support::table::{API, CONFIG, FieldTable, PLUGIN_ARGS, Support};
 
 /// The field names of a type, each with the fields of its value.
@@ -71,9 +71,6 @@ fn every_api_field_is_classed() {
         ));
     }
     assert_eq!(mismatches(&API, roots.iter().map(|(name, schema)| (*name, schema)).collect()), [""; 0]);
-    for (group, kinds, _) in STORED_ONLY {
-        assert!(kinds.iter().all(|kind| catalog().get_kind(group, "v1", kind).is_some()), "{kinds:?}");
-    }
 }
 
 #[test]

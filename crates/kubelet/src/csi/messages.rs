@@ -12,6 +12,8 @@ pub const CSI_PLUGIN: &str = "CSIPlugin";
 pub const STAGE_UNSTAGE_VOLUME: i32 = 1;
 /// Capability: the driver reports the usage of volumes.
 pub const GET_VOLUME_STATS: i32 = 2;
+/// Capability: the driver grows volumes on the node.
+pub const EXPAND_VOLUME: i32 = 3;
 /// Capability: the driver distinguishes one writer on a node from several.
 pub const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 /// Capability: the driver applies `fsGroup` itself.
@@ -92,6 +94,9 @@ pub struct AccessMode {
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct VolumeCapability {
+    /// Set for a raw block volume, in place of `mount`.
+    #[prost(message, optional, tag = "1")]
+    pub block: Option<Empty>,
     #[prost(message, optional, tag = "2")]
     pub mount: Option<MountVolume>,
     #[prost(message, optional, tag = "3")]
@@ -140,6 +145,34 @@ pub struct NodeGetVolumeStatsRequest {
     pub volume_id: String,
     #[prost(string, tag = "2")]
     pub volume_path: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct CapacityRange {
+    #[prost(int64, tag = "1")]
+    pub required_bytes: i64,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NodeExpandVolumeRequest {
+    #[prost(string, tag = "1")]
+    pub volume_id: String,
+    #[prost(string, tag = "2")]
+    pub volume_path: String,
+    #[prost(message, optional, tag = "3")]
+    pub capacity_range: Option<CapacityRange>,
+    #[prost(string, tag = "4")]
+    pub staging_target_path: String,
+    #[prost(message, optional, tag = "5")]
+    pub volume_capability: Option<VolumeCapability>,
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub secrets: Map,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct NodeExpandVolumeResponse {
+    #[prost(int64, tag = "1")]
+    pub capacity_bytes: i64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

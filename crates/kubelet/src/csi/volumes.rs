@@ -123,6 +123,7 @@ impl CsiVolume {
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
         VolumeCapability {
+            block: None,
             mount: Some(mount),
             access_mode: Some(AccessMode { mode: self.access_mode(driver) }),
         }

@@ -88,13 +88,13 @@ fn proxy_follows_zone_and_label(cluster: &Cluster) {
 
 fn api_reports_settings_without_effect(cluster: &Cluster) {
     cluster.kubectl("create deployment idle --image=none --replicas=0 --warnings-as-errors");
-    let nfs = r#"{"spec":{"volumes":[{"name":"v","nfs":{"server":"s","path":"/"}}]}}"#;
+    let fc = r#"{"spec":{"volumes":[{"name":"v","fc":{"wwids":["w"]}}]}}"#;
     let ranges = "annotate service web service.beta.kubernetes.io/load-balancer-source-ranges";
     for (command, expected) in [
-        (format!("run nfs --image=none --overrides '{nfs}'"), "Warning: spec.volumes[0].nfs: not supported"),
+        (format!("run fc --image=none --overrides '{fc}'"), "Warning: spec.volumes[0].fc: not supported"),
         (
-            format!(r#"patch deployment idle -p '{{"spec":{{"template":{nfs}}}}}'"#),
-            "Warning: spec.template.spec.volumes[0].nfs: not supported",
+            format!(r#"patch deployment idle -p '{{"spec":{{"template":{fc}}}}}'"#),
+            "Warning: spec.template.spec.volumes[0].fc: not supported",
         ),
         (format!("{ranges}=10.0.0.0/8"), "may only be used when `type` is 'LoadBalancer'"),
         (format!("{ranges}=10.0.0.0/8,office"), "\"office\": must be a valid CIDR"),

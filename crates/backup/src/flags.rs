@@ -79,7 +79,7 @@ pub(crate) struct S3Flags {
     /// Whether the bucket is part of the host name or of the path; auto chooses dns only for AWS
     #[arg(long, value_enum, default_value = "auto", value_name = "TYPE")]
     pub(crate) etcd_s3_bucket_lookup_type: BucketLookup,
-    /// S3 access key ID
+    /// S3 access key ID; without one, credentials come from an AWS profile, web identity or the instance's role
     #[arg(long, env = "AWS_ACCESS_KEY_ID", hide_env_values = true, value_name = "KEY")]
     pub(crate) etcd_s3_access_key: Option<String>,
     /// S3 secret access key; other users can see a command line, so prefer config.yaml or the environment

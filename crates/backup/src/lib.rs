@@ -5,6 +5,7 @@
 
 pub mod archive;
 pub mod command;
+mod connect;
 mod directory;
 mod flags;
 mod key_files;

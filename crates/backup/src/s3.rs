@@ -1,18 +1,22 @@
 //! A client for the S3 bucket of snapshots. Files move in parts, so memory holds one part.
 //!
-//! It contacts only the configured endpoint: it follows no redirect, and asks no metadata service for credentials.
+//! It follows no redirect. Without keys in the flags, it uses AWS's standard credential chain.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use cloud::aws::connect::Connector;
+use cloud::aws::credentials::CredentialChain;
+use cloud::aws::session::Session;
 use cloud::aws::sign::{self, Credentials, Scope};
-use cloud::aws::xml;
+use cloud::aws::{AwsConfig, profile, xml};
+use cloud::environment::Environment;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::Client;
@@ -20,6 +24,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use retry::Backoff;
 
+use crate::connect::Connector;
 use crate::flags::{BucketLookup, S3Flags, parse_name};
 use crate::support::{read_limited, wait};
 
@@ -45,6 +50,12 @@ pub(crate) struct Object {
     pub(crate) modified: String,
 }
 
+/// Where the credentials come from.
+enum CredentialSource {
+    Flags(Credentials),
+    Chain(Box<CredentialChain>),
+}
+
 /// A folder of a bucket.
 pub(crate) struct Bucket {
     client: Client<Connector, Full<Bytes>>,
@@ -56,7 +67,7 @@ pub(crate) struct Bucket {
     folder: String,
     bucket: String,
     region: String,
-    credentials: Credentials,
+    credentials: CredentialSource,
     timeout: Duration,
 }
 
@@ -101,7 +112,7 @@ impl Bucket {
             host: if is_in_host { format!("{bucket}.{host}") } else { host },
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
             folder: folder.map(|part| format!("{part}/")).collect(),
-            credentials: credentials(flags)?,
+            credentials: credential_source(flags, &region)?,
             timeout: flags.etcd_s3_timeout,
             bucket,
             region,
@@ -250,9 +261,13 @@ impl Bucket {
         range: &str,
         body: &Bytes,
     ) -> Result<Request<Full<Bytes>>> {
+        let credentials = match &self.credentials {
+            CredentialSource::Flags(credentials) => credentials.clone(),
+            CredentialSource::Chain(chain) => wait(chain.get()).context("cannot get credentials for S3")?,
+        };
         let date = sign::amz_date(Clock::system().now());
         let hash = sign::hexadecimal(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
-        let token = self.credentials.session_token.as_deref().unwrap_or_default();
+        let token = credentials.session_token.as_deref().unwrap_or_default();
         let mut headers = vec![
             ("host", &*self.host),
             ("range", range),
@@ -263,7 +278,7 @@ impl Bucket {
         headers.retain(|(_, value)| !value.is_empty());
         let scope = Scope { region: &self.region, service: "s3" };
         let signature =
-            sign::authorization(&self.credentials, &scope, (method.as_str(), target), &headers, body, &date);
+            sign::authorization(&credentials, &scope, (method.as_str(), target), &headers, body, &date);
         let mut request =
             Request::builder().method(method).uri(format!("{}://{}{target}", self.scheme, self.host));
         if [Method::PUT, Method::POST].contains(method) {
@@ -331,38 +346,31 @@ fn endpoint(flags: &S3Flags) -> Result<(&'static str, String)> {
     Ok((scheme, host.to_string()))
 }
 
-fn credentials(flags: &S3Flags) -> Result<Credentials> {
+fn credential_source(flags: &S3Flags, region: &str) -> Result<CredentialSource> {
     let mut values = [&flags.etcd_s3_access_key, &flags.etcd_s3_secret_key, &flags.etcd_s3_session_token]
         .map(Clone::clone);
     if let Some(path) = &flags.etcd_s3_credentials_file {
         let text = read_limited(path, MAX_CREDENTIALS_BYTES).context("--etcd-s3-credentials-file")?;
-        let text = String::from_utf8_lossy(&text);
-        let profile = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim)
-            .skip_while(|line| *line != "[default]")
-            .skip(1);
-        let settings =
-            profile.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
-        values = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"].map(|name| {
-            settings
-                .clone()
-                .find(|(key, _)| key.trim().eq_ignore_ascii_case(name))
-                .map(|(_, value)| value.trim().to_owned())
-        });
+        let mut default =
+            profile::parse(&String::from_utf8_lossy(&text)).remove("default").unwrap_or_default();
+        values = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"]
+            .map(|name| default.remove(name));
     }
     match (values.map(|value| value.filter(|value| !value.is_empty())), &flags.etcd_s3_credentials_file) {
         ([Some(access_key), Some(secret_key), session_token], _) => {
-            Ok(Credentials { access_key, secret_key, session_token })
+            Ok(CredentialSource::Flags(Credentials { access_key, secret_key, session_token }))
         }
         (_, Some(path)) => bail!(
             "--etcd-s3-credentials-file: {} has no [default] profile with aws_access_key_id and aws_secret_access_key",
             path.display()
         ),
-        (_, None) => bail!(
-            "--etcd-s3 requires --etcd-s3-access-key and --etcd-s3-secret-key (or AWS_ACCESS_KEY_ID and \
-             AWS_SECRET_ACCESS_KEY), or --etcd-s3-credentials-file; instance roles are not supported"
-        ),
+        ([None, None, _], None) => {
+            let config = AwsConfig { region: region.to_owned(), ..AwsConfig::default() };
+            let session =
+                Session::new(&config, &Environment::of_process(Clock::system(), Entropy::from_os()));
+            let chain = session.and_then(|session| CredentialChain::new(Arc::new(session)));
+            Ok(CredentialSource::Chain(Box::new(chain.context("--etcd-s3 without --etcd-s3-access-key")?)))
+        }
+        (_, None) => bail!("--etcd-s3-access-key and --etcd-s3-secret-key must be set together"),
     }
 }

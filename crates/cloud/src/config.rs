@@ -1,16 +1,14 @@
-//! Settings of the cloud controllers, and the `--cloud-config` file: YAML with one section, `bareMetal` or `aws`.
+//! Settings of the cloud controllers, and the `--cloud-config` file: YAML with a section for the provider.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_machinery::decode::yaml;
-use api_machinery::entropy::Entropy;
 use serde::Deserialize;
 
-use crate::aws::sign::Credentials;
-use crate::aws::{Aws, AwsConfig, AwsError};
+use crate::aws::{Aws, AwsConfig};
 use crate::bare_metal::{BareMetal, BareMetalConfig, PoolError};
+use crate::environment::{Environment, SettingError};
 use crate::provider::Provider;
 
 /// Settings of the cloud controllers.
@@ -51,23 +49,17 @@ impl Config {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// `--cloud-provider` is unknown.
-    #[error("--cloud-provider {0:?} is unknown: use \"bare-metal\" or \"aws\"")]
+    #[error("--cloud-provider {0:?} is unknown: use aws, azure, gce or bare-metal")]
     Unknown(String),
     /// The file cannot be parsed.
     #[error("--cloud-config: {0}")]
     Syntax(String),
-    /// A section is missing.
-    #[error("--cloud-config: there is no section {0:?}")]
-    Section(&'static str),
-    /// AWS needs credentials.
-    #[error("AWS: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN)")]
-    Credentials,
     /// A bare-metal pool is invalid.
     #[error("--cloud-config: bareMetal: {0}")]
     Pool(PoolError),
-    /// The AWS section is invalid.
-    #[error("--cloud-config: aws: {0}")]
-    Aws(AwsError),
+    /// A setting of the named provider is invalid.
+    #[error("--cloud-provider {0}: {1}")]
+    Setting(&'static str, SettingError),
 }
 
 #[derive(Default, Deserialize)]
@@ -77,27 +69,22 @@ struct File {
     aws: Option<AwsConfig>,
 }
 
-/// The provider that `--cloud-provider` names, from the text of its `--cloud-config` (which may be empty) and, for AWS, the
-/// credentials that the environment holds.
-pub fn provider(
+/// The provider that `--cloud-provider` names, from the text of its `--cloud-config`, which may be empty.
+pub async fn provider(
     name: &str,
-    file: &str,
+    text: &str,
     cluster_name: &str,
-    credentials: Option<Credentials>,
-    clock: Clock,
-    entropy: Entropy,
+    environment: &Environment,
 ) -> Result<Arc<dyn Provider>, ConfigError> {
-    let file: File = yaml::from_str(file).map_err(|error| ConfigError::Syntax(error.to_string()))?;
+    let file = || yaml::from_str::<File>(text).map_err(|error| ConfigError::Syntax(error.to_string()));
     match name {
         "bare-metal" => {
-            Ok(Arc::new(BareMetal::new(&file.bare_metal.unwrap_or_default()).map_err(ConfigError::Pool)?))
+            Ok(Arc::new(BareMetal::new(&file()?.bare_metal.unwrap_or_default()).map_err(ConfigError::Pool)?))
         }
         "aws" => {
-            let config = file.aws.ok_or(ConfigError::Section("aws"))?;
-            let credentials = credentials.ok_or(ConfigError::Credentials)?;
-            Ok(Arc::new(
-                Aws::new(config, cluster_name, credentials, clock, entropy).map_err(ConfigError::Aws)?,
-            ))
+            let config = file()?.aws.unwrap_or_default();
+            let aws = Aws::new(config, cluster_name, environment).await;
+            Ok(Arc::new(aws.map_err(|error| ConfigError::Setting("aws", error))?))
         }
         other => Err(ConfigError::Unknown(other.to_owned())),
     }
@@ -105,31 +92,42 @@ pub fn provider(
 
 #[cfg(test)]
 mod tests {
+    use api_machinery::clock::Clock;
+    use api_machinery::entropy::Entropy;
+
     use super::*;
 
-    fn made(name: &str, file: &str) -> Result<&'static str, String> {
-        let credentials =
-            Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
-        let made = provider(name, file, "c", Some(credentials), Clock::system(), Entropy::seeded(1));
-        made.map(|provider| provider.name()).map_err(|error| error.to_string())
+    async fn created(name: &str, file: &str) -> Result<&'static str, String> {
+        let variables = [
+            ("AWS_ACCESS_KEY_ID", "a"),
+            ("AWS_SECRET_ACCESS_KEY", "b"),
+            ("AWS_EC2_METADATA_DISABLED", "true"),
+        ];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let environment = Environment { clock: Clock::system(), entropy: Entropy::seeded(1), variables };
+        let provider = provider(name, file, "c", &environment).await;
+        provider.map(|provider| provider.name()).map_err(|error| error.to_string())
     }
 
-    #[test]
-    fn files_are_read_strictly() {
+    #[tokio::test]
+    async fn files_are_read_strictly() {
         let aws = "aws: {region: eu-central-1, vpc: vpc-1, ec2Endpoint: http://127.0.0.1:1, elbEndpoint: http://127.0.0.1:1}";
-        assert_eq!(made("bare-metal", ""), Ok("bare-metal"));
-        assert_eq!(made("bare-metal", "bareMetal: {pools: [192.0.2.0/28]}"), Ok("bare-metal"));
-        assert_eq!(made("aws", aws), Ok("aws"));
+        assert_eq!(created("bare-metal", "").await, Ok("bare-metal"));
+        assert_eq!(created("bare-metal", "bareMetal: {pools: [192.0.2.0/28]}").await, Ok("bare-metal"));
+        assert_eq!(created("aws", aws).await, Ok("aws"));
         let cases = [
-            ("azure", "", "--cloud-provider \"azure\" is unknown"),
-            ("aws", "", "there is no section \"aws\""),
+            ("openstack", "", "--cloud-provider \"openstack\" is unknown"),
+            ("aws", "", "region: not set, and not available from the instance's metadata"),
+            ("aws", "aws: {region: r}", "vpc: not set"),
+            ("aws", "aws: {region: example.com/, vpc: v}", "region: must be a name"),
             ("bare-metal", "bareMetal: {pools: [nonsense]}", "pool \"nonsense\" is not"),
             ("bare-metal", "baremetal: {}", "unknown field"),
             ("aws", &aws.replace("http://127.0.0.1:1,", "ftp://x,"), "ec2Endpoint: "),
-            ("aws", "aws: {region: r, vpc: v, caBundle: /nowhere}", "cannot read the CA bundle /nowhere"),
+            ("aws", "aws: {region: r, vpc: v, stsEndpoint: x}", "stsEndpoint: "),
+            ("aws", "aws: {region: r, vpc: v, caBundle: /nowhere}", "caBundle: cannot read /nowhere"),
         ];
         for (name, file, words) in cases {
-            let error = made(name, file).expect_err("refused");
+            let error = created(name, file).await.expect_err("refused");
             assert!(error.contains(words), "{error}");
         }
     }

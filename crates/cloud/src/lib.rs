@@ -6,12 +6,15 @@
 pub mod aws;
 pub mod bare_metal;
 pub mod config;
+pub mod environment;
 mod informers;
 mod node;
 mod node_lifecycle;
 pub mod options;
 pub mod provider;
 mod reconcile;
+pub mod refresh;
+pub mod request;
 mod route;
 mod selection;
 mod service;

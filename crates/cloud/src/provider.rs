@@ -37,6 +37,15 @@ pub enum ProviderError {
     /// A retry may succeed: a network or server error, or an operation in progress.
     #[error("{0}")]
     Transient(String),
+    /// There are no credentials, or the cloud rejected them.
+    #[error("invalid or expired credentials: {0}")]
+    Unauthenticated(String),
+    /// The identity lacks a permission.
+    #[error("permission denied: {0}")]
+    Forbidden(String),
+    /// A quota of the account is exhausted.
+    #[error("quota exceeded: {0}")]
+    QuotaExceeded(String),
     /// It will fail until the object or the configuration changes.
     #[error("{0}")]
     Permanent(String),
@@ -68,6 +77,8 @@ pub struct NodeRef {
     pub provider_id: Option<String>,
     /// The addresses in its status: type and address.
     pub addresses: Vec<(String, String)>,
+    /// When the Node was created; `None` if it is deleted.
+    pub created: Option<jiff::Timestamp>,
 }
 
 /// The cloud's description of an instance.
@@ -197,7 +208,7 @@ pub struct VolumeSpec {
     pub gibibytes: i64,
     /// The zone of its pod. Without one, the provider chooses.
     pub zone: Option<String>,
-    /// Parameters of the StorageClass.
+    /// Parameters of the StorageClass, except the file system type.
     pub parameters: BTreeMap<String, String>,
 }
 
@@ -208,7 +219,7 @@ pub struct Volume {
     pub handle: String,
     /// Its size.
     pub gibibytes: i64,
-    /// Where it can be attached.
+    /// The zone label of the nodes that can attach it; empty if all can.
     pub zone: String,
 }
 
@@ -232,7 +243,7 @@ pub trait Volumes: Send + Sync {
     async fn delete(&self, handle: &str) -> ProviderResult<()>;
     /// Deletes whatever an interrupted creation of this name left.
     async fn delete_by_name(&self, name: &str) -> ProviderResult<()>;
-    /// Attaches a volume, and returns its device name.
+    /// Attaches a volume, and returns the path from which the node identifies its device.
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>>;
     /// Detaches a volume. A missing volume or instance counts as detached.
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>>;

@@ -69,7 +69,11 @@ impl ProviderBackoff {
                 let delay = match error {
                     ProviderError::Throttled { retry_after, .. } => retry_after.max(MIN_BACKOFF),
                     ProviderError::Permanent(_) => MAX_BACKOFF,
-                    ProviderError::NotFound(_) | ProviderError::Transient(_) => backoff,
+                    ProviderError::NotFound(_)
+                    | ProviderError::Transient(_)
+                    | ProviderError::Unauthenticated(_)
+                    | ProviderError::Forbidden(_)
+                    | ProviderError::QuotaExceeded(_) => backoff,
                 };
                 tracing::warn!(key, %error, seconds = delay.as_secs(), "cloud provider request failed; retrying");
                 Ok(Next::After(delay))
@@ -98,6 +102,8 @@ mod tests {
         assert_eq!([wait(throttled(42)), wait(throttled(1))], [42, 5]);
         assert_eq!(wait(ProviderError::Permanent("x".to_owned())), 300);
         assert!(matches!(retries.settle("k", Ok(Next::Done)), Ok(Next::Done)));
-        assert_eq!(wait(broken()), 5);
+        let refusals =
+            [ProviderError::Unauthenticated, ProviderError::Forbidden, ProviderError::QuotaExceeded];
+        assert_eq!(refusals.map(|refusal| wait(refusal("x".to_owned()))), [5, 10, 20]);
     }
 }

@@ -55,7 +55,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("pod-rules", &["api-machinery"]),
     ("component", &["api-machinery", "pod-rules"]),
     ("controllers", &["api-catalog", "api-machinery", "component", "pki", "pod-rules"]),
-    ("cloud", &["api-machinery", "component", "pod-rules"]),
+    ("cloud", &["api-machinery", "component", "host", "http-client", "pod-rules"]),
     ("scheduler", &["api-machinery", "cel", "component", "pod-rules"]),
     ("hollow-node", &["api-machinery", "component", "pod-rules"]),
     ("why", &["api-machinery", "component", "network-policy", "pod-rules", "scheduler"]),

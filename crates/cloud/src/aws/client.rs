@@ -1,41 +1,61 @@
-//! A client for the query APIs of EC2 and ELBv2. Requests are signed, limited in time and size, and retried a few
-//! times.
+//! A client for the query APIs of EC2, ELBv2 and STS: signs requests, and classifies their errors.
 //!
 //! A request whose response is lost is repeated, unless it is a creation without an idempotency token.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use retry::Backoff;
+use http::{HeaderMap, Request, StatusCode, Uri};
 
-use super::connect::Connector;
+use super::credentials::CredentialChain;
+use super::session::Session;
 use super::sign::{Credentials, Scope, amz_date, authorization};
 use super::xml;
+use crate::environment::SettingError;
 use crate::provider::{ProviderError, ProviderResult};
+use crate::request::{RequestError, classify, escape, printable, retry, throttled};
 
-/// The largest response that is read.
-const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_ATTEMPTS: u32 = 4;
-/// The backoff between attempts of one request.
-const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
-/// The delay after throttling without `Retry-After`.
-const DEFAULT_THROTTLE_DELAY: Duration = Duration::from_secs(15);
-/// The longest `Retry-After` that is honoured.
-const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(300);
-/// The characters that form encoding escapes.
-const FORM_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const THROTTLING_CODES: &[&str] = &[
+    "Throttling",
+    "ThrottlingException",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "RequestThrottledException",
+    "TooManyRequestsException",
+    "EC2ThrottledException",
+    "SlowDown",
+    "VolumeModificationRateExceeded",
+    "PriorRequestNotComplete",
+];
+/// EC2 reports an expired session token as `RequestExpired`.
+const CREDENTIAL_CODES: &[&str] = &[
+    "AuthFailure",
+    "ExpiredToken",
+    "ExpiredTokenException",
+    "IDPRejectedClaim",
+    "InvalidAccessKeyId",
+    "InvalidClientTokenId",
+    "InvalidIdentityToken",
+    "RequestExpired",
+    "SignatureDoesNotMatch",
+];
+const PERMISSION_CODES: &[&str] = &["AccessDenied", "AccessDeniedException", "UnauthorizedOperation"];
+const TRANSIENT_CODES: &[&str] = &[
+    "InternalError",
+    "InternalFailure",
+    "Unavailable",
+    "ServiceUnavailable",
+    "IDPCommunicationError",
+    "IncorrectState",
+    "IncorrectInstanceState",
+    "VolumeInUse",
+    "ResourceInUse",
+    "DependencyViolation",
+    "IncorrectModificationState",
+    "InsufficientInstanceCapacity",
+];
 
-/// The endpoint of EC2 or ELBv2.
+/// The endpoint of a service.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// Where it is.
@@ -47,13 +67,9 @@ pub struct Endpoint {
 }
 
 /// Signs and sends requests.
-#[derive(Clone)]
 pub struct Client {
-    http: HttpClient<Connector, Full<Bytes>>,
-    region: Arc<str>,
-    credentials: Arc<Credentials>,
-    clock: Clock,
-    entropy: Entropy,
+    session: Arc<Session>,
+    credentials: CredentialChain,
 }
 
 /// Parameters of a request, in order.
@@ -80,61 +96,17 @@ impl Parameters {
     fn encode(&self, action: &str, version: &str) -> String {
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in &self.0 {
-            let (name, value) =
-                (utf8_percent_encode(name, FORM_ESCAPES), utf8_percent_encode(value, FORM_ESCAPES));
-            body.push_str(&format!("&{name}={value}"));
+            body.push_str(&format!("&{}={}", escape(name), escape(value)));
         }
         body
     }
 }
 
-/// A failed request, with its AWS error code.
-#[derive(Debug, PartialEq, Eq)]
-pub struct RequestError {
-    /// As `InvalidVolume.NotFound`; empty if the request did not get that far.
-    pub code: String,
-    /// The classified error.
-    pub error: ProviderError,
-}
-
-impl From<RequestError> for ProviderError {
-    fn from(refusal: RequestError) -> Self {
-        refusal.error
-    }
-}
-
-impl RequestError {
-    fn transient(message: String) -> Self {
-        Self { code: String::new(), error: ProviderError::Transient(message) }
-    }
-
-    /// Whether another attempt may help, and how long the cloud asks to wait.
-    fn retry(&self) -> Option<Option<Duration>> {
-        match &self.error {
-            ProviderError::Throttled { retry_after, .. } if *retry_after == DEFAULT_THROTTLE_DELAY => {
-                Some(None)
-            }
-            ProviderError::Throttled { retry_after, .. } => Some(Some(*retry_after)),
-            ProviderError::Transient(_) => Some(None),
-            ProviderError::NotFound(_) | ProviderError::Permanent(_) => None,
-        }
-    }
-}
-
 impl Client {
-    /// A client for a region.
-    pub fn new(
-        connector: Connector,
-        region: &str,
-        credentials: Credentials,
-        clock: Clock,
-        entropy: Entropy,
-    ) -> Self {
-        let http = HttpClient::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .build(connector);
-        Self { http, region: region.into(), credentials: Arc::new(credentials), clock, entropy }
+    /// A client with the credentials of the standard chain.
+    pub fn new(session: Session) -> Result<Self, SettingError> {
+        let session = Arc::new(session);
+        Ok(Self { credentials: CredentialChain::new(session.clone())?, session })
     }
 
     /// Sends a request until it succeeds, a few times at most.
@@ -165,26 +137,21 @@ impl Client {
         parameters: &Parameters,
         repeatable: bool,
     ) -> Result<String, RequestError> {
-        let body = parameters.encode(action, to.version);
-        let mut backoff = RETRY_BACKOFF;
-        for attempt in 1.. {
-            let refusal = match self.attempt(to, action, &body).await {
-                Ok(answer) => return Ok(answer),
-                Err(refusal) => refusal,
-            };
-            let undone = matches!(refusal.error, ProviderError::Throttled { .. });
-            let pause = match refusal.retry().filter(|_| repeatable || undone) {
-                Some(None) if attempt < MAX_ATTEMPTS => {
-                    backoff.next_delay().mul_f64(0.5 + self.entropy.unit_f64())
-                }
-                // Short delays are waited out here. Long ones go to the workqueue, so that other keys can proceed.
-                Some(Some(asked)) if attempt < MAX_ATTEMPTS && asked <= Duration::from_secs(2) => asked,
-                _ => return Err(refusal),
-            };
-            tracing::debug!(action, attempt, error = %refusal.error, "retrying an AWS request");
-            tokio::time::sleep(pause).await;
+        let send_with = |credentials: Credentials| async move {
+            let attempt = || send(&self.session, to, action, parameters, Some(&credentials));
+            retry(&self.session.environment.entropy, repeatable, attempt).await
+        };
+        let credentials = self.credentials.get().await?;
+        let result = send_with(credentials.clone()).await;
+        if !matches!(result, Err(RequestError { error: ProviderError::Unauthenticated(_), .. })) {
+            return result;
         }
-        unreachable!("the last attempt returns")
+        // They may have been revoked or replaced before their expiry.
+        self.credentials.invalidate();
+        match self.credentials.get().await? {
+            renewed if renewed != credentials => send_with(renewed).await,
+            _ => result,
+        }
     }
 
     /// All pages of a list: `each` reads a page, `token` says where the next page's token is, and under which name it is sent.
@@ -204,8 +171,7 @@ impl Client {
                 next => parameters.clone().with(sent, next),
             };
             let answer = self.call(to, action, &page).await?;
-            let document =
-                xml::parse(&answer).map_err(|error| RequestError { code: String::new(), error })?;
+            let document = xml::parse(&answer)?;
             all.extend(each(document.root_element()));
             let following = xml::text(document.root_element(), token).to_owned();
             if following.is_empty() {
@@ -216,116 +182,79 @@ impl Client {
             }
             next = following;
         }
-        Err(RequestError::transient(format!("{action}: the response has too many pages")))
-    }
-
-    async fn attempt(&self, to: &Endpoint, action: &str, body: &str) -> Result<String, RequestError> {
-        let request = self.request(to, body).map_err(|what| RequestError {
-            code: String::new(),
-            error: ProviderError::Permanent(format!("{action}: {what}")),
-        })?;
-        let answered = async {
-            let response = self.http.request(request).await.map_err(|error| chain(&error))?;
-            let (head, body) = response.into_parts();
-            let body =
-                Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| error.to_string())?;
-            Ok::<_, String>((head, body.to_bytes()))
-        };
-        let (head, body) = match tokio::time::timeout(REQUEST_TIMEOUT, answered).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(what)) => return Err(RequestError::transient(format!("{action}: {what}"))),
-            Err(_) => {
-                return Err(RequestError::transient(format!(
-                    "{action}: no response within {}s",
-                    REQUEST_TIMEOUT.as_secs()
-                )));
-            }
-        };
-        let text = String::from_utf8_lossy(&body);
-        if head.status == StatusCode::OK {
-            return Ok(text.into_owned());
-        }
-        let wait =
-            head.headers.get(http::header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        Err(refusal(action, head.status, wait.map(Duration::from_secs), &text))
-    }
-
-    fn request(&self, to: &Endpoint, body: &str) -> Result<Request<Full<Bytes>>, String> {
-        let host = to.uri.authority().ok_or("the endpoint has no host")?.as_str();
-        let date = amz_date(self.clock.now());
-        let kind = "application/x-www-form-urlencoded; charset=utf-8";
-        let mut headers = vec![("content-type", kind), ("host", host), ("x-amz-date", &date)];
-        if let Some(token) = &self.credentials.session_token {
-            headers.push(("x-amz-security-token", token));
-        }
-        let scope = Scope { region: &self.region, service: to.service };
-        let signed =
-            authorization(&self.credentials, &scope, ("POST", "/"), &headers, body.as_bytes(), &date);
-        let mut request = Request::post(to.uri.clone()).header(http::header::AUTHORIZATION, signed);
-        for (name, value) in headers {
-            request = request.header(name, value);
-        }
-        request.body(Full::new(Bytes::copy_from_slice(body.as_bytes()))).map_err(|error| error.to_string())
+        Err(ProviderError::Transient(format!("{action}: the response has too many pages")).into())
     }
 }
 
-/// An error with its causes.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
+/// Sends a request once. Without credentials it is not signed.
+pub(super) async fn send(
+    session: &Session,
+    to: &Endpoint,
+    action: &str,
+    parameters: &Parameters,
+    credentials: Option<&Credentials>,
+) -> Result<String, RequestError> {
+    let request = signed(session, to, parameters.encode(action, to.version), credentials)
+        .map_err(|error| ProviderError::Permanent(format!("{action}: {error}")))?;
+    let response = session.http.send(action, request).await?;
+    let text = String::from_utf8_lossy(response.body()).into_owned();
+    match response.status() {
+        StatusCode::OK => Ok(text),
+        status => Err(refusal(action, status, response.headers(), &text)),
     }
-    text
+}
+
+fn signed(
+    session: &Session,
+    to: &Endpoint,
+    body: String,
+    credentials: Option<&Credentials>,
+) -> http::Result<Request<Bytes>> {
+    let host = to.uri.authority().map_or("", |authority| authority.as_str());
+    let date = amz_date(session.environment.clock.now());
+    let kind = "application/x-www-form-urlencoded; charset=utf-8";
+    let mut headers = vec![("content-type", kind), ("host", host), ("x-amz-date", &date)];
+    let mut request = Request::post(to.uri.clone());
+    if let Some(credentials) = credentials {
+        headers.extend(credentials.session_token.as_deref().map(|token| ("x-amz-security-token", token)));
+        let scope = Scope { region: &session.region, service: to.service };
+        let target = ("POST", to.uri.path());
+        let signature = authorization(credentials, &scope, target, &headers, body.as_bytes(), &date);
+        request = request.header(http::header::AUTHORIZATION, signature);
+    }
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    request.body(body.into())
 }
 
 /// Classifies a response that is not 200.
-fn refusal(action: &str, status: StatusCode, wait: Option<Duration>, body: &str) -> RequestError {
+fn refusal(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
     let (code, message) = code_and_message(body);
     let words = match code.as_str() {
         "" => format!("{action}: {status}"),
-        code => format!("{action}: {code}: {message}"),
+        code => printable(&format!("{action}: {code}: {message}")),
     };
-    let throttles = [
-        "Throttling",
-        "ThrottlingException",
-        "RequestLimitExceeded",
-        "RequestThrottled",
-        "RequestThrottledException",
-        "TooManyRequestsException",
-        "EC2ThrottledException",
-        "SlowDown",
-        "VolumeModificationRateExceeded",
-        "PriorRequestNotComplete",
-    ];
-    let busy = [
-        "InternalError",
-        "InternalFailure",
-        "Unavailable",
-        "ServiceUnavailable",
-        "RequestExpired",
-        "IncorrectState",
-        "VolumeInUse",
-        "ResourceInUse",
-        "DependencyViolation",
-        "IncorrectModificationState",
-        "InsufficientInstanceCapacity",
-    ];
-    let error = if throttles.contains(&code.as_str()) || status == StatusCode::TOO_MANY_REQUESTS {
-        let retry_after = wait.unwrap_or(DEFAULT_THROTTLE_DELAY).min(MAX_THROTTLE_DELAY);
-        ProviderError::Throttled { retry_after, message: words }
-    } else if let (Some(wait), true) = (wait, status.is_server_error()) {
-        ProviderError::Throttled { retry_after: wait.min(MAX_THROTTLE_DELAY), message: words }
-    } else if status.is_server_error() || busy.contains(&code.as_str()) || code.starts_with("Duplicate") {
+    let error = match code.as_str() {
+        code if THROTTLING_CODES.contains(&code) => throttled(headers, words),
+        code if CREDENTIAL_CODES.contains(&code) => ProviderError::Unauthenticated(words),
+        code if PERMISSION_CODES.contains(&code) => ProviderError::Forbidden(words),
+        code if code.ends_with("LimitExceeded") || code.starts_with("TooMany") => {
+            ProviderError::QuotaExceeded(words)
+        }
+        _ if status.is_server_error() => classify(status, headers, words),
         // An earlier attempt created the duplicate, and the next lookup finds it.
-        ProviderError::Transient(words)
-    } else if code.ends_with("NotFound") || code.ends_with("NotFoundException") {
-        ProviderError::NotFound(words)
-    } else {
-        ProviderError::Permanent(words)
+        code if TRANSIENT_CODES.contains(&code) || code.starts_with("Duplicate") => {
+            ProviderError::Transient(words)
+        }
+        code if code.ends_with("NotFound") || code.ends_with("NotFoundException") => {
+            ProviderError::NotFound(words)
+        }
+        // AWS reports missing resources by code. This is a wrong endpoint.
+        _ if status == StatusCode::NOT_FOUND => ProviderError::Permanent(words),
+        _ => classify(status, headers, words),
     };
-    RequestError { code, error }
+    RequestError { status: status.as_u16(), code, error }
 }
 
 /// EC2 and ELB wrap their errors differently.
@@ -379,11 +308,18 @@ mod tests {
             (503, "<html>".to_owned(), Some(3), "throttled, retrying in 3s: A: 503 Service Unavailable"),
             (500, "oops".to_owned(), None, "A: 500 Internal Server Error"),
             (400, ec2("VolumeInUse"), None, "A: VolumeInUse: m"),
-            (403, ec2("UnauthorizedOperation"), None, "A: UnauthorizedOperation: m"),
+            (403, ec2("UnauthorizedOperation"), None, "permission denied: A: UnauthorizedOperation: m"),
+            (401, ec2("AuthFailure"), None, "invalid or expired credentials: A: AuthFailure: m"),
+            (400, ec2("RequestExpired"), None, "invalid or expired credentials: A: RequestExpired: m"),
+            (403, elb("ExpiredToken"), None, "invalid or expired credentials: A: ExpiredToken: m"),
+            (400, ec2("VolumeLimitExceeded"), None, "quota exceeded: A: VolumeLimitExceeded: m"),
+            (400, elb("TooManyLoadBalancers"), None, "quota exceeded: A: TooManyLoadBalancers: m"),
+            (404, String::new(), None, "A: 404 Not Found"),
         ];
         for (status, body, wait, words) in cases {
             let status = StatusCode::from_u16(status).expect("a status");
-            let refusal = refusal("A", status, wait.map(Duration::from_secs), &body);
+            let header = |seconds: u64| (http::header::RETRY_AFTER, http::HeaderValue::from(seconds));
+            let refusal = refusal("A", status, &wait.map(header).into_iter().collect(), &body);
             assert_eq!(refusal.error.to_string(), words);
         }
     }

@@ -1,12 +1,16 @@
 //! EC2 instances, found by provider ID (`aws:///ZONE/INSTANCE`), or by private DNS name while a node has none.
 
 use async_trait::async_trait;
+use jiff::{SignedDuration, Timestamp};
 use roxmltree::Node;
 
 use super::Aws;
 use super::client::Parameters;
 use super::xml::{items, text};
 use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+
+/// How long after a Node's creation its instance may still be missing from EC2's eventually consistent responses.
+const VISIBILITY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 
 /// An instance, as EC2 describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +61,10 @@ fn read(node: Node<'_, '_>) -> Instance {
 }
 
 impl Aws {
+    fn is_recent(&self, created: Timestamp) -> bool {
+        self.clock.now().duration_since(created) < VISIBILITY_DELAY
+    }
+
     /// The instance of a node; `None` only if it certainly has none.
     pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Instance>> {
         let parameters = match &node.provider_id {
@@ -87,10 +95,11 @@ impl Aws {
         };
         match (found.len(), &node.provider_id) {
             (0 | 1, None) | (1, Some(_)) => Ok(found.into_iter().next()),
-            // For a lookup by ID, EC2 returns either the instance or a not-found error.
-            (0, Some(id)) => {
-                Err(ProviderError::Transient(format!("EC2 returned no description of instance {id}")))
+            (0, Some(id)) if node.created.is_some_and(|created| self.is_recent(created)) => {
+                Err(ProviderError::Transient(format!("instance {id} is not visible in EC2 yet")))
             }
+            // EC2 describes a terminated instance for about an hour, and then returns an empty list.
+            (0, Some(_)) => Ok(None),
             (several, _) => {
                 let what = format!("{several} instances are named {}: set the node's provider ID", node.name);
                 Err(ProviderError::Permanent(what))

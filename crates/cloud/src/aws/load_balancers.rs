@@ -106,7 +106,7 @@ impl Aws {
         parameters: Parameters,
         mut each: impl FnMut(roxmltree::Node<'_, '_>) -> T,
         list: &'static str,
-    ) -> Result<Vec<T>, super::client::RequestError> {
+    ) -> Result<Vec<T>, crate::request::RequestError> {
         let result = format!("{action}Result");
         let marker = [result.as_str(), "NextMarker"];
         self.client
@@ -230,7 +230,11 @@ impl Aws {
             Ok(group)
         };
         let narrowed: ProviderResult<_> = narrowed.await;
-        if matches!(narrowed, Err(ProviderError::Permanent(_))) && allowed_ranges(spec).is_some() {
+        let is_refused = matches!(
+            narrowed,
+            Err(ProviderError::Permanent(_) | ProviderError::Forbidden(_) | ProviderError::QuotaExceeded(_))
+        );
+        if is_refused && allowed_ranges(spec).is_some() {
             self.ensure_listeners(balancer, &[], &BTreeMap::new()).await?;
         }
         self.admit_clients(&narrowed?, spec).await

@@ -5,12 +5,15 @@
 //! admit node ports and health checks. Classic and application load balancers and IPv6 are not supported.
 
 pub mod client;
-pub mod connect;
+mod credential_source;
+pub mod credentials;
 mod exposure;
 mod instances;
 mod load_balancers;
+pub mod profile;
 mod routes;
 mod security_groups;
+pub mod session;
 pub mod sign;
 mod targets;
 mod volumes;
@@ -18,66 +21,41 @@ pub mod xml;
 
 use std::path::PathBuf;
 
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
-use http::Uri;
 use serde::Deserialize;
 
+use crate::environment::{Environment, SettingError};
 use crate::provider::{Instances, LoadBalancers, Provider, Routes, Volumes};
 use client::{Client, Endpoint, Parameters};
-use connect::{Connector, TrustError};
-use sign::Credentials;
+use session::Session;
 
 /// The provisioner name for EBS volumes. It is also their CSI driver name, so it has no slash.
 pub const PROVISIONER: &str = "ebs.aws.skiff.dev";
 
-fn system_authorities() -> PathBuf {
-    PathBuf::from("/etc/ssl/certs/ca-certificates.crt")
-}
-
 /// The `aws` section of `--cloud-config`.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AwsConfig {
-    /// As `eu-central-1`.
+    /// As `eu-central-1`. If empty, that of the environment, the profile or the instance.
     pub region: String,
-    /// The VPC of the nodes.
+    /// The VPC of the nodes. If empty, that of the instance.
     pub vpc: String,
     /// Where load balancers have their addresses; those tagged `kubernetes.io/role/elb` (or `internal-elb`) if empty.
-    #[serde(default)]
     pub subnets: Vec<String>,
-    /// The route table for pod ranges; routes are refused without one.
-    #[serde(default)]
+    /// The route table for pod CIDRs. Without one, no routes are created.
     pub route_table: Option<String>,
     /// The zone of volumes for which neither pod nor StorageClass gives one. Defaults to the first zone that has a
     /// node.
-    #[serde(default)]
     pub default_zone: Option<String>,
     /// Overrides the EC2 endpoint.
-    #[serde(default)]
     pub ec2_endpoint: Option<String>,
     /// Overrides the ELB endpoint.
-    #[serde(default)]
     pub elb_endpoint: Option<String>,
-    /// PEM file of certificate authorities.
-    #[serde(default = "system_authorities")]
-    pub ca_bundle: PathBuf,
-}
-
-/// An invalid AWS configuration.
-#[derive(Debug, thiserror::Error)]
-pub enum AwsError {
-    /// An endpoint is invalid.
-    #[error("{field}: {what}")]
-    Endpoint {
-        /// The field of the configuration.
-        field: &'static str,
-        /// What is wrong.
-        what: String,
-    },
-    /// TLS.
-    #[error(transparent)]
-    Trust(#[from] TrustError),
+    /// Overrides the STS endpoint.
+    pub sts_endpoint: Option<String>,
+    /// Overrides the endpoint of the instance metadata service.
+    pub metadata_endpoint: Option<String>,
+    /// PEM file of certificate authorities, in place of the system's.
+    pub ca_bundle: Option<PathBuf>,
 }
 
 /// The AWS provider.
@@ -87,43 +65,26 @@ pub struct Aws {
     elb: Endpoint,
     cluster: String,
     config: AwsConfig,
+    clock: api_machinery::clock::Clock,
 }
 
 impl Aws {
-    /// A provider that signs with these credentials.
-    pub fn new(
-        config: AwsConfig,
+    /// Validates the settings. Asks the metadata service only for a region or VPC that they lack.
+    pub async fn new(
+        mut config: AwsConfig,
         cluster: &str,
-        credentials: Credentials,
-        clock: Clock,
-        entropy: Entropy,
-    ) -> Result<Self, AwsError> {
-        let region = &config.region;
-        let address = |field, own: &Option<String>, usual: String| -> Result<Uri, AwsError> {
-            let wrong = |what: String| AwsError::Endpoint { field, what };
-            let uri: Uri = own
-                .clone()
-                .unwrap_or(usual)
-                .parse()
-                .map_err(|e: http::uri::InvalidUri| wrong(e.to_string()))?;
-            match (uri.scheme_str(), uri.authority(), uri.path()) {
-                (Some("http" | "https"), Some(_), "/") => Ok(uri),
-                _ => Err(wrong(format!("{uri} is not http(s)://HOST[:PORT]"))),
-            }
-        };
-        let ec2 =
-            address("ec2Endpoint", &config.ec2_endpoint, format!("https://ec2.{region}.amazonaws.com/"))?;
-        let usual = format!("https://elasticloadbalancing.{region}.amazonaws.com/");
-        let elb = address("elbEndpoint", &config.elb_endpoint, usual)?;
-        let secure = [&ec2, &elb].iter().any(|uri| uri.scheme_str() == Some("https"));
-        let connector = if secure { Connector::trusting(&config.ca_bundle)? } else { Connector::plain() };
-        Ok(Self {
-            client: Client::new(connector, region, credentials, clock, entropy),
-            ec2: Endpoint { uri: ec2, service: "ec2", version: "2016-11-15" },
-            elb: Endpoint { uri: elb, service: "elasticloadbalancing", version: "2015-12-01" },
-            cluster: cluster.to_owned(),
-            config,
-        })
+        environment: &Environment,
+    ) -> Result<Self, SettingError> {
+        let mut session = Session::new(&config, environment)?;
+        session.discover_region().await?;
+        config.region = session.region.clone();
+        let ec2 = session.ec2(config.ec2_endpoint.as_deref())?;
+        let elb = session.elb(config.elb_endpoint.as_deref())?;
+        if config.vpc.is_empty() {
+            config.vpc = session.discover_vpc().await?;
+        }
+        let (client, clock) = (Client::new(session)?, environment.clock.clone());
+        Ok(Self { client, ec2, elb, cluster: cluster.to_owned(), config, clock })
     }
 
     /// The tag that marks this cluster's resources.

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use roxmltree::Node;
 
-use super::client::{Parameters, RequestError};
+use super::client::Parameters;
 use super::xml::{items, parse, text};
 use super::{Aws, exposure};
 use crate::provider::{LoadBalancerSpec, ProviderError, ProviderResult};
+use crate::request::RequestError;
 
 /// A security group and its IPv4 ingress rules.
 pub(super) struct SecurityGroup {

@@ -1,6 +1,6 @@
 //! AWS Signature Version 4.
 //!
-//! Presigned URLs, chunked bodies and session token refresh are not supported.
+//! Presigned URLs and chunked bodies are not supported.
 
 use std::fmt::Write;
 

@@ -32,6 +32,7 @@ pub(crate) fn node_ref(node: &Node) -> NodeRef {
         name: node.metadata.name.clone().unwrap_or_default(),
         provider_id: provider_id(node).map(str::to_owned),
         addresses: addresses(node).iter().map(pair).collect(),
+        created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
     }
 }
 

@@ -10,7 +10,7 @@ use component::Context;
 use component::options::{LeaderElection, SecureServing, interval, read_yaml};
 use field_support::flags::Program;
 
-use crate::aws::sign::Credentials;
+use crate::environment::Environment;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "cloud-controller-manager";
@@ -22,17 +22,17 @@ pub const PORT: u16 = 10258;
 pub static PROGRAM: Program =
     Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["cloud", "component"] };
 
-/// Flags of `skiff cloud-controller-manager`. AWS credentials come from the usual environment variables.
+/// Flags of `skiff cloud-controller-manager`. Credentials come from the cloud's usual sources.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = PROGRAM.help())]
 pub struct CloudControllerManagerFlags {
     /// Kubeconfig for the API server
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// Cloud provider: bare-metal or aws
+    /// Cloud provider: aws, azure, gce or bare-metal
     #[arg(long)]
     pub cloud_provider: String,
-    /// Configuration file of the cloud provider (YAML)
+    /// Configuration file of the cloud provider
     #[arg(long)]
     pub cloud_config: Option<PathBuf>,
     /// Name that identifies this cluster's cloud resources
@@ -84,7 +84,7 @@ impl CloudSettings {
 
 impl CloudControllerManagerFlags {
     /// Validates the flags and creates the cloud provider.
-    pub fn config(&self, context: &Context) -> Result<crate::Config> {
+    pub async fn config(&self, context: &Context) -> Result<crate::Config> {
         if let Some(range) = &self.cluster_cidr {
             range.parse::<Range>().context("--cluster-cidr")?;
         }
@@ -92,14 +92,9 @@ impl CloudControllerManagerFlags {
             Some(path) => read_yaml("--cloud-config", path)?,
             None => String::new(),
         };
-        let provider = crate::config::provider(
-            &self.cloud_provider,
-            &file,
-            &self.cluster_name,
-            credentials(|name| std::env::var(name).ok()),
-            context.clock.clone(),
-            context.entropy.clone(),
-        )?;
+        let environment = Environment::of_process(context.clock.clone(), context.entropy.clone());
+        let provider =
+            crate::config::provider(&self.cloud_provider, &file, &self.cluster_name, &environment).await?;
         Ok(crate::Config {
             configure_cloud_routes: self.configure_cloud_routes,
             cluster_cidr: self.cluster_cidr.clone(),
@@ -109,29 +104,5 @@ impl CloudControllerManagerFlags {
             controllers: self.settings.selection()?,
             ..crate::Config::new(provider)
         })
-    }
-}
-
-fn credentials(variable: impl Fn(&str) -> Option<String>) -> Option<Credentials> {
-    Some(Credentials {
-        access_key: variable("AWS_ACCESS_KEY_ID")?,
-        secret_key: variable("AWS_SECRET_ACCESS_KEY")?,
-        session_token: variable("AWS_SESSION_TOKEN"),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn partial_credentials_are_ignored() {
-        let given = |names: &'static [&'static str]| {
-            move |name: &str| names.contains(&name).then(|| name.to_lowercase())
-        };
-        assert!(credentials(given(&["AWS_ACCESS_KEY_ID"])).is_none());
-        let both =
-            credentials(given(&["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])).expect("both are there");
-        assert_eq!((both.access_key.as_str(), both.session_token), ("aws_access_key_id", None));
     }
 }

@@ -14,6 +14,9 @@ use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, Prov
 pub(super) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// The label that excludes a node from load balancers.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The prefixes of the annotations that clouds define for load balancers.
+const ANNOTATION_PREFIXES: [&str; 3] =
+    ["service.beta.kubernetes.io/", "networking.gke.io/", "cloud.google.com/"];
 
 /// The next step for a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +122,9 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
     }
     let local = spec.external_traffic_policy.as_deref() == Some("Local");
     let mut annotations = service.metadata.annotations.clone().unwrap_or_default();
-    annotations.retain(|name, _| name.contains("load-balancer"));
+    annotations.retain(|name, _| {
+        name.contains("load-balancer") || ANNOTATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    });
     Ok(LoadBalancerSpec {
         service: id(service),
         ports,

@@ -27,7 +27,7 @@ fn web(annotations: &[(&str, &str)], ranges: &[&str]) -> LoadBalancerSpec {
 
 async fn provider_with_subnet(moto: &Moto) -> Aws {
     let subnet = moto.value("DescribeSubnets", Parameters::default(), "subnetId").await;
-    moto.provider_with(AwsConfig { subnets: vec![subnet], ..moto.config() })
+    moto.provider_with(AwsConfig { subnets: vec![subnet], ..moto.config() }).await
 }
 
 async fn described(moto: &Moto, element: &str) -> Vec<String> {

@@ -25,7 +25,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
     let node = |id: &&str| NodeRef {
         name: (*id).to_owned(),
         provider_id: Some(format!("aws:///us-east-1a/{id}")),
-        addresses: Vec::new(),
+        ..NodeRef::default()
     };
     LoadBalancerSpec {
         service: service(uid),
@@ -42,7 +42,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
 #[tokio::test]
 async fn a_load_balancer_is_made_changed_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let (one, two) = (moto.run_instance().await, moto.run_instance().await);
     let wanted = spec("u1", &[("TCP", 80, 30080), ("UDP", 53, 30053)], &[&one]);
@@ -92,7 +92,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
     let Some(moto) = Moto::start().await else { return };
     moto.tag_subnets().await;
     let node = moto.run_instance().await;
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let wanted = spec("u1", &[("TCP", 80, 30080), ("TCP", 443, 30443)], &[&node]);
     let steps = ["CreateLoadBalancer", "CreateTargetGroup", "RegisterTargets", "CreateListener"];
@@ -129,7 +129,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
 #[tokio::test]
 async fn throttling_is_retried_briefly_and_then_reported() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let throttle = |seconds| Fault::Refuse(503, seconds, error("RequestLimitExceeded"));
     moto.fail(
@@ -151,7 +151,7 @@ async fn throttling_is_retried_briefly_and_then_reported() {
 #[tokio::test]
 async fn invalid_responses_change_nothing() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let nonsense = ["not XML", "<Response>", "", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"];
     for body in nonsense {
@@ -170,7 +170,7 @@ async fn invalid_responses_change_nothing() {
     let before = moto.count("DescribeVolumes");
     moto.fail("DescribeVolumes", [Fault::Refuse(403, None, error("UnauthorizedOperation"))]);
     let refused = aws.delete("vol-1").await.expect_err("forbidden");
-    assert!(matches!(refused, ProviderError::Permanent(_)), "{refused}");
+    assert!(matches!(refused, ProviderError::Forbidden(_)), "{refused}");
     assert_eq!(moto.count("DescribeVolumes"), before + 1);
     moto.stop().await;
 }
@@ -178,7 +178,7 @@ async fn invalid_responses_change_nothing() {
 #[tokio::test]
 async fn lists_are_followed_to_their_last_page() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let group = |name: &str| {
         format!(
@@ -212,13 +212,13 @@ fn volume(name: &str) -> VolumeSpec {
 #[tokio::test]
 async fn a_volume_is_made_once_attached_grown_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
     let node = NodeRef {
         name: "n".to_owned(),
         provider_id: Some(format!("aws:///us-east-1a/{id}")),
-        addresses: Vec::new(),
+        ..NodeRef::default()
     };
     let wanted = volume("pvc-1");
     moto.fail(
@@ -279,11 +279,11 @@ async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
 #[tokio::test]
 async fn no_failed_request_duplicates_or_leaks_a_volume() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
     let provider_id = Some(format!("aws:///us-east-1a/{id}"));
-    let node = NodeRef { name: "n".to_owned(), provider_id, addresses: Vec::new() };
+    let node = NodeRef { name: "n".to_owned(), provider_id, ..NodeRef::default() };
     for broken in ["CreateVolume", "AttachVolume", "ModifyVolume", "DetachVolume", "DeleteVolume"] {
         // The response is lost, and the creation is retried with the same token.
         moto.fail(broken, [Fault::LoseAnswer]);
@@ -303,7 +303,7 @@ async fn no_failed_request_duplicates_or_leaks_a_volume() {
 #[tokio::test]
 async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let denial = || Fault::Lie("<DescribeVolumesResponse><volumeSet/></DescribeVolumesResponse>".to_owned());
     let unknown = || Fault::Refuse(400, None, error("InvalidVolume.NotFound"));
@@ -329,7 +329,7 @@ async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
 #[tokio::test]
 async fn untagged_resources_are_not_deleted() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let parameters = Parameters::default().with("AvailabilityZone", "us-east-1a").with("Size", "1");
     let foreign = moto.value("CreateVolume", parameters, "volumeId").await;
@@ -347,7 +347,8 @@ async fn routes_are_made_moved_and_removed() {
     let Some(moto) = Moto::start().await else { return };
     let table =
         values(&moto.ec2("DescribeRouteTables", Parameters::default()).await, "routeTableId").remove(0);
-    let provider = moto.provider_with(cloud::aws::AwsConfig { route_table: Some(table), ..moto.config() });
+    let provider =
+        moto.provider_with(cloud::aws::AwsConfig { route_table: Some(table), ..moto.config() }).await;
     let aws: &dyn Routes = &provider;
     let (one, two) = (moto.run_instance().await, moto.run_instance().await);
     let to = |machine: &str| Route {

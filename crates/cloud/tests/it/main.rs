@@ -3,7 +3,9 @@
 //! notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
 
 mod cluster;
+mod contract;
 mod controllers;
 mod exposure;
 mod faults;
+mod loopback;
 mod moto;

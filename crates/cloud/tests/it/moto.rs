@@ -2,28 +2,24 @@
 #![expect(clippy::disallowed_methods, reason = "the test starts the simulated cloud")]
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use cloud::aws::client::{Client, Endpoint, Parameters};
-use cloud::aws::connect::Connector;
-use cloud::aws::sign::Credentials;
+use cloud::aws::session::Session;
 use cloud::aws::{Aws, AwsConfig};
-use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use cloud::environment::Environment;
+use cloud::request::HttpClient;
+use http::{Request, Response};
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
+
+use crate::contract::{Faults, Refusal};
+use crate::loopback::{self, Server, response};
 
 /// A fault for one request.
 #[derive(Clone, Debug)]
@@ -58,14 +54,22 @@ pub struct Moto {
     child: Child,
     orders: Arc<Mutex<Orders>>,
     _tasks: JoinSet<()>,
-    address: String,
+    proxy: Server,
+    /// The faults of the contract suite.
+    pub faults: Arc<Faults>,
     pub client: Client,
     pub vpc: String,
     pub zone: String,
 }
 
-fn credentials() -> Credentials {
-    Credentials { access_key: "test".to_owned(), secret_key: "test".to_owned(), session_token: None }
+fn environment() -> Environment {
+    let keys = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
+    loopback::environment(&[
+        keys[0],
+        keys[1],
+        ("AWS_REGION", "us-east-1"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ])
 }
 
 impl Moto {
@@ -96,14 +100,16 @@ impl Moto {
         // Drain its request log, or it would block.
         tasks.spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         let orders = Arc::new(Mutex::new(Orders::default()));
-        let address = proxy(&mut tasks, server, orders.clone()).await;
-        let client =
-            Client::new(Connector::plain(), "us-east-1", credentials(), Clock::system(), Entropy::seeded(1));
+        let faults = Arc::new(Faults::default());
+        let proxy = proxy(server, orders.clone(), faults.clone()).await;
+        let client = Client::new(Session::new(&AwsConfig::default(), &environment()).expect("a session"))
+            .expect("a client");
         let mut moto = Self {
             child,
             orders,
             _tasks: tasks,
-            address,
+            proxy,
+            faults,
             client,
             vpc: String::new(),
             zone: "us-east-1a".to_owned(),
@@ -116,22 +122,21 @@ impl Moto {
         AwsConfig {
             region: "us-east-1".to_owned(),
             vpc: self.vpc.clone(),
-            subnets: Vec::new(),
-            route_table: None,
             default_zone: Some(self.zone.clone()),
-            ec2_endpoint: Some(self.address.clone()),
-            elb_endpoint: Some(self.address.clone()),
-            ca_bundle: PathBuf::new(),
+            ec2_endpoint: Some(self.proxy.url.clone()),
+            elb_endpoint: Some(self.proxy.url.clone()),
+            sts_endpoint: Some(self.proxy.url.clone()),
+            ..AwsConfig::default()
         }
     }
 
     /// The provider under test.
-    pub fn provider(&self) -> Aws {
-        self.provider_with(self.config())
+    pub async fn provider(&self) -> Aws {
+        self.provider_with(self.config()).await
     }
 
-    pub fn provider_with(&self, config: AwsConfig) -> Aws {
-        Aws::new(config, "test", credentials(), Clock::system(), Entropy::seeded(2)).expect("a provider")
+    pub async fn provider_with(&self, config: AwsConfig) -> Aws {
+        Aws::new(config, "test", &environment()).await.expect("a provider")
     }
 
     fn orders(&self) -> MutexGuard<'_, Orders> {
@@ -161,10 +166,10 @@ impl Moto {
     fn endpoint(&self, elb: bool) -> Endpoint {
         let (service, version) =
             if elb { ("elasticloadbalancing", "2015-12-01") } else { ("ec2", "2016-11-15") };
-        Endpoint { uri: self.address.parse().expect("an address"), service, version }
+        Endpoint { uri: self.proxy.url.parse().expect("an address"), service, version }
     }
 
-    /// Calls EC2, bypassing the proxy.
+    /// Calls EC2.
     pub async fn ec2(&self, action: &str, parameters: Parameters) -> String {
         self.client
             .call(&self.endpoint(false), action, &parameters)
@@ -172,7 +177,7 @@ impl Moto {
             .unwrap_or_else(|e| panic!("{action}: {e:?}"))
     }
 
-    /// Calls ELB, bypassing the proxy.
+    /// Calls ELB.
     pub async fn elb(&self, action: &str, parameters: Parameters) -> String {
         self.client
             .call(&self.endpoint(true), action, &parameters)
@@ -262,41 +267,30 @@ pub fn values(answer: &str, element: &str) -> Vec<String> {
     found.filter_map(|node| node.text()).map(str::to_owned).collect()
 }
 
-type Http = HttpClient<hyper_util::client::legacy::connect::HttpConnector, Full<Bytes>>;
-
-async fn proxy(tasks: &mut JoinSet<()>, server: String, orders: Arc<Mutex<Orders>>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = format!("http://{}", listener.local_addr().expect("bound"));
-    let http: Http = HttpClient::builder(TokioExecutor::new()).build_http();
-    tasks.spawn(async move {
-        let mut connections = JoinSet::new();
-        loop {
-            let Ok((stream, _)) = listener.accept().await else { return };
-            let (http, server, orders) = (http.clone(), server.clone(), orders.clone());
-            connections.spawn(async move {
-                let serve = hyper::service::service_fn(move |request| {
-                    pass(http.clone(), server.clone(), orders.clone(), request)
-                });
-                let served = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(stream), serve)
-                    .await;
-                // The client may be gone at any time.
-                drop(served);
-            });
+async fn proxy(server: String, orders: Arc<Mutex<Orders>>, faults: Arc<Faults>) -> Server {
+    let http = HttpClient::new(None).expect("a client");
+    Server::start(move |request: Request<Bytes>| {
+        let (http, server, orders, faults) = (http.clone(), server.clone(), orders.clone(), faults.clone());
+        async move {
+            let is_write = !request.body().starts_with(b"Action=Describe");
+            let refuse = |refusal| match refusal {
+                Refusal::Credentials => response(401, error("AuthFailure")),
+                Refusal::Permission => response(403, error("UnauthorizedOperation")),
+                Refusal::Quota => response(400, error("ResourceLimitExceeded")),
+            };
+            faults.serve(is_write, refuse, pass(&http, &server, &orders, request)).await
         }
-    });
-    address
+    })
+    .await
 }
 
 async fn pass(
-    http: Http,
-    server: String,
-    orders: Arc<Mutex<Orders>>,
-    request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
-    let (head, body) = request.into_parts();
-    let body = body.collect().await.expect("a whole request").to_bytes();
-    let text = String::from_utf8_lossy(&body);
+    http: &HttpClient,
+    server: &str,
+    orders: &Mutex<Orders>,
+    mut request: Request<Bytes>,
+) -> Response<Bytes> {
+    let text = String::from_utf8_lossy(request.body()).into_owned();
     let field = |name: &str| {
         let of = |pair: &str| pair.strip_prefix(name)?.strip_prefix('=').map(str::to_owned);
         text.split('&').find_map(of)
@@ -309,46 +303,36 @@ async fn pass(
         orders.faults.get_mut(&action).filter(|faults| !faults.is_empty()).map(|faults| faults.remove(0))
     };
     match fault {
-        Some(Fault::Refuse(status, retry, body)) => return Ok(answer(status, retry, body)),
-        Some(Fault::Lie(body)) => return Ok(answer(200, None, body)),
+        Some(Fault::Refuse(status, retry, body)) => {
+            let mut refusal = response(status, body);
+            refusal
+                .headers_mut()
+                .extend(retry.map(|seconds| (http::header::RETRY_AFTER, http::HeaderValue::from(seconds))));
+            return refusal;
+        }
+        Some(Fault::Lie(body)) => return response(200, body),
         Some(Fault::LoseAnswer) | None => {}
     }
-    if let Some(body) = token.as_ref().and_then(|token| made(&orders, token)) {
-        return Ok(Response::new(Full::new(body)));
+    if let Some(body) = token.as_ref().and_then(|token| made(orders, token)) {
+        return response(200, body);
     }
-    let mut forwarded = Request::post(format!("http://{server}/"));
-    for (name, value) in &head.headers {
-        if name != http::header::HOST {
-            forwarded = forwarded.header(name, value);
-        }
-    }
-    // moto selects the API by host name or by signature.
-    let forwarded = forwarded.body(Full::new(body)).expect("a request");
-    let response = http.request(forwarded).await.expect("moto answers");
-    let (status, body) =
-        (response.status(), response.into_body().collect().await.expect("a whole answer").to_bytes());
+    // moto selects the API by the signature's scope.
+    *request.uri_mut() = format!("http://{server}/").parse().expect("a URL");
+    request.headers_mut().remove(http::header::HOST);
+    let forwarded = http.send(&action, request).await.expect("moto responds");
+    let (status, body) = (forwarded.status(), forwarded.into_body());
     if let Some(token) = token.filter(|_| status.is_success()) {
         orders.lock().unwrap_or_else(PoisonError::into_inner).made.insert(token, body.clone());
     }
     if matches!(fault, Some(Fault::LoseAnswer)) {
-        return Ok(answer(500, None, "lost".to_owned()));
+        return response(500, "lost");
     }
-    let mut response = Response::new(Full::new(body));
-    *response.status_mut() = status;
-    Ok(response)
+    response(status.as_u16(), body)
 }
 
 /// The earlier response for this idempotency token.
 fn made(orders: &Mutex<Orders>, token: &str) -> Option<Bytes> {
     orders.lock().unwrap_or_else(PoisonError::into_inner).made.get(token).cloned()
-}
-
-fn answer(status: u16, retry: Option<u64>, body: String) -> Response<Full<Bytes>> {
-    let mut response = Response::builder().status(StatusCode::from_u16(status).expect("a status"));
-    if let Some(seconds) = retry {
-        response = response.header(http::header::RETRY_AFTER, seconds);
-    }
-    response.body(Full::new(Bytes::from(body))).expect("an answer")
 }
 
 /// Polls an operation until it is done, without delay: moto advances only when it is polled.

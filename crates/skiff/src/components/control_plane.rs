@@ -66,7 +66,7 @@ pub async fn cloud_controller_manager(
 ) -> Result<()> {
     let context =
         BaseContext::new(&shutdown).connect_as(Component::CloudControllerManager, &flags.kubeconfig)?;
-    let config = flags.config(&context)?;
+    let config = flags.config(&context).await?;
     let run = |context| cloud::run(context, config);
     serve_and_lead(&context, cloud::options::NAME, (&flags.serving, flags.secure_port), &flags.election, run)
         .await

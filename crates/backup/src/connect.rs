@@ -1,4 +1,4 @@
-//! Connections to AWS endpoints: TLS verified by a PEM bundle, or plain HTTP for `http://` endpoints.
+//! Connections to S3 servers: TLS verified by a PEM bundle, or plain HTTP for `http://` endpoints.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A failure to set up TLS.
 #[derive(Debug, thiserror::Error)]
-pub enum TrustError {
+pub(crate) enum TrustError {
     /// The CA bundle is unusable.
     #[error("cannot read the CA bundle {path}: {what}")]
     Bundle {
@@ -39,14 +39,14 @@ pub enum TrustError {
 
 /// Connects to `http` and `https` addresses.
 #[derive(Clone)]
-pub struct Connector {
+pub(crate) struct Connector {
     tcp: HttpConnector,
     tls: Option<TlsConnector>,
 }
 
 impl Connector {
     /// For plain HTTP only.
-    pub fn plain() -> Self {
+    pub(crate) fn plain() -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -55,7 +55,7 @@ impl Connector {
     }
 
     /// Trusts the authorities in a file.
-    pub fn trusting(bundle: &Path) -> Result<Self, TrustError> {
+    pub(crate) fn trusting(bundle: &Path) -> Result<Self, TrustError> {
         let bad = |what: String| TrustError::Bundle { path: bundle.to_owned(), what };
         let pem = std::fs::read(bundle).map_err(|error| bad(error.to_string()))?;
         let mut roots = rustls::RootCertStore::empty();
@@ -79,7 +79,7 @@ impl Connector {
     }
 
     /// Uses this TLS configuration.
-    pub fn with_tls(config: ClientConfig) -> Self {
+    pub(crate) fn with_tls(config: ClientConfig) -> Self {
         Self { tls: Some(TlsConnector::from(Arc::new(config))), ..Self::plain() }
     }
 }
@@ -114,7 +114,7 @@ impl Service<Uri> for Connector {
 }
 
 /// A TCP connection, with or without TLS.
-pub enum Stream {
+pub(crate) enum Stream {
     /// Plain TCP.
     Plain(TcpStream),
     /// TLS.

@@ -1,0 +1,144 @@
+//! Chooses where credentials come from, in the order of AWS's SDKs. Pure.
+
+use std::net::IpAddr;
+
+use http::Uri;
+
+use super::profile::{Profile, Profiles};
+use super::sign::Credentials;
+use crate::environment::Environment;
+
+/// The most profiles in a chain of `source_profile`.
+const MAX_PROFILE_DEPTH: usize = 8;
+/// The addresses at which ECS and EKS serve a container's credentials without TLS.
+const CONTAINER_HOSTS: [&str; 4] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23", "localhost"];
+
+/// A role to assume, as parameters of STS.
+pub(super) type Role = Vec<(&'static str, String)>;
+
+/// A source of credentials.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Keys(Credentials),
+    /// A role, and the file with the token that it trusts.
+    WebIdentity(Role, String),
+    /// A role, and the credentials that may assume it.
+    AssumeRole(Role, Box<Source>),
+    /// A command that prints credentials.
+    Process(String),
+    /// The URL of a container's credentials.
+    Container(String),
+    /// The instance's role.
+    Instance,
+}
+
+/// The keys in the environment, if there are any.
+pub(super) fn from_environment(environment: &Environment) -> Result<Option<Source>, String> {
+    let token = environment.var("AWS_SESSION_TOKEN").or(environment.var("AWS_SECURITY_TOKEN"));
+    keys(environment.var("AWS_ACCESS_KEY_ID"), environment.var("AWS_SECRET_ACCESS_KEY"), token)
+        .map_err(|()| "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together".to_owned())
+}
+
+/// The source for an environment without keys. A source that is set up wrongly is an error, so that another identity is
+/// not used by accident.
+pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<Source, String> {
+    let assumes_role =
+        profiles.setting("role_arn").is_some() && profiles.setting("web_identity_token_file").is_none();
+    if let Some(file) = environment.var("AWS_WEB_IDENTITY_TOKEN_FILE").filter(|_| !assumes_role) {
+        let arn = environment.var("AWS_ROLE_ARN").or(profiles.setting("role_arn"));
+        let arn = arn.ok_or("AWS_WEB_IDENTITY_TOKEN_FILE requires AWS_ROLE_ARN")?;
+        let session = environment.var("AWS_ROLE_SESSION_NAME").or(profiles.setting("role_session_name"));
+        return Ok(Source::WebIdentity(role(arn, session), file.to_owned()));
+    }
+    if let Some(source) = from_profile(environment, profiles, &profiles.selected, 0)? {
+        return Ok(source);
+    }
+    Ok(container(environment)?.unwrap_or(Source::Instance))
+}
+
+fn keys(access: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<Option<Source>, ()> {
+    match (access, secret) {
+        (None, None) => Ok(None),
+        (Some(access), Some(secret)) => Ok(Some(Source::Keys(Credentials {
+            access_key: access.to_owned(),
+            secret_key: secret.to_owned(),
+            session_token: token.map(str::to_owned),
+        }))),
+        _ => Err(()),
+    }
+}
+
+fn role(arn: &str, session: Option<&str>) -> Role {
+    vec![("RoleArn", arn.to_owned()), ("RoleSessionName", session.unwrap_or("skiff").to_owned())]
+}
+
+fn from_profile(
+    environment: &Environment,
+    profiles: &Profiles,
+    name: &str,
+    depth: usize,
+) -> Result<Option<Source>, String> {
+    let Some(profile) = profiles.get(name) else { return Ok(None) };
+    let get = |key: &str| profile.get(key).map(String::as_str);
+    let invalid = |what: &str| format!("profile {name:?}: {what}");
+    let token = get("aws_session_token").or(get("aws_security_token"));
+    let own_keys = keys(get("aws_access_key_id"), get("aws_secret_access_key"), token)
+        .map_err(|()| invalid("aws_access_key_id and aws_secret_access_key must be set together"))?;
+    // As a source, a profile's keys count before its role. So a profile can be its own source.
+    let Some(arn) = get("role_arn").filter(|_| depth == 0 || own_keys.is_none()) else {
+        if get("web_identity_token_file").is_some() && own_keys.is_none() {
+            return Err(invalid("web_identity_token_file requires role_arn"));
+        }
+        let source =
+            own_keys.or(get("credential_process").map(|command| Source::Process(command.to_owned())));
+        if source.is_none() && is_interactive(profile) {
+            return Err(invalid("signing in through a browser is not supported; use credential_process"));
+        }
+        return Ok(source);
+    };
+    let mut role = role(arn, get("role_session_name"));
+    role.extend(get("duration_seconds").map(|seconds| ("DurationSeconds", seconds.to_owned())));
+    if let Some(file) = get("web_identity_token_file") {
+        return Ok(Some(Source::WebIdentity(role, file.to_owned())));
+    }
+    if get("mfa_serial").is_some() {
+        return Err(invalid("mfa_serial is not supported"));
+    }
+    role.extend(get("external_id").map(|id| ("ExternalId", id.to_owned())));
+    let source = match (get("source_profile"), get("credential_source")) {
+        (Some(_), None) if depth == MAX_PROFILE_DEPTH => return Err(invalid("source_profile forms a loop")),
+        (Some(source), None) => from_profile(environment, profiles, source, depth + 1)?,
+        (None, Some("Environment")) => from_environment(environment)?,
+        (None, Some("EcsContainer")) => container(environment)?,
+        (None, Some("Ec2InstanceMetadata")) => Some(Source::Instance),
+        (None, Some(other)) => return Err(invalid(&format!("credential_source {other:?} is unknown"))),
+        _ => return Err(invalid("role_arn requires either source_profile or credential_source")),
+    };
+    let source = source.ok_or_else(|| invalid("its source has no credentials"))?;
+    Ok(Some(Source::AssumeRole(role, Box::new(source))))
+}
+
+fn is_interactive(profile: &Profile) -> bool {
+    profile.keys().any(|key| key.starts_with("sso_") || key == "login_session")
+}
+
+fn container(environment: &Environment) -> Result<Option<Source>, String> {
+    let relative = environment.var("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
+    let relative = relative.map(|path| format!("http://{}{path}", CONTAINER_HOSTS[0]));
+    let Some(url) = relative.or(environment.var("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned))
+    else {
+        return Ok(None);
+    };
+    let is_safe = url.parse::<Uri>().is_ok_and(|uri| {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local =
+            CONTAINER_HOSTS.contains(&host) || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_local)
+    });
+    if !is_safe {
+        return Err(
+            "the container credentials URI must use https, loopback, or the address of ECS or EKS".to_owned()
+        );
+    }
+    Ok(Some(Source::Container(url)))
+}

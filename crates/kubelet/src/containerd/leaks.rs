@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cri::messages::GetContainerRequest;
+use cri::messages::{GetContainerRequest, ListPodSandboxRequest};
 use host::mount::LinuxMounts;
 use host::process::{self, Identity};
 use tracing::{debug, warn};
@@ -40,9 +40,14 @@ impl Containerd {
         let client = cri::Client::new(socket);
         let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
         let mut lost = Vec::new();
+        // One list saves a call for each running pod.
+        let sandboxes = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?.items;
         // containerd knows a container from before its shim starts until the shim is told to exit.
         for shim in process::all().map_err(fail)? {
             let Some(id) = container_of(&shim.arguments(), socket) else { continue };
+            if sandboxes.iter().any(|sandbox| sandbox.id == id) {
+                continue;
+            }
             match client.get_container(GetContainerRequest { id: id.clone() }).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {

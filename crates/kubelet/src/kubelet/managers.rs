@@ -144,6 +144,7 @@ impl Kubelet {
                 events: events.clone(),
                 entropy: context.entropy.clone(),
                 counts: self.probed.clone(),
+                epoch: tokio::time::Instant::now(),
             }),
             status: StatusManager { client: context.client.clone(), events: events.clone() },
             node,

@@ -242,7 +242,8 @@ impl PodWorker {
         let Some(op) = self.ops.ended(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.memory.in_flight.remove(&op);
-        self.stale = true;
+        // Setting up and refreshing volumes changes nothing in the runtime.
+        self.stale |= op != Op::Volumes;
         let now = self.now();
         match (&op, outcome) {
             (_, Outcome::Admitted(result)) => self.admitted(result),

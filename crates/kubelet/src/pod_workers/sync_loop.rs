@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::eviction::{Conditions, refusal};
 use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
-use crate::pod::{grace_period, is_mirror, uid};
+use crate::pod::{grace_period, is_mirror, name, uid};
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
 use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
@@ -167,7 +167,10 @@ impl SyncLoop {
     /// Reconciles static pods with their manifests, and mirror pods with static pods.
     fn follow_manifests(&mut self, wanted: &DesiredPods, has_synced: bool) {
         let shown = has_synced.then(|| {
-            let all = self.informer.list().into_iter().map(|pod| (ObjectKey::of(pod.as_ref()), pod));
+            // This runs at every update of any pod, so names are compared before a key is allocated.
+            let has_static_name = |pod: &Pod| self.static_by_name.values().any(|own| name(own) == name(pod));
+            let all = self.informer.list().into_iter().filter(|pod| is_mirror(pod) || has_static_name(pod));
+            let all = all.map(|pod| (ObjectKey::of(pod.as_ref()), pod));
             all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect()
         });
         for step in static_pods::plan(wanted, &self.static_by_name, shown.as_ref()) {

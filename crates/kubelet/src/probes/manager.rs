@@ -34,6 +34,8 @@ pub(crate) struct ProbeManager {
     pub events: EventRecorder,
     pub entropy: Entropy,
     pub counts: ProbeCounts,
+    /// The origin of the ticks that network probes share.
+    pub epoch: tokio::time::Instant,
 }
 
 pub(crate) struct PodProbers {
@@ -69,7 +71,7 @@ impl PodProbers {
         now: Timestamp,
     ) {
         while self.tasks.try_join_next().is_some() {}
-        let mut wanted: BTreeMap<Key, (ContainerSpec, ProbeSpec, Container)> = BTreeMap::new();
+        let mut wanted: BTreeMap<Key, (&ContainerSpec, &ProbeSpec, &Container)> = BTreeMap::new();
         let init = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
         for container in init.chain(&spec(pod).containers) {
             let Some(found) = runtime.newest(&container.name).filter(|found| found.state == State::Running)
@@ -79,7 +81,7 @@ impl PodProbers {
             let started = remember(memory, pod, container, found).started;
             for (kind, probe) in probes_now(container, started, ending) {
                 let key = (container.name.clone(), kind, found.id.clone());
-                wanted.insert(key, (container.clone(), probe.clone(), found.clone()));
+                wanted.insert(key, (container, probe, found));
             }
         }
         self.running.retain(|key, handle| {
@@ -102,17 +104,20 @@ impl PodProbers {
     fn start(
         &mut self,
         key: Key,
-        (container, probe, found): (ContainerSpec, ProbeSpec, Container),
+        (container, probe, found): (&ContainerSpec, &ProbeSpec, &Container),
         ip: &str,
         subject: ProbeLabels,
         now: Timestamp,
     ) {
         let since = found.started_at.unwrap_or(now);
+        // A probe reads the ports, or the variables of its command.
+        let env = probe.exec.as_ref().and_then(|_| container.env.clone());
         let prober = Prober {
             kind: key.1,
-            container,
-            spec: probe,
-            target: Target { container_id: found.id, pod_ip: ip.to_owned() },
+            container: Box::new(ContainerSpec { ports: container.ports.clone(), env, ..ContainerSpec::default() }),
+            spec: Box::new(probe.clone()),
+            epoch: self.manager.epoch,
+            target: Target { container_id: found.id.clone(), pod_ip: ip.to_owned() },
             age: Duration::try_from(now.duration_since(since)).unwrap_or(Duration::ZERO),
             jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
             counts: (self.manager.counts.clone(), subject),

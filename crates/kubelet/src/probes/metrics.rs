@@ -44,7 +44,10 @@ impl ProbeCounts {
             Outcome::Unknown(_) => 2,
         };
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.entry(subject.clone()).or_default()[at] += 1;
+        match counts.get_mut(subject) {
+            Some(known) => known[at] += 1,
+            None => counts.entry(subject.clone()).or_default()[at] += 1,
+        }
     }
 
     pub fn forget(&self, uid: &str) {

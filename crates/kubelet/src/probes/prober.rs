@@ -9,6 +9,13 @@ use super::{Outcome, ProbeCounts, ProbeLabels, Target, probe};
 use crate::lifecycle::Probe;
 use crate::runtime::Runtime;
 
+/// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
+/// stay spread out, because they compete for CPU time.
+const TICK: Duration = Duration::from_millis(500);
+/// The first readiness probe comes before most programs listen, so it is repeated after these delays. Upstream likewise
+/// probes a container that is not ready at each sync of its pod.
+const EARLY_RETRIES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Enough successes in a row.
@@ -47,8 +54,10 @@ impl ThresholdCounter {
 
 pub(crate) struct Prober {
     pub kind: Probe,
-    pub container: Container,
-    pub spec: ProbeSpec,
+    pub container: Box<Container>,
+    pub spec: Box<ProbeSpec>,
+    /// The origin of the ticks.
+    pub epoch: Instant,
     pub target: Target,
     /// How long ago the container was started.
     pub age: Duration,
@@ -76,10 +85,20 @@ impl Prober {
         // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
+        let is_early = self.kind == Probe::Readiness && self.spec.initial_delay_seconds.unwrap_or(0) == 0 && self.age < period;
+        let mut retries = if is_early { &EARLY_RETRIES[..] } else { &[] }.iter();
         loop {
             sleep_until(next).await;
-            next = Instant::now() + period;
-            let outcome = probe(runtime, &self.container, &self.spec, &self.target).await;
+            // Boxed, so that a waiting prober does not hold the buffers of HTTP, TLS and gRPC clients.
+            let outcome = Box::pin(probe(runtime, &self.container, &self.spec, &self.target)).await;
+            if matches!(outcome, Outcome::Success | Outcome::Warning(_)) {
+                retries = [].iter();
+            }
+            next = match retries.next().filter(|retry| **retry < period) {
+                Some(retry) => Instant::now() + *retry,
+                None if self.spec.exec.is_some() => (next + period).max(Instant::now()),
+                None => next_tick(self.epoch, (next + period).max(Instant::now())),
+            };
             self.counts.0.add(&self.counts.1, &outcome);
             let verdict = match outcome {
                 Outcome::Success | Outcome::Warning(_) => counter.take(true),
@@ -106,6 +125,12 @@ impl Prober {
     }
 }
 
+/// The first tick that is not before `due`.
+fn next_tick(epoch: Instant, due: Instant) -> Instant {
+    let late = u64::try_from((due - epoch).as_nanos() % TICK.as_nanos()).unwrap_or(0);
+    if late == 0 { due } else { due + TICK - Duration::from_nanos(late) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,5 +147,12 @@ mod tests {
         let expected =
             [none, Some(Good), none, none, none, none, none, Some(Bad), Some(Bad), none, Some(Good)];
         assert_eq!(verdicts, expected);
+    }
+
+    #[test]
+    fn probes_that_are_due_together_share_a_tick() {
+        let epoch = Instant::now();
+        let tick = |millis| (next_tick(epoch, epoch + Duration::from_millis(millis)) - epoch).as_millis();
+        assert_eq!([10_000, 10_001, 10_499, 10_500].map(tick), [10_000, 10_500, 10_500, 10_500]);
     }
 }

@@ -55,11 +55,10 @@ impl WorkerRegistry {
 
     /// The IDs and log files of all running containers.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
-        let workers = self.lock();
-        let seen = workers.values().map(|handle| handle.observed.borrow().clone());
-        let containers = seen.flat_map(|pod| pod.containers.clone());
+        let seen = self.all_observed();
+        let containers = seen.iter().flat_map(|pod| &pod.containers);
         let running = containers.filter(|found| found.state == State::Running && !found.log_path.is_empty());
-        running.map(|found| (found.id, PathBuf::from(found.log_path))).collect()
+        running.map(|found| (found.id.clone(), PathBuf::from(&found.log_path))).collect()
     }
 
     /// Evicts a pod. Returns false if there is no such pod, or it is already being evicted.

@@ -56,7 +56,7 @@ impl Client {
         let started = tokio::time::Instant::now();
         let result = self.connection.unary(path, request, timeout).await;
         crate::metrics::record(path, started, result.is_err());
-        result
+        result.map_err(with_standard_code)
     }
 
     /// The socket that this client talks to.
@@ -127,6 +127,16 @@ impl Client {
         let take = |part: ReadContentResponse| bytes.extend(part.data);
         self.connection.gather(path, request, READ_TIMEOUT, take).await?;
         Ok(bytes)
+    }
+}
+
+/// cri-dockerd reports a container or sandbox that does not exist with the code `Unknown`.
+fn with_standard_code(error: Error) -> Error {
+    match error {
+        Error::Failed { code: "Unknown", message } if message.contains("No such container") => {
+            Error::NotFound(message)
+        }
+        other => other,
     }
 }
 
@@ -222,6 +232,7 @@ mod tests {
         let client = Client::new(Path::new("/nonexistent/skiff-test.sock"));
         let error = client.version(VersionRequest::default()).await.expect_err("nobody listens there");
         assert!(error.is_unavailable(), "{error:?}");
+        assert!(error.to_string().contains("/nonexistent/skiff-test.sock"), "{error}");
         let metrics = instrumentation::KUBELET.page().text();
         assert!(metrics.contains("kubelet_runtime_operations_errors_total{operation_type=\"version\"} 1\n"));
     }
@@ -231,5 +242,16 @@ mod tests {
         let auth =
             AuthConfig { username: "user".into(), password: "hunter2".into(), ..AuthConfig::default() };
         assert!(!format!("{auth:?}").contains("hunter2"));
+    }
+
+    #[test]
+    fn a_container_that_docker_does_not_know_is_not_found() {
+        let code =
+            |message: &str| with_standard_code(Error::Failed { code: "Unknown", message: message.into() });
+        assert!(
+            code("failed to inspect container: Error response from daemon: No such container: 1f")
+                .is_not_found()
+        );
+        assert!(!code("Cannot connect to the Docker daemon").is_not_found());
     }
 }

@@ -153,7 +153,9 @@ impl Connection {
 async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioIo<Box<dyn Io>>> {
     let stream: Box<dyn Io> = match tcp {
         Some(address) => Box::new(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??),
-        None => Box::new(UnixStream::connect(socket).await?),
+        None => Box::new(UnixStream::connect(&socket).await.map_err(|error| {
+            std::io::Error::new(error.kind(), format!("dial unix {}: {error}", socket.display()))
+        })?),
     };
     Ok(TokioIo::new(stream))
 }

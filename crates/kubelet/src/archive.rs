@@ -42,7 +42,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// The archive, in OCI layout, for `architecture` (Go's name). Equal images give equal bytes.
+    /// The archive, in OCI layout and with Docker's manifest, for `architecture` (Go's name). Equal images give equal bytes.
     pub fn pack(&self, architecture: &str) -> io::Result<Vec<u8>> {
         let layer = self.layer()?;
         let layer_digest = digest(&layer);
@@ -73,10 +73,12 @@ impl Image {
         let mut archive = tar::Builder::new(Vec::new());
         append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
         append(&mut archive, "index.json", &index, 0o644)?;
+        let path = |blob: &[u8]| format!("blobs/{}", digest(blob).replace(':', "/"));
         for blob in [&layer, &config, &manifest] {
-            let name = digest(blob).replace(':', "/");
-            append(&mut archive, &format!("blobs/{name}"), blob, 0o644)?;
+            append(&mut archive, &path(blob), blob, 0o644)?;
         }
+        let docker = json!([{"Config": path(&config), "RepoTags": [self.name], "Layers": [path(&layer)]}]);
+        append(&mut archive, "manifest.json", docker.to_string().as_bytes(), 0o644)?;
         archive.into_inner()
     }
 
@@ -186,6 +188,8 @@ mod tests {
             |digest: &Value| &found[&format!("blobs/{}", digest.as_str().expect("text").replace(':', "/"))];
         let manifest: Value = serde_json::from_slice(blob(&index["manifests"][0]["digest"])).expect("json");
         let layer = blob(&manifest["layers"][0]["digest"]);
+        let docker: Value = serde_json::from_slice(&found["manifest.json"]).expect("json");
+        assert_eq!(&found[docker[0]["Layers"][0].as_str().expect("a path")], layer);
         assert_eq!(entries(layer)["pause"], host::pause::PAUSE);
         assert_eq!(packed, pause_image("amd64").expect("packed"), "equal images, equal bytes");
     }

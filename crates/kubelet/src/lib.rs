@@ -11,7 +11,7 @@
 //!    without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
-//!    `log_rotation`, `host_setup`, `host_ports`.
+//!    `external_runtime`, `image_archives`, `log_rotation`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `server`.
@@ -32,9 +32,11 @@ pub mod devices;
 pub mod dra;
 mod events;
 mod eviction;
+mod external_runtime;
 mod files;
 mod host_ports;
 mod host_setup;
+mod image_archives;
 mod images;
 mod isolation;
 mod keyed_lock;

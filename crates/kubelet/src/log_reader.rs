@@ -1,6 +1,7 @@
-//! Reads CRI container logs (`TIME STREAM TAG TEXT`): filters them by the request's options, and follows them while the
-//! container runs. Authorization is in `server`.
+//! Reads container logs, in the CRI's format (`TIME STREAM TAG TEXT`) or in Docker's JSON: filters them by the request's
+//! options, and follows them while the container runs. Authorization is in `server`.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::{self, SeekFrom};
 use std::path::Path;
@@ -109,13 +110,32 @@ struct Line<'a> {
     stderr: bool,
     /// The line continues in the next record.
     partial: bool,
-    text: &'a [u8],
+    text: Cow<'a, [u8]>,
+}
+
+/// A record of Docker's `json-file` driver. The text includes the newline, unless the line continues.
+#[derive(serde::Deserialize)]
+struct DockerRecord<'a> {
+    #[serde(default)]
+    log: String,
+    stream: &'a str,
+    time: &'a str,
+}
+
+fn parse_docker(line: &[u8]) -> Option<Line<'_>> {
+    let DockerRecord { mut log, stream, time } = serde_json::from_slice(line).ok()?;
+    let partial = !log.ends_with('\n');
+    log.truncate(log.len() - usize::from(!partial));
+    Some(Line { time: time.as_bytes(), stderr: stream == "stderr", partial, text: log.into_bytes().into() })
 }
 
 fn parse(line: &[u8]) -> Option<Line<'_>> {
+    if line.starts_with(b"{") {
+        return parse_docker(line);
+    }
     let mut fields = line.splitn(4, |byte| *byte == b' ');
     let (time, stream, tag) = (fields.next()?, fields.next()?, fields.next()?);
-    let text = fields.next().unwrap_or_default();
+    let text = Cow::Borrowed(fields.next().unwrap_or_default());
     let stderr = match stream {
         b"stdout" => false,
         b"stderr" => true,
@@ -172,7 +192,7 @@ impl Filter {
             out.extend_from_slice(line.time);
             out.push(b' ');
         }
-        out.extend_from_slice(line.text);
+        out.extend_from_slice(&line.text);
         if !line.partial {
             out.push(b'\n');
         }
@@ -244,6 +264,8 @@ pub(crate) async fn send(
     mut subject: LogSource,
     out: &mpsc::Sender<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
+    // With Docker the path is a link, and the file is rotated in the directory that it leads to.
+    let path = &tokio::fs::canonicalize(path).await?;
     let mut watch = if options.follow { Some(host::notify::Watch::of_log(path)?) } else { None };
     let mut file = File::open(path).await?;
     if let Some(count) = options.tail {
@@ -254,6 +276,7 @@ pub(crate) async fn send(
     loop {
         // Checked before reading, so that everything written before the exit is sent.
         let runs = subject.runs();
+        reader.rewind_if_truncated().await?;
         if !reader.drain(out).await? {
             return Ok(());
         }
@@ -294,6 +317,15 @@ struct Reader {
 }
 
 impl Reader {
+    /// Docker empties a full log in place if it keeps only one file.
+    async fn rewind_if_truncated(&mut self) -> io::Result<()> {
+        if self.file.metadata().await?.len() < self.file.stream_position().await? {
+            self.file.rewind().await?;
+            self.rest.clear();
+        }
+        Ok(())
+    }
+
     /// Sends the available data. Returns false if no more is wanted.
     async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<bool> {
         let mut block = vec![0; READ_SIZE];
@@ -336,10 +368,17 @@ mod tests {
     const LOG: &str = "2026-01-01T00:00:00.1Z stdout F one\n2026-01-01T00:00:01.2Z stderr P tw\n\
         2026-01-01T00:00:01.3Z stderr F o\n2026-01-01T00:00:02Z stdout F three\n2026-01-01T00:00:03Z stdout F \n";
 
-    async fn read(query: &str) -> String {
+    const DOCKER_LOG: &str = r#"{"log":"\u006fne\n","stream":"stdout","time":"2026-01-01T00:00:00.1Z"}
+{"log":"tw","stream":"stderr","time":"2026-01-01T00:00:01.2Z"}
+{"log":"o\n","stream":"stderr","attrs":{"a":"b"},"time":"2026-01-01T00:00:01.3Z"}
+{"log":"three\n","stream":"stdout","time":"2026-01-01T00:00:02Z"}
+{"log":"\n","stream":"stdout","time":"2026-01-01T00:00:03Z"}
+"#;
+
+    async fn read(log: &str, query: &str) -> String {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("0.log");
-        std::fs::write(&path, LOG).expect("written");
+        std::fs::write(&path, log).expect("written");
         let now = "2026-01-01T00:00:04Z".parse().expect("a time");
         let options = LogOptions::parse(query, now).expect("a query");
         let (_sender, observed) = watch::channel(Arc::default());
@@ -371,7 +410,8 @@ mod tests {
             ("follow=true&tailLines=1", "\n"),
         ];
         for (query, expected) in cases {
-            assert_eq!(read(query).await, expected, "{query}");
+            assert_eq!(read(LOG, query).await, expected, "{query}");
+            assert_eq!(read(DOCKER_LOG, query).await, expected, "Docker: {query}");
         }
     }
 
@@ -419,6 +459,36 @@ mod tests {
         };
         let (read, ()) = tokio::join!(reading, writing);
         read.expect("it ends");
+    }
+
+    #[tokio::test]
+    async fn following_survives_the_rotation_of_a_linked_docker_log() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (link, real) = (dir.path().join("0.log"), dir.path().join("docker/c-json.log"));
+        std::fs::create_dir(dir.path().join("docker")).expect("a directory");
+        std::os::unix::fs::symlink(&real, &link).expect("a link");
+        let write = |text: &str| {
+            let record = format!(r#"{{"log":"{text}\n","stream":"stdout","time":"2026-01-01T00:00:00Z"}}"#);
+            std::fs::write(&real, record + "\n").expect("written");
+        };
+        write("first");
+        let running = RuntimePod { containers: vec![container(State::Running)], ..RuntimePod::default() };
+        let (sender, observed) = watch::channel(Arc::new(running));
+        let (out, mut parts) = mpsc::channel(1);
+        let options = LogOptions { follow: true, ..LogOptions::default() };
+        let reading = send(&link, &options, LogSource { id: "c".into(), observed }, &out);
+        let writing = async {
+            assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "first\n");
+            std::fs::rename(&real, real.with_extension("log.1")).expect("moved");
+            // The reader sees the rename before there is a new file.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            write("rotated");
+            assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "rotated\n");
+            write("cut");
+            assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "cut\n");
+            sender.send_replace(Arc::default());
+        };
+        tokio::join!(reading, writing).0.expect("it ends");
     }
 
     fn container(state: State) -> crate::lifecycle::Container {

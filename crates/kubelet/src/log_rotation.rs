@@ -1,6 +1,7 @@
 //! Container log rotation: renames a log that exceeds its size limit, and keeps only the newest files. Contents are
-//! never read or changed.
+//! never read or changed. Docker's logs are links to files that only Docker can rotate.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,11 +28,16 @@ pub(crate) async fn run(
     policy: RotationPolicy,
     interval: Duration,
 ) {
+    // The containers whose linked log was reported as too large.
+    let mut reported = BTreeSet::<String>::new();
     loop {
         tokio::time::sleep(interval).await;
-        for (id, path) in workers.logs() {
-            let mark = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
-            if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await {
+        let (logs, mark) = (workers.logs(), clock.now().strftime("%Y%m%d-%H%M%S").to_string());
+        reported.retain(|known| logs.iter().any(|(id, _)| id == known));
+        for (id, path) in logs {
+            if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await
+                && (!matches!(error, RotateError::Linked) || reported.insert(id))
+            {
                 tracing::warn!(%error, log = %path.display(), "failed to rotate a container log");
             }
         }
@@ -44,6 +50,8 @@ enum RotateError {
     File(#[from] io::Error),
     #[error(transparent)]
     Runtime(#[from] cri::Error),
+    #[error("it exceeds containerLogMaxSize, but belongs to the runtime; set max-size in Docker's log-opts")]
+    Linked,
 }
 
 async fn rotate(
@@ -59,6 +67,9 @@ async fn rotate(
         // The pod was deleted meanwhile.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error.into()),
+    }
+    if path.is_symlink() {
+        return Err(RotateError::Linked);
     }
     let mut aside = path.as_os_str().to_owned();
     aside.push(format!(".{mark}"));
@@ -129,5 +140,10 @@ mod tests {
         remove(&path).expect("removed");
         assert_eq!(names(), ["1.log"]);
         remove(&path).expect("it is gone already");
+
+        runtime.set_away(false);
+        std::os::unix::fs::symlink("1.log", &path).expect("a link, as cri-dockerd creates it");
+        assert!(matches!(rotate(&runtime, "c", &path, "8", policy).await, Err(RotateError::Linked)));
+        assert_eq!(names(), ["0.log", "1.log"]);
     }
 }

@@ -1,14 +1,16 @@
-//! The CNI configuration of Skiff's own containerd: a bridge, IP addresses from the Node's pod CIDR, and host ports.
+//! The CNI configuration of Skiff's pod network: a bridge, IP addresses from the Node's pod CIDR, and host ports.
 //! kube-proxy masquerades, because it knows all cluster CIDRs; `pod-network` routes to other nodes.
 
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use component::informer::{Change, Informer};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 use tokio::sync::watch;
+
+use crate::files;
 
 /// The pods' bridge.
 pub const BRIDGE: &str = "skiff-pods";
@@ -20,8 +22,10 @@ pub const STANDARD_PLUGINS_DIR: &str = "/opt/cni/bin";
 pub(crate) const NAME: &str = "skiff";
 /// The version of the CNI specification that the configuration follows.
 pub(crate) const CNI_VERSION: &str = "0.4.0";
-/// The file name, which sorts first.
+/// The file name. Runtimes use the file that sorts first.
 const FILE: &str = "10-skiff.conflist";
+/// Parts of the names of files that come with container tools, and are not meant for a cluster.
+const PACKAGED: [&str; 4] = ["crio", "podman", "nerdctl", "loopback"];
 
 /// Keeps `range` equal to the Node's `spec.podCIDRs`, separated by commas. It is never unset.
 pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>) {
@@ -97,6 +101,27 @@ pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Pat
     }
     std::fs::create_dir_all(directory)?;
     host::files::write_atomic(&path, text.as_bytes(), 0o600)
+}
+
+/// A file in a runtime's directory that would win over Skiff's, or that Skiff's would displace although somebody chose it.
+pub(crate) fn other_config(directory: &Path) -> io::Result<Option<PathBuf>> {
+    let (own, all) = (directory.join(FILE), files::list(directory)?);
+    let is_installed = all.contains(&own);
+    Ok(all.into_iter().find(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_config = [".conf", ".conflist", ".json"].iter().any(|ending| name.ends_with(ending));
+        let is_displaced = !is_installed && !PACKAGED.iter().any(|part| name.contains(part));
+        is_config && (*path < own || is_displaced)
+    }))
+}
+
+/// Removes the configuration from a runtime's directory, if it is a copy of the one in `own`.
+pub fn uninstall(own: &Path, directory: &Path) -> io::Result<()> {
+    match [own, directory].map(|directory| std::fs::read(directory.join(FILE))) {
+        [Ok(own), Ok(installed)] if own == installed => files::remove_file(&directory.join(FILE)),
+        [Err(error), _] | [Ok(_), Err(error)] if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -72,6 +72,11 @@ impl Paths {
         self.agent_dir().join("images")
     }
 
+    /// The data directory of the `host-local` IPAM plugin.
+    pub fn ipam_dir(&self) -> PathBuf {
+        self.agent_dir().join("cni/addresses")
+    }
+
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods_dir().join(uid)
     }

@@ -24,6 +24,9 @@ const RESUBSCRIBE_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
 /// Backoff for relisting until the lists show an exit that an event reported.
 const EXIT_RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), EXIT_TIMEOUT);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a runtime may be down, as it is while it starts, before that is logged as an error.
+const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(10);
+const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RuntimeHealth {
@@ -40,23 +43,29 @@ pub(crate) struct PlegOutput {
 pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut known = BTreeMap::new();
+    let mut report_at = Instant::now() + OUTAGE_REPORT_DELAY;
     loop {
-        match runtime.version().await {
-            Ok(_) => {
-                let error = connected(&context, runtime.as_ref(), &output, &mut known).await;
-                tracing::warn!(%error, "failed to list containers");
-                output.health.send_replace(RuntimeHealth::Down(error.to_string()));
-            }
-            Err(error) => {
-                let text = error.to_string();
-                if *output.health.borrow() == RuntimeHealth::Up {
-                    tracing::warn!(error = text, "the container runtime is not responding");
-                }
-                output.health.send_replace(RuntimeHealth::Down(text));
-            }
+        let error = match runtime.version().await {
+            Ok(_) => connected(&context, runtime.as_ref(), &output, &mut known).await,
+            Err(error) => error,
+        };
+        let error = describe(&error);
+        if output.health.send_replace(RuntimeHealth::Down(error.clone())) == RuntimeHealth::Up {
+            tracing::warn!(error, "the container runtime is not responding");
+            report_at = Instant::now() + OUTAGE_REPORT_DELAY;
+        } else if Instant::now() >= report_at {
+            tracing::error!(error, "the container runtime is down, so the node is not ready");
+            report_at = Instant::now() + OUTAGE_REPORT_INTERVAL;
         }
         backoff.wait().await;
     }
+}
+
+fn describe(error: &cri::Error) -> String {
+    if error.is_unimplemented() {
+        return format!("the socket does not serve CRI v1; is the runtime's CRI plugin disabled? {error}");
+    }
+    error.to_string()
 }
 
 /// The pod UID and state of each container and sandbox, by ID.
@@ -114,6 +123,12 @@ async fn connected(
                 None => (events, subscribe_at) = (None, Instant::now() + resubscribe.next_delay()),
             },
             () = tokio::time::sleep(next) => {}
+        }
+        // One relist serves all events that have arrived.
+        while let Some(changed) = events.as_mut().and_then(|events| events.try_recv().ok()) {
+            if let Changed::Ended(id) = changed {
+                ending.add(id);
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The programs that Skiff starts, directly or through containerd.
 
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use host::access::{find_program, is_executable};
@@ -76,13 +77,12 @@ fn cni_plugins(directory: &Path) -> Finding {
     )
 }
 
-fn external_runtime(endpoint: &Path) -> Finding {
-    let socket = endpoint.to_str().and_then(|text| text.strip_prefix("unix://")).map_or(endpoint, Path::new);
+fn external_runtime(socket: &Path) -> Finding {
+    let is_refused = |error: std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
     let problem = match socket.metadata() {
-        Ok(found) if found.file_type().is_socket() => {
-            return Finding::passed(format!("the runtime's socket {}", socket.display()));
-        }
-        Ok(_) => "not a socket".to_owned(),
+        Ok(found) if !found.file_type().is_socket() => "not a socket".to_owned(),
+        Ok(_) if UnixStream::connect(socket).is_err_and(is_refused) => "nothing is listening".to_owned(),
+        Ok(_) => return Finding::passed(format!("the runtime's socket {}", socket.display())),
         Err(error) => error.to_string(),
     };
     Finding::failure(
@@ -108,5 +108,15 @@ mod tests {
         std::os::unix::fs::symlink("/bin/sh", directory.path().join("bridge")).expect("linked");
         let plugins = cni_plugins(directory.path());
         assert!(plugins.message.contains("plugins host-local, loopback, portmap,"), "{plugins}");
+    }
+
+    #[test]
+    fn the_socket_of_a_stopped_runtime_is_a_failure() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let socket = directory.path().join("r.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
+        assert_eq!(external_runtime(&socket).status, Status::Passed);
+        drop(listener);
+        assert!(external_runtime(&socket).message.ends_with("r.sock: nothing is listening"));
     }
 }

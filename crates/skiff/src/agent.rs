@@ -213,6 +213,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.cgroup_root = node.cgroup_root.clone();
     config.pod_mtu = pod_mtu;
     config.external_cni = node.backend.mode().is_none();
+    config.install_cni_config = !config.external_cni;
     config.pod_logs_dir = Some(POD_LOGS.into());
     node.kubelet.apply(&mut config)?;
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));

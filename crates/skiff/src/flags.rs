@@ -120,8 +120,8 @@ pub struct NodeFlags {
     /// Cluster DNS domain
     #[arg(long, default_value = "cluster.local", value_parser = settings::cluster::domain)]
     pub cluster_domain: String,
-    /// CRI socket of an external container runtime; by default Skiff runs containerd
-    #[arg(long)]
+    /// CRI socket of an external container runtime, such as unix:///run/crio/crio.sock; by default Skiff runs containerd
+    #[arg(long, value_parser = kubelet::options::socket)]
     pub container_runtime_endpoint: Option<PathBuf>,
     /// Parent cgroup of the pods' cgroups
     #[arg(long, default_value = "/")]
@@ -204,7 +204,7 @@ mod tests {
     fn the_flags_of_a_node_survive_being_passed_on() {
         let given = "skiff server --data-dir /d --node-name n --node-ip 192.0.2.7 --cluster-cidr 10.1.0.0/16 \
             --cluster-dns 10.2.0.10 --cluster-domain x.y --service-cidr 10.2.0.0/16 \
-            --container-runtime-endpoint /r.sock --cgroup-root /c --pod-network auto --cloud-provider \
+            --container-runtime-endpoint unix:///r.sock --cgroup-root /c --pod-network auto --cloud-provider \
             external --provider-id aws:///z/i-1 --kubelet-arg config=/k.yaml \
             --image-credential-provider-config /p.yaml --image-credential-provider-bin-dir /p \
             --disable-network-policy";
@@ -217,5 +217,6 @@ mod tests {
             panic!("an agent was asked for")
         };
         assert_eq!(format!("{passed:?}"), format!("{agent:?}"));
+        assert_eq!(passed.node.container_runtime_endpoint, Some("/r.sock".into()));
     }
 }

@@ -117,6 +117,9 @@ pub struct LinuxContainerSecurityContext {
     pub seccomp: Option<SecurityProfile>,
     #[prost(message, optional, tag = "16")]
     pub apparmor: Option<SecurityProfile>,
+    /// The deprecated form of `apparmor`, and the only one that cri-dockerd reads.
+    #[prost(string, tag = "9")]
+    pub apparmor_profile: String,
     #[prost(message, optional, tag = "4")]
     pub selinux_options: Option<SeLinuxOption>,
 }

@@ -137,6 +137,8 @@ fn logs(uid: &str) -> Result<()> {
 /// Removes all pod sandboxes, and with them their networks and mounts, then stops containerd.
 async fn containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
+    kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
+        .context("cannot remove the CNI configuration")?;
     if !layout.config().exists() {
         return Ok(());
     }

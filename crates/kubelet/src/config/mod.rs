@@ -82,8 +82,10 @@ pub struct Config {
     pub required_programs: Vec<PathBuf>,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
-    /// Skiff's own containerd uses the CNI configuration and plugins in the standard directories, and none is written.
+    /// Another pod network installs its CNI configuration and plugins in the standard directories, and none is written.
     pub external_cni: bool,
+    /// The pod network is Skiff's, so its CNI configuration also goes into the directory of an external runtime.
+    pub install_cni_config: bool,
     /// `clusterDomain`
     pub cluster_domain: String,
     /// The cluster's DNS servers.
@@ -178,6 +180,7 @@ impl Config {
             required_programs: Vec::new(),
             cni_plugins: "/usr/lib/cni".into(),
             external_cni: false,
+            install_cni_config: false,
             cluster_domain: "cluster.local".to_owned(),
             cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],
             cgroup_root: "/".to_owned(),

@@ -108,6 +108,8 @@ pub struct Facts {
     pub selinux: bool,
     /// Huge pages are reserved.
     pub huge_pages: bool,
+    /// This containerd takes a list of CNI plugin directories, and deprecates the single one.
+    pub has_bin_dirs: bool,
 }
 
 /// The configuration file's text.
@@ -147,7 +149,8 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     let by_systemd = facts.cgroup_driver == Driver::Systemd;
     line(if by_systemd { SYSTEMD } else { "SystemdCgroup = false" }.into());
     line("[plugins.\"io.containerd.grpc.v1.cri\".cni]".into());
-    line(format!("bin_dir = {}", path(&facts.cni_plugins)));
+    let plugins = path(&facts.cni_plugins);
+    line(if facts.has_bin_dirs { format!("bin_dirs = [{plugins}]") } else { format!("bin_dir = {plugins}") });
     line(format!("conf_dir = {}", path(&layout.cni_config)));
     text
 }
@@ -174,6 +177,7 @@ mod tests {
             cgroup_driver: Driver::Cgroupfs,
             selinux: false,
             huge_pages: false,
+            has_bin_dirs: false,
         }
     }
 
@@ -200,5 +204,19 @@ mod tests {
     #[test]
     fn paths_cannot_break_out_of_their_quotes() {
         assert_eq!(quote("a\"b\\c\nd"), r#""a\"b\\c\u000Ad""#);
+    }
+
+    #[test]
+    fn bin_dir_is_written_only_for_a_containerd_without_bin_dirs() {
+        let layout = Layout::under(Path::new("/var/lib/skiff"));
+        for (has_bin_dirs, expected) in
+            [(false, r#"bin_dir = "/usr/lib/cni""#), (true, r#"bin_dirs = ["/usr/lib/cni"]"#)]
+        {
+            let text = render(&layout, &Facts { has_bin_dirs, ..facts() });
+            assert_eq!(
+                text.lines().filter(|line| line.starts_with("bin_dir")).collect::<Vec<_>>(),
+                [expected]
+            );
+        }
     }
 }

@@ -7,8 +7,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Containerd;
-use super::archives::ArchiveImporter;
 use crate::events::EventRecorder;
+use crate::image_archives::{ArchiveImporter, ImageLoader};
 use crate::network;
 use crate::paths::Paths;
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -43,16 +43,16 @@ impl ContainerdManager {
     }
 
     async fn provide_images(&self) {
-        let mut archives =
-            ArchiveImporter::new(self.containerd.clone(), self.paths.images_dir(), self.events.clone());
+        let Containerd { layout, facts, .. } = &self.containerd;
+        let loader = ImageLoader::Ctr {
+            socket: layout.socket.clone(),
+            snapshotter: Some(facts.snapshotter.to_owned()),
+        };
+        // Beside containerd's data, so that both are removed together.
+        let record = Some(layout.directory.join("imported"));
+        let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());
         self.until_pause_image().await;
-        archives.import(false).await;
-        self.ready.send_replace(true);
-        loop {
-            if archives.import_next().await {
-                self.workers.raise_all(Signal::RuntimeRecovered);
-            }
-        }
+        archives.run(&self.ready, &self.workers).await;
     }
 
     /// Keeps the CNI configuration up to date.
@@ -66,7 +66,7 @@ impl ContainerdManager {
 
     fn write_network(&self) {
         let Some(range) = self.range.borrow().clone().filter(|_| !self.external_cni) else { return };
-        let addresses = self.paths.agent_dir().join("cni/addresses");
+        let addresses = self.paths.ipam_dir();
         if let Err(error) =
             network::write(&self.containerd.layout().cni_config, &range, self.pod_mtu, &addresses)
         {

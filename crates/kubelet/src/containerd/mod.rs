@@ -1,9 +1,7 @@
 //! The containerd that Skiff runs, with its configuration, root, state and socket under the data directory. It outlives
 //! every Skiff process and is adopted by the next one. The system's own containerd is never touched.
 
-mod archives;
 mod config;
-mod decompress;
 mod leaks;
 pub(crate) mod manager;
 mod proxy;
@@ -15,7 +13,7 @@ use std::time::Duration;
 
 use cri::messages::{ImageSpec, ImageStatusRequest, StatusRequest, VersionRequest};
 use host::cgroup::Driver;
-use host::process::{Command, Daemon, Identity, ProcessError, Runner};
+use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner};
 use retry::Backoff;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
@@ -26,6 +24,7 @@ pub use config::{Facts, Layout};
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::containerd_config::ContainerdAdditions;
+use crate::image_archives::ctr_import;
 
 /// How long containerd may take from its start to its first response.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,6 +109,7 @@ impl Containerd {
             cgroup_driver,
             selinux,
             huge_pages,
+            has_bin_dirs: false,
         };
         Ok(Self {
             layout,
@@ -162,7 +162,10 @@ impl Containerd {
             current.clone()
         } else {
             self.write_registry_hosts()?;
-            self.additions.merge(config::render(&self.layout, &self.facts), &self.layout.registry_hosts())
+            // A program that cannot be run is reported when it is started. It must not cost the running containerd.
+            let has_bin_dirs = self.has_bin_dirs().await.unwrap_or_else(|_| current.contains("bin_dirs"));
+            let facts = Facts { has_bin_dirs, ..self.facts.clone() };
+            self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts())
         };
         if let Some(running) = self.running().await? {
             if current == wanted && (self.keeps_configuration || proxy::is_current(running.pid)) {
@@ -177,6 +180,14 @@ impl Containerd {
         }
         self.write(&self.layout.config(), wanted.as_bytes())?;
         self.start().await
+    }
+
+    /// Whether the program knows `bin_dirs`, which replaces `bin_dir` from containerd 2.1 on.
+    async fn has_bin_dirs(&self) -> Result<bool, ContainerdError> {
+        let defaults = LinuxRunner.run(&Command::new(&self.program).args(["config", "default"])).await?;
+        Ok(String::from_utf8_lossy(&defaults.stdout)
+            .lines()
+            .any(|line| line.trim_start().starts_with("bin_dirs")))
     }
 
     /// containerd reads these files at each pull, so each is replaced atomically.
@@ -325,17 +336,10 @@ impl Containerd {
             .architecture;
         let archive = pause_image(&architecture)
             .map_err(|cause| ContainerdError::File { path: PAUSE_IMAGE.into(), cause })?;
-        runner.run(&self.import("-").stdin(archive)).await?;
+        runner
+            .run(&ctr_import(&self.layout.socket, Some(self.facts.snapshotter), None).stdin(archive))
+            .await?;
         Ok(())
-    }
-
-    fn import(&self, from: &str) -> Command {
-        let socket = self.layout.socket.to_string_lossy().into_owned();
-        Command::new("ctr").args(["--address", &socket, "--namespace", "k8s.io", "images", "import"]).args([
-            "--snapshotter",
-            self.facts.snapshotter,
-            from,
-        ])
     }
 }
 

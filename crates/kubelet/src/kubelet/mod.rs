@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::containerd::manager::ContainerdManager;
 use crate::containerd::{Containerd, ContainerdError};
 use crate::eviction::{self, Conditions};
+use crate::external_runtime::ExternalRuntimeManager;
 use crate::host_ports::HostPortRestorer;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
@@ -123,7 +124,10 @@ impl Kubelet {
         }
         self.spawn(local_path::run(context.clone(), own.clone(), config.node_name.clone(), paths.clone()));
         let pods = pod_workers::informer(context, &config.node_name);
-        let imported = containerd.map(|containerd| self.start_containerd(containerd, range));
+        let mut imported = match containerd {
+            Some(containerd) => self.start_containerd(containerd, range),
+            None => self.start_external_runtime(range),
+        };
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
         let output = PlegOutput { health, workers: workers.clone() };
         self.spawn(pleg::follow(context.clone(), runtime.clone(), output));
@@ -143,7 +147,7 @@ impl Kubelet {
             addresses: addresses.clone(),
             runtime: runtime.clone(),
             health: healthy.clone(),
-            imported: imported.clone(),
+            imported: config.runtime_endpoint.is_none().then(|| imported.clone()),
             events: self.events.clone(),
             pressure: pressure.clone(),
             ending: ending.clone(),
@@ -157,9 +161,7 @@ impl Kubelet {
         self.spawn(manager.run());
         self.serve(bound, &pods, stats, beats);
         // The sender is dropped only at shutdown.
-        if let Some(mut imported) = imported
-            && imported.wait_for(|done| *done).await.is_err()
-        {
+        if imported.wait_for(|done| *done).await.is_err() {
             return Ok(());
         }
         let runtime_name = self.runtime_name(healthy).await;
@@ -210,6 +212,22 @@ impl Kubelet {
         let manager =
             ContainerdManager { containerd, events, paths, pod_mtu, external_cni, workers, range, ready };
         self.spawn(manager.run(self.context.shutdown.clone()));
+        imported
+    }
+
+    /// Serves the runtime of `--container-runtime-endpoint`. Returns whether its images are imported.
+    fn start_external_runtime(&self, range: watch::Receiver<Option<String>>) -> watch::Receiver<bool> {
+        let (ready, imported) = watch::channel(false);
+        let manager = ExternalRuntimeManager {
+            config: self.config.clone(),
+            socket: self.config.runtime_endpoint.clone().unwrap_or_default(),
+            runtime: self.runtime.clone(),
+            events: self.events.clone(),
+            workers: self.workers.clone(),
+            range,
+            ready,
+        };
+        self.spawn(manager.run());
         imported
     }
 
@@ -348,6 +366,7 @@ impl Kubelet {
                 match futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver()) {
                     Ok((version, driver)) => {
                         driver.into_iter().for_each(|driver| self.groups.follow_runtime(driver));
+                        self.groups.name_containers_as(&version.runtime_name);
                         return version.runtime_name;
                     }
                     Err(error) => {

@@ -77,7 +77,7 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
 }
 
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.
-pub(super) fn socket(text: &str) -> Result<PathBuf> {
+pub fn socket(text: &str) -> Result<PathBuf> {
     let path = text.strip_prefix("unix://").unwrap_or(text);
     if !path.starts_with('/') {
         bail!("{text:?} is not a socket such as unix:///run/containerd/containerd.sock");

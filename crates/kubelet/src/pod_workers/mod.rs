@@ -336,7 +336,8 @@ impl PodWorker {
     fn reported(&mut self, response: WriteResult) {
         match response {
             // If the informer was faster, its copy is shared instead of keeping a second one.
-            WriteResult::Written(pod) if pod.metadata.resource_version == self.pod.metadata.resource_version => {}
+            WriteResult::Written(pod)
+                if pod.metadata.resource_version == self.pod.metadata.resource_version => {}
             WriteResult::Written(pod) => self.update_pod(Arc::new(*pod)),
             WriteResult::Failed(error) => {
                 tracing::warn!(pod = full_name(&self.pod), %error, "failed to update the pod status");

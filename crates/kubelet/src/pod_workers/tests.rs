@@ -24,6 +24,7 @@ mod admission;
 mod evictions;
 mod isolation;
 mod pleg;
+mod runtimes;
 mod shutdown;
 mod updates;
 mod volumes;
@@ -95,7 +96,7 @@ impl Node {
             pressure,
             ending,
             begun,
-            facts: NodeFacts::default(),
+            facts: NodeFacts { runtime_name: "fake".to_owned(), ..NodeFacts::default() },
             _data: data,
         }
     }
@@ -127,11 +128,7 @@ impl Node {
                 seccomp_default: false,
                 oom_group: false,
             },
-            facts: NodeFacts {
-                addresses: vec!["192.0.2.1".to_owned()],
-                runtime_name: "fake".to_owned(),
-                ..self.facts.clone()
-            },
+            facts: NodeFacts { addresses: vec!["192.0.2.1".to_owned()], ..self.facts.clone() },
             resources: NodeResources { cpu_millis: 2000, memory: 1 << 30, ..NodeResources::default() },
         };
         let deps = kubelet.worker_deps(node, None).expect("there are no pull records yet");

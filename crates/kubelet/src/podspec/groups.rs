@@ -15,13 +15,15 @@ pub struct PodGroups {
     told: Driver,
     /// The runtime's cgroup driver, which must be matched.
     said: Arc<OnceLock<Driver>>,
+    /// The runtime's name, on which the names of container cgroups depend.
+    runtime: Arc<OnceLock<String>>,
 }
 
 impl PodGroups {
     /// For `kubepods` below `root`. `told` is the driver unless the runtime reports another.
     pub fn new(root: &str, told: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
-        Self { root, told, said: Arc::default() }
+        Self { root, told, said: Arc::default(), runtime: Arc::default() }
     }
 
     /// Adopts the runtime's cgroup driver. Only the first call has an effect.
@@ -32,6 +34,21 @@ impl PodGroups {
                 ?driver,
                 "using the container runtime's cgroup driver instead of the configured one"
             );
+        }
+    }
+
+    /// Names container cgroups as this runtime does. Only the first call has an effect.
+    pub(crate) fn name_containers_as(&self, runtime_name: &str) {
+        self.runtime.get_or_init(|| runtime_name.to_owned());
+    }
+
+    /// The cgroup of a container or sandbox, below its pod's.
+    pub(crate) fn container(&self, pod: &str, id: &str) -> String {
+        match (self.runtime.get().map(String::as_str), self.driver()) {
+            (Some("cri-o"), Driver::Cgroupfs) => format!("{pod}/crio-{id}"),
+            (Some("cri-o"), Driver::Systemd) => format!("{pod}/crio-{id}.scope"),
+            (Some("docker"), Driver::Systemd) => format!("{pod}/docker-{id}.scope"),
+            (_, driver) => driver.container(pod, id),
         }
     }
 
@@ -82,5 +99,21 @@ mod tests {
         assert_eq!(other.all(), "/kubepods.slice");
         assert_eq!(other.possible("a-b")[0], "/kubepods.slice/kubepods-poda_b.slice");
         assert_eq!(PodGroups::new("/a/", Driver::Systemd).all(), "/a.slice/a-kubepods.slice");
+    }
+
+    #[test]
+    fn each_runtime_names_container_cgroups_in_its_own_way() {
+        for (runtime, expected) in [
+            ("containerd", ["/p/c", "/p/cri-containerd-c.scope"]),
+            ("cri-o", ["/p/crio-c", "/p/crio-c.scope"]),
+            ("docker", ["/p/c", "/p/docker-c.scope"]),
+        ] {
+            let names = [Driver::Cgroupfs, Driver::Systemd].map(|driver| {
+                let groups = PodGroups::new("/", driver);
+                groups.name_containers_as(runtime);
+                groups.container("/p", "c")
+            });
+            assert_eq!(names, expected);
+        }
     }
 }

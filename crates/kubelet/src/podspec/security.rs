@@ -100,6 +100,7 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
     let paths = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
     let strict = context.supplemental_groups_policy.as_deref() == Some("Strict");
     let policy = if strict { SupplementalGroupsPolicy::Strict } else { SupplementalGroupsPolicy::Merge };
+    let apparmor = app_armor_profile(pod, container);
     LinuxContainerSecurityContext {
         capabilities: Some(capabilities(&own)),
         privileged,
@@ -113,7 +114,8 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED_PATHS) },
         readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY_PATHS) },
         seccomp: Some(seccomp(own.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
-        apparmor: app_armor_profile(pod, container),
+        apparmor_profile: apparmor.as_ref().map(app_armor_text).unwrap_or_default(),
+        apparmor,
         selinux_options: selinux_options(pod, Some(container)),
         ..LinuxContainerSecurityContext::default()
     }
@@ -176,6 +178,15 @@ pub(crate) fn app_armor_profile(pod: &Pod, container: &Container) -> Option<Secu
     };
     let own = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
     own.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
+}
+
+/// A profile as the annotation writes it.
+fn app_armor_text(profile: &SecurityProfile) -> String {
+    match profile.profile_type() {
+        ProfileType::RuntimeDefault => "runtime/default".to_owned(),
+        ProfileType::Unconfined => "unconfined".to_owned(),
+        ProfileType::Localhost => format!("localhost/{}", profile.localhost_ref),
+    }
 }
 
 /// If unset, the runtime's default applies.

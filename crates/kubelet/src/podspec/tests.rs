@@ -484,6 +484,9 @@ fn target_containers_and_localhost_profiles_are_applied() {
     let looking = config(json!({}), Some("id"));
     assert_eq!(looking.seccomp.expect("a profile").localhost_ref, "/s/a/p.json");
     assert_eq!(looking.apparmor.expect("a profile").profile_type(), ProfileType::Unconfined);
+    let strict =
+        json!({"securityContext": {"appArmorProfile": {"type": "Localhost", "localhostProfile": "p"}}});
+    assert_eq!(config(strict, None).apparmor_profile, "localhost/p", "cri-dockerd reads only this field");
     let sees = |context: Option<cri::messages::NamespaceOption>| {
         let options = context.expect("namespaces");
         (options.pid(), options.target_id)

@@ -114,7 +114,11 @@ impl PodProbers {
         let env = probe.exec.as_ref().and_then(|_| container.env.clone());
         let prober = Prober {
             kind: key.1,
-            container: Box::new(ContainerSpec { ports: container.ports.clone(), env, ..ContainerSpec::default() }),
+            container: Box::new(ContainerSpec {
+                ports: container.ports.clone(),
+                env,
+                ..ContainerSpec::default()
+            }),
             spec: Box::new(probe.clone()),
             epoch: self.manager.epoch,
             target: Target { container_id: found.id.clone(), pod_ip: ip.to_owned() },

@@ -14,7 +14,8 @@ use crate::runtime::Runtime;
 const TICK: Duration = Duration::from_millis(500);
 /// The first readiness probe comes before most programs listen, so it is repeated after these delays. Upstream likewise
 /// probes a container that is not ready at each sync of its pod.
-const EARLY_RETRIES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
+const EARLY_RETRIES: [Duration; 3] =
+    [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -85,7 +86,9 @@ impl Prober {
         // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
-        let is_early = self.kind == Probe::Readiness && self.spec.initial_delay_seconds.unwrap_or(0) == 0 && self.age < period;
+        let is_early = self.kind == Probe::Readiness
+            && self.spec.initial_delay_seconds.unwrap_or(0) == 0
+            && self.age < period;
         let mut retries = if is_early { &EARLY_RETRIES[..] } else { &[] }.iter();
         loop {
             sleep_until(next).await;

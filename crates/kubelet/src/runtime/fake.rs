@@ -44,6 +44,8 @@ struct State {
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
     relists: usize,
+    /// The details of a verbose status.
+    info: StringMap,
     /// Whether it reports image layers.
     layers: bool,
     made: u32,
@@ -108,6 +110,10 @@ impl FakeRuntime {
     /// Ends every event stream at once, as CRI-O does by default.
     pub fn end_streams(&self) {
         self.lock().ends_streams = true;
+    }
+
+    pub fn set_info(&self, key: &str, value: String) {
+        self.lock().info.insert(key.to_owned(), value);
     }
 
     /// How often all sandboxes were listed.
@@ -182,8 +188,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn status(&self, _: bool) -> Result<StatusResponse, Error> {
-        drop(self.look()?);
-        Ok(StatusResponse::default())
+        Ok(StatusResponse { info: self.look()?.info.clone(), ..StatusResponse::default() })
     }
 
     async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error> {

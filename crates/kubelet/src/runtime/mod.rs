@@ -25,6 +25,7 @@ use crate::lifecycle::{Container, RuntimePod, Sandbox, State};
 use crate::podspec::RESOURCES;
 
 pub use self::pull_progress::Progress;
+pub(crate) use self::snapshots::snapshotter;
 
 pub const POD_UID: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
@@ -290,17 +291,17 @@ impl Runtime for cri::Client {
         stop: CancellationToken,
     ) -> Result<mpsc::Receiver<Changed>, Error> {
         let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
-        let client = self.clone();
-        match opened(async move { client.get_container_events().await }.boxed()).await {
-            Ok(stream) => forward(tasks, stop, stream, sender, |_| Some(Changed::Other)),
+        // containerd's own stream is preferred. It reports only exits, and 1.7 gives each CRI event to just one
+        // subscriber, which may be the stream of an earlier kubelet.
+        let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
+        let (client, request) = (self.clone(), SubscribeRequest { filters });
+        match opened(async move { client.subscribe_containerd(request).await }.boxed()).await {
+            // The exit of an exec process, such as a probe's, changes nothing.
+            Ok(stream) => forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended)),
             Err(error) if error.is_unimplemented() => {
-                let filters = ["/tasks/exit", "/tasks/oom"]
-                    .map(|topic| format!("topic==\"{topic}\",namespace==k8s.io"));
-                let (client, request) = (self.clone(), SubscribeRequest { filters: filters.into() });
-                let stream =
-                    opened(async move { client.subscribe_containerd(request).await }.boxed()).await?;
-                // The exit of an exec process, such as a probe's, changes nothing.
-                forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended));
+                let client = self.clone();
+                let stream = opened(async move { client.get_container_events().await }.boxed()).await?;
+                forward(tasks, stop, stream, sender, |_| Some(Changed::Other));
             }
             Err(error) => return Err(error),
         }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use cri::Error;
 use cri::messages::{
-    ImageFsInfoRequest, ImageSpec, ImageStatusRequest, RemoveSnapshotRequest, SnapshotMount,
-    SnapshotMountsRequest, ViewSnapshotRequest,
+    ImageFsInfoRequest, ImageFsInfoResponse, ImageSpec, ImageStatusRequest, RemoveSnapshotRequest,
+    SnapshotMount, SnapshotMountsRequest, ViewSnapshotRequest,
 };
 
 /// The prefix of containerd's image directory; the snapshotter's name follows.
@@ -20,7 +20,7 @@ pub(crate) async fn view(
     image: &str,
     key: &str,
 ) -> Result<Option<Vec<PathBuf>>, Error> {
-    let Some(snapshotter) = snapshotter(client).await? else { return Ok(None) };
+    let Some(snapshotter) = snapshotter_of(client).await? else { return Ok(None) };
     let known = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
     let response = match client.snapshot_mounts(known).await {
         Err(error) if error.is_not_found() => {
@@ -36,16 +36,20 @@ pub(crate) async fn view(
 }
 
 pub(crate) async fn remove(client: &cri::Client, key: &str) -> Result<(), Error> {
-    let Some(snapshotter) = snapshotter(client).await? else { return Ok(()) };
+    let Some(snapshotter) = snapshotter_of(client).await? else { return Ok(()) };
     client.remove_snapshot(RemoveSnapshotRequest { snapshotter, key: key.to_owned() }).await.map(drop)
 }
 
-async fn snapshotter(client: &cri::Client) -> Result<Option<String>, Error> {
-    let told = client.image_fs_info(ImageFsInfoRequest {}).await?;
-    let place = told.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
+async fn snapshotter_of(client: &cri::Client) -> Result<Option<String>, Error> {
+    Ok(snapshotter(client.image_fs_info(ImageFsInfoRequest {}).await?))
+}
+
+/// The snapshotter of containerd's CRI plugin. `None` if the runtime is not containerd.
+pub(crate) fn snapshotter(filesystems: ImageFsInfoResponse) -> Option<String> {
+    let place = filesystems.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
     let place = PathBuf::from(place.unwrap_or_default().mountpoint);
     let name = place.file_name().and_then(|name| name.to_str()?.strip_prefix(SNAPSHOTTER_PREFIX));
-    Ok(name.map(str::to_owned))
+    name.map(str::to_owned)
 }
 
 /// The name of the snapshot that has all of an image's layers.

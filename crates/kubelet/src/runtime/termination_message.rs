@@ -11,8 +11,8 @@ const POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolic
 const FILE_BYTES: usize = 4096;
 const LOG_BYTES: usize = 2048;
 const LOG_LINES: usize = 80;
-/// How much of the log file is read. Each record has a prefix, and holds up to 16 KiB.
-const LOG_WINDOW: usize = 32 << 10;
+/// How much of the log file is read. A record holds up to 16 KiB, which Docker's JSON escapes can make six times as long.
+const LOG_WINDOW: usize = 128 << 10;
 
 /// The runtime's message, followed by the termination file or, if the policy allows it, by the end of the log.
 pub(crate) fn read(status: &ContainerStatus) -> String {
@@ -67,6 +67,11 @@ mod tests {
         assert_eq!(message(&record("P", "DONE"), ""), "DONE");
         assert_eq!(message(&record("F", "DONE"), "killed"), "killed: DONE\n");
         assert_eq!(message("", "no such file"), "no such file");
+        let docker = |text: &str| {
+            format!(r#"{{"log":"{text}","stream":"stderr","time":"2026-01-01T00:00:00Z"}}"#) + "\n"
+        };
+        assert_eq!(message(&docker(r"DONE\n"), ""), "DONE\n");
+        assert_eq!(message(&docker(&r"\u003c".repeat(16 << 10)), ""), "<".repeat(LOG_BYTES));
         let line = "x".repeat(20);
         assert_eq!(message(&record("F", &line).repeat(999), ""), format!("{line}\n").repeat(LOG_LINES));
         assert_eq!(message(&record("P", &"y".repeat(9000)), ""), "y".repeat(LOG_BYTES));

@@ -53,6 +53,10 @@ impl RuntimeManager {
         let log_dir = self.paths.log_dir(pod);
         let mut sandbox = self.sandbox_config(pod, 0);
         let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
+        if !by_runtime.is_empty() && self.node.facts.runtime_name == "docker" {
+            let message = "ImageVolumeMountFailed: Docker does not support image volumes";
+            return Err(Waiting::new("CreateContainerError", message));
+        }
         let image = self.images.ensure(pod, &ImageRequest::of(container), &sandbox).await?;
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         let isolation = self.isolation.resolve(pod, Some(container)).await;

@@ -19,8 +19,11 @@ use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::TlsConnector;
 use transport::relay::relay;
 
 use super::idle::{self, Observed};
@@ -163,7 +166,7 @@ async fn begin(
         _ => None,
     };
     let url = source.runtime.open_stream(asked).await.map_err(|error| failed(error.to_string()))?;
-    let url: Uri = url.parse().map_err(|error| {
+    let url = streaming_url(&url).map_err(|error| {
         failed(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
     })?;
     let beginning = tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await;
@@ -224,17 +227,46 @@ fn has_tty(pod: &Pod, container: &str) -> bool {
     find_container(pod, container).and_then(|container| container.tty).unwrap_or(false)
 }
 
+/// Parses the runtime's URL. That of cri-dockerd has no scheme, and by default the address of all interfaces.
+fn streaming_url(text: &str) -> Result<Uri, String> {
+    let (scheme, rest) = text.split_once("//").ok_or("it has no host")?;
+    let scheme = match scheme {
+        "" | "http:" => "http",
+        "https:" => "https",
+        _ => return Err("the scheme must be http or https".to_owned()),
+    };
+    let port = ["[::]:", "0.0.0.0:", ":"].into_iter().find_map(|any| rest.strip_prefix(any));
+    let (host, rest) = port.map_or(("", rest), |port| ("127.0.0.1:", port));
+    format!("{scheme}://{host}{rest}").parse().map_err(|error: http::uri::InvalidUri| error.to_string())
+}
+
+trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+
+/// As upstream, the certificate is not verified: runtimes sign their own, and the address came from the CRI socket.
+async fn connect(
+    authority: &Authority,
+    tls: bool,
+) -> Result<Box<dyn Connection>, Box<dyn std::error::Error + Send + Sync>> {
+    let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
+    let host = authority.host().trim_matches(['[', ']']);
+    let stream = TcpStream::connect((host, port)).await?;
+    stream.set_nodelay(true)?;
+    if !tls {
+        return Ok(Box::new(stream));
+    }
+    let config = component::connect::any_certificate().map_err(|error| error.to_string())?;
+    let name = ServerName::try_from(host.to_owned())?;
+    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+}
+
 /// Forwards the request to the runtime. Returns its response, and the connection if it was upgraded.
 async fn dial(
     url: &Uri,
     request: Request<Incoming>,
 ) -> Result<(Response<Body>, Option<Upgraded>), Box<dyn std::error::Error + Send + Sync>> {
-    let authority = url.authority().filter(|_| url.scheme_str() == Some("http"));
-    let authority = authority.ok_or_else(|| format!("streaming URL {url} is not an http URL"))?;
-    let port = authority.port_u16().unwrap_or(80);
-    let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-    let stream = TcpStream::connect((host, port)).await?;
-    stream.set_nodelay(true)?;
+    let authority = url.authority().ok_or("the streaming URL has no host")?;
+    let stream = connect(authority, url.scheme_str() == Some("https")).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // It completes once the response has arrived, and must not be polled again.
     let mut connection = pin!(connection.with_upgrades().fuse());
@@ -374,6 +406,20 @@ mod tests {
         assert_eq!(none.1, "you must specify at least 1 of stdin, stdout, stderr");
         for port in ["0", "65536", "x", ""] {
             assert!(Options::parse(&format!("port={port}")).is_err(), "{port}");
+        }
+    }
+
+    #[test]
+    fn streaming_urls_of_all_runtimes_are_understood() {
+        for (given, expected) in [
+            ("http://127.0.0.1:4000/exec/t", Some("http://127.0.0.1:4000/exec/t")),
+            ("https://[::1]:4000/exec/t", Some("https://[::1]:4000/exec/t")),
+            ("//127.0.0.1:4000/cri/exec/t", Some("http://127.0.0.1:4000/cri/exec/t")),
+            ("//[::]:4000/cri/exec/t", Some("http://127.0.0.1:4000/cri/exec/t")),
+            ("/cri/exec/t", None),
+            ("unix:///run/stream.sock", None),
+        ] {
+            assert_eq!(streaming_url(given).ok().map(|url| url.to_string()).as_deref(), expected, "{given}");
         }
     }
 }

@@ -181,7 +181,7 @@ fn containers(
 ) -> io::Result<Vec<ContainerSample>> {
     let mut found = Vec::new();
     for container in subject.seen.containers.iter().filter(|container| container.state == State::Running) {
-        let group = groups.driver().container(&subject.group, &container.id);
+        let group = groups.container(&subject.group, &container.id);
         let usage = hierarchy.usage(&group)?;
         *lost |= usage.is_none();
         found.push(ContainerSample {
@@ -196,16 +196,42 @@ fn containers(
     Ok(found)
 }
 
-/// Reads the counters through the sandbox's process, which lives longest.
+/// Reads the counters through a process of the pod.
 fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<LinkStats>> {
     if crate::pod::is_host_network(&subject.pod) {
         return Ok(Vec::new());
     }
     let Some(sandbox) = subject.seen.active() else { return Ok(Vec::new()) };
-    let process = hierarchy.first_process(&groups.driver().container(&subject.group, &sandbox.id))?;
+    let running = subject.seen.containers.iter().filter(|container| container.state == State::Running);
+    // The sandbox's process lives longest, but CRI-O's sandboxes usually have none.
+    let ids = std::iter::once(&sandbox.id).chain(running.map(|container| &container.id));
+    let process = first_process(hierarchy, ids.map(|id| groups.container(&subject.group, id)))?;
     match process.map(|process| host::network::traffic(Some(process))) {
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Some(traffic) => traffic,
         None => Ok(Vec::new()),
+    }
+}
+
+/// A process in the first of these container cgroups that has one.
+fn first_process(hierarchy: &Hierarchy, groups: impl Iterator<Item = String>) -> io::Result<Option<u32>> {
+    // With systemd, crun puts a container's processes into a cgroup below its scope.
+    let groups = groups.flat_map(|group| [group.clone(), format!("{group}/container")]);
+    groups.map(|group| hierarchy.first_process(&group)).find_map(Result::transpose).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_found_without_a_pause_container_and_below_the_scopes_of_crun() {
+        let root = tempfile::tempdir().expect("a directory");
+        for (group, processes) in [("sandbox", ""), ("c.scope", ""), ("c.scope/container", "7\n8\n")] {
+            std::fs::create_dir_all(root.path().join(group)).expect("a cgroup");
+            std::fs::write(root.path().join(group).join("cgroup.procs"), processes).expect("written");
+        }
+        let groups = ["/sandbox", "/gone", "/c.scope"].map(str::to_owned).into_iter();
+        assert_eq!(first_process(&Hierarchy::V2(root.path().to_owned()), groups).expect("read"), Some(7));
     }
 }

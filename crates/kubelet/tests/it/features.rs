@@ -213,14 +213,13 @@ fn probes_host_ports_and_lost_sandboxes() {
             within(connect(18080), "the host's port").await;
 
             let id = crate::pods::container_id(&status).to_owned();
-            let socket = kubelet::containerd::Layout::under(&data).socket;
             let command = ["/bin/busybox", "rm", "/tmp/well"].map(str::to_owned).to_vec();
             let request = cri::messages::ExecSyncRequest {
                 container_id: id.rsplit('/').next().expect("an id").to_owned(),
                 cmd: command,
                 timeout: 5,
             };
-            cri::Client::new(&socket).exec_sync(request).await.expect("executed");
+            machine.runtime().exec_sync(request).await.expect("executed");
             let status =
                 machine.status(&path, "restarted", |status| restarts(status) == 1 && is_ready(status)).await;
             until("events", || {
@@ -240,7 +239,7 @@ fn probes_host_ports_and_lost_sandboxes() {
 
             // The pause process dies: a new sandbox, and the container in it.
             let request = cri::messages::ListPodSandboxRequest { filter: None };
-            let sandboxes = cri::Client::new(&socket).list_pod_sandbox(request).await.expect("listed").items;
+            let sandboxes = machine.runtime().list_pod_sandbox(request).await.expect("listed").items;
             crate::pods::kill_process_of(&sandboxes[0].id);
             let renewed =
                 machine.status(&path, "renewed", |status| restarts(status) == 2 && is_ready(status)).await;

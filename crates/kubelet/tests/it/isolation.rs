@@ -30,11 +30,11 @@ pub async fn exec(machine: &Machine, path: &str, script: &str) -> String {
     let status = machine.status(path, "ready", is_ready).await;
     let id = status["containerStatuses"][0]["containerID"].as_str().expect("an ID");
     let request = ExecSyncRequest {
-        container_id: id.trim_start_matches("containerd://").to_owned(),
+        container_id: id.rsplit('/').next().expect("an ID").to_owned(),
         cmd: ["/bin/sh", "-c", script].map(str::to_owned).into(),
         timeout: 60,
     };
-    let client = cri::Client::new(&Layout::under(&machine.config.data_dir).socket);
+    let client = machine.runtime();
     let output = client.exec_sync(request).await.expect("the script runs");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
         .split_whitespace()
@@ -183,17 +183,8 @@ async fn bandwidth(machine: &Machine) {
 
 /// A machine with containerd 2 and a runc that can idmap mounts.
 pub fn newer_machine(data: &Path) -> Machine {
-    let out = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../out");
-    for program in ["containerd-2/usr/bin/containerd", "runc/bin/runc"] {
-        assert!(out.join(program).exists(), "out/{program} is missing: run scripts/setup --tests");
-    }
     let mut machine = Machine::new(data);
-    machine.config.containerd = data.join("containerd-2");
-    let out = out.display();
-    let wrapper = format!(
-        "#!/bin/sh\nPATH=\"{out}/containerd-2/usr/bin:{out}/runc/bin:$PATH\"\nexec containerd \"$@\"\n"
-    );
-    host::files::write_atomic(&machine.config.containerd, wrapper.as_bytes(), 0o755).expect("a wrapper");
+    machine.prefer(&["containerd-2/usr/bin", "runc/bin"]);
     machine
 }
 

@@ -1,4 +1,4 @@
-//! A test node: a kubelet with a real containerd, a fake API server and an image with a few programs.
+//! A test node: a kubelet with a real container runtime, a fake API server and an image with a few programs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::FakeApi;
+use crate::sandbox::external_runtime;
 
 /// The image that the tests' pods run.
 pub const IMAGE: &str = "test.local/busybox:1";
@@ -41,10 +42,31 @@ impl Machine {
         config.pod_cidr = Some("10.42.0.0/24".to_owned());
         let name = data.file_name().unwrap_or_default().to_string_lossy();
         config.cgroup_root = format!("/skiff-test-{name}");
+        config.runtime_endpoint = external_runtime(data);
+        config.install_cni_config = true;
         let images = data.join("agent/images");
         std::fs::create_dir_all(&images).expect("a directory");
         std::fs::write(images.join("busybox.tar"), busybox(IMAGE)).expect("an archive");
         Self { api: FakeApi::default(), config, running: None }
+    }
+
+    /// Runs the programs of these directories below `out`, which `scripts/setup --tests` fills, in place of the system's.
+    pub fn prefer(&mut self, directories: &[&str]) {
+        let out = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../out");
+        let mut path = String::new();
+        for directory in directories {
+            assert!(out.join(directory).exists(), "out/{directory} is missing: run scripts/setup --tests");
+            path += &format!("{}:", out.join(directory).display());
+        }
+        self.config.containerd = self.config.data_dir.join("containerd-wrapper");
+        let wrapper = format!("#!/bin/sh\nPATH=\"{path}$PATH\"\nexec containerd \"$@\"\n");
+        host::files::write_atomic(&self.config.containerd, wrapper.as_bytes(), 0o755).expect("a wrapper");
+    }
+
+    /// A client of the machine's container runtime.
+    pub fn runtime(&self) -> cri::Client {
+        let own = kubelet::containerd::Layout::under(&self.config.data_dir).socket;
+        cri::Client::new(self.config.runtime_endpoint.as_ref().unwrap_or(&own))
     }
 
     /// Starts the kubelet.
@@ -163,7 +185,7 @@ pub fn restarts(status: &Value) -> u64 {
 }
 
 /// An archive of an image with a few programs.
-fn busybox(name: &str) -> Vec<u8> {
+pub fn busybox(name: &str) -> Vec<u8> {
     let program = std::fs::read("/bin/busybox").or_else(|_| std::fs::read("/usr/bin/busybox"));
     let program = program.expect("scripts/setup installs busybox-static");
     let mut files = vec![ImageFile { path: "bin/busybox".into(), content: Content::File(program, 0o755) }];

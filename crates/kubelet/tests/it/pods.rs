@@ -5,7 +5,7 @@ use std::time::Duration;
 use host::cgroup::{Hierarchy, Limits};
 use serde_json::{Value, json};
 
-use crate::machine::{IMAGE, Machine, is_ready, restarts, until, within};
+use crate::machine::{IMAGE, Machine, busybox, is_ready, restarts, until, within};
 use crate::sandbox::{block_on, data_dir, isolated};
 
 /// A container that runs a script.
@@ -120,7 +120,7 @@ fn a_restarted_kubelet_adopts_pods_and_removes_orphans() {
             machine.api.set_away(true);
             let writes = machine.api.history(&kept).len();
             machine.start();
-            within(containerd_answers(&data), "containerd").await;
+            within(responds(machine.runtime()), "the runtime").await;
             until("the kubelet saw that nobody is there", || machine.api.refused() > 5).await;
             assert!(find_pid(container_id(&of_lost)).is_some(), "it runs while nobody says otherwise");
 
@@ -237,14 +237,54 @@ fn a_runtime_that_goes_away_and_comes_back_costs_no_pod() {
     });
 }
 
+#[test]
+fn containerd_1_7_works_as_our_own_and_as_an_external_runtime() {
+    isolated("pods::containerd_1_7_works_as_our_own_and_as_an_external_runtime", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let mut machine = Machine::new(&data);
+            machine.prefer(&["containerd-1.7/usr/bin"]);
+            machine.start();
+            let path = machine.pod("app", json!({"containers": [shell(FOREVER)]}));
+            let before = machine.status(&path, "ready", is_ready).await;
+            let version = machine.runtime().version(Default::default()).await.expect("it responds");
+            assert!(version.runtime_version.starts_with("1.7."), "{version:?}");
+            machine.stop().await;
+
+            let layout = kubelet::containerd::Layout::under(&data);
+            let network = layout.cni_config.join("10-skiff.conflist");
+            std::fs::remove_file(&network).expect("it was written");
+            std::fs::write(data.join("agent/images/later.tar"), busybox("test.local/later:1"))
+                .expect("an archive");
+            machine.config.runtime_endpoint = Some(layout.socket);
+            machine.start();
+            until("the CNI configuration is written", || network.exists()).await;
+            // From here on only an event reveals an exit. 1.7 would send a CRI event to the stream of the first kubelet.
+            tokio::time::sleep(Duration::from_secs(12)).await;
+            kill_container(&before);
+            machine.status(&path, "healed", |status| restarts(status) == 1 && is_ready(status)).await;
+
+            let mut container = shell(FOREVER);
+            (container["image"], container["imagePullPolicy"]) =
+                (json!("test.local/later:1"), json!("Never"));
+            let later = machine.pod("later", json!({"containers": [container]}));
+            machine.status(&later, "ready", is_ready).await;
+            for path in [path, later] {
+                machine.api.delete_pod(&path, 1);
+                machine.gone(&path).await;
+            }
+            machine.end().await;
+        });
+    });
+}
+
 async fn end_containerd(layout: &kubelet::containerd::Layout) {
     let identity = host::process::Identity::read(&layout.identity()).expect("it was noted");
     identity.kill().expect("killed");
     within(identity.exited(), "its end").await.expect("gone");
 }
 
-async fn containerd_answers(data: &std::path::Path) {
-    let client = cri::Client::new(&kubelet::containerd::Layout::under(data).socket);
+async fn responds(client: cri::Client) {
     while client.version(cri::messages::VersionRequest::default()).await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -280,7 +320,8 @@ fn find_pid(id: &str) -> Option<i32> {
     for entry in std::fs::read_dir("/proc").expect("proc").flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse() else { continue };
         let cgroup = std::fs::read_to_string(entry.path().join("cgroup")).unwrap_or_default();
-        if cgroup.contains(id) {
+        // CRI-O's monitor process has the ID in its cgroup's name too.
+        if cgroup.contains(id) && !cgroup.contains("conmon") {
             found.push(pid);
         }
     }

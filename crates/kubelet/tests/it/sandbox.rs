@@ -4,6 +4,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const INSIDE: &str = "SKIFF_TEST_INSIDE";
+/// The CRI socket of the runtime to test, in place of Skiff's own containerd.
+const ENDPOINT: &str = "SKIFF_RUNTIME_ENDPOINT";
+/// A shell command that runs that runtime inside each test's namespaces, with its state in `$DATA`.
+const COMMAND: &str = "SKIFF_RUNTIME_COMMAND";
+/// Parts of the names of tests that are about containerd itself. They always run Skiff's own.
+const ABOUT_CONTAINERD: [&str; 5] = [
+    "containerd",
+    "dra::",
+    "a_runtime_that_goes_away",
+    "image_volumes_are_read_only",
+    "pod_settings_take_effect",
+];
 
 /// Runs `body` inside fresh namespaces. `name` is the test's full name, as the test binary knows it.
 pub fn isolated(name: &str, body: impl FnOnce()) {
@@ -15,8 +27,15 @@ pub fn isolated(name: &str, body: impl FnOnce()) {
     if !available() {
         return;
     }
+    let mut unshare = command("unshare");
+    if ABOUT_CONTAINERD.iter().any(|part| name.contains(part)) {
+        unshare.env_remove(ENDPOINT);
+    } else if std::env::var_os(ENDPOINT).is_some() && std::env::var_os(COMMAND).is_none() {
+        // A runtime that is already running must see the kubelet's mounts and network.
+        return body();
+    }
     let program = std::env::current_exe().expect("a test binary knows itself");
-    let status = command("unshare")
+    let status = unshare
         .args(["--net", "--mount", "--pid", "--ipc", "--fork", "--mount-proc", "--kill-child"])
         .arg(program)
         .args(["--exact", name, "--nocapture", "--test-threads=1"])
@@ -52,6 +71,19 @@ fn prepare() {
     run("ip", &["link", "set", "lo", "up"]);
     let routes = command("ip").args(["route", "show", "default"]).output().expect("ip runs");
     assert!(routes.stdout.is_empty(), "a test must have no way out");
+}
+
+/// Starts the runtime of `SKIFF_RUNTIME_COMMAND`, if there is one, and returns the socket of `SKIFF_RUNTIME_ENDPOINT`.
+pub fn external_runtime(data: &Path) -> Option<PathBuf> {
+    let socket = kubelet::options::socket(&std::env::var(ENDPOINT).ok()?).expect(ENDPOINT);
+    if let Ok(line) = std::env::var(COMMAND) {
+        let directory = kubelet::network::STANDARD_CONFIG_DIR;
+        std::fs::create_dir_all(directory).expect("a mount point");
+        run("mount", &["-t", "tmpfs", "tmpfs", directory]);
+        let started = command("setsid").args(["--fork", "sh", "-c", &line]).env("DATA", data).status();
+        assert!(started.expect("setsid runs").success(), "{COMMAND}");
+    }
+    Some(socket)
 }
 
 /// Runs a program that must succeed.

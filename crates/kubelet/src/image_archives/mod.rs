@@ -1,5 +1,8 @@
 //! Imports the archives in the images directory, at the start and whenever one is added or changed.
 
+mod decompress;
+mod loader;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,18 +16,21 @@ use host::notify::Watch;
 use host::process::{LinuxRunner, Runner as _};
 use retry::Backoff;
 use sha2::{Digest as _, Sha256};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Containerd;
-use super::decompress::Compression;
+use self::decompress::Compression;
 use crate::events::EventRecorder;
 use crate::files;
+use crate::worker_registry::{Signal, WorkerRegistry};
+
+pub(crate) use self::loader::{ImageLoader, ctr_import};
 
 const SUPPORTED: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
 /// What k3s or users might expect to work. These are reported; other files, such as partial downloads, are ignored.
 const UNSUPPORTED: [&str; 8] = [".lz4", ".bz2", ".tbz", ".xz", ".txz", ".txt", ".gz", ".zst"];
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
-/// An unchanged archive is retried a few times, because the cause may be a restart of containerd or a full disk.
+/// An unchanged archive is retried a few times, because the cause may be a restart of the runtime or a full disk.
 const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
 const MAX_ATTEMPTS: u32 = 6;
 
@@ -35,9 +41,13 @@ struct Failure {
     retry_at: Option<Instant>,
 }
 
-pub(super) struct ArchiveImporter {
-    containerd: Containerd,
+pub(crate) struct ArchiveImporter {
+    loader: ImageLoader,
     directory: PathBuf,
+    /// The imported archives, each with its mark.
+    imported: BTreeMap<PathBuf, String>,
+    /// The file that keeps `imported` between starts.
+    record: Option<PathBuf>,
     events: EventRecorder,
     /// For files that are completely written or moved in, and for new entries, since links cause no other event.
     watches: Option<(Watch, Watch)>,
@@ -45,15 +55,32 @@ pub(super) struct ArchiveImporter {
 }
 
 impl ArchiveImporter {
-    pub fn new(containerd: Containerd, directory: PathBuf, events: EventRecorder) -> Self {
+    pub fn new(
+        loader: ImageLoader,
+        directory: PathBuf,
+        record: Option<PathBuf>,
+        events: EventRecorder,
+    ) -> Self {
         let watches =
             Watch::new(&directory).and_then(|written| Ok((written, Watch::of_sockets(&directory)?)));
         let watches = watches.inspect_err(warn_not_watching).ok();
-        Self { containerd, directory, events, watches, failures: BTreeMap::new() }
+        let imported = record.as_deref().map(read_marks).unwrap_or_default();
+        Self { loader, directory, imported, record, events, watches, failures: BTreeMap::new() }
+    }
+
+    /// Imports the archives that are there, sets `ready`, and then imports those that are added. Never returns.
+    pub async fn run(mut self, ready: &watch::Sender<bool>, workers: &WorkerRegistry) {
+        self.import(false).await;
+        ready.send_replace(true);
+        loop {
+            if self.import_next().await {
+                workers.raise_all(Signal::RuntimeRecovered);
+            }
+        }
     }
 
     /// Waits until an archive is added or due for a retry, and imports it. Returns whether any was imported.
-    pub async fn import_next(&mut self) -> bool {
+    async fn import_next(&mut self) -> bool {
         let retry_at = self.failures.values().filter_map(|failure| failure.retry_at).min();
         let changed = async {
             let Some((written, created)) = &mut self.watches else { return std::future::pending().await };
@@ -78,9 +105,7 @@ impl ArchiveImporter {
     }
 
     /// Imports new and changed archives. Returns whether there were any.
-    pub async fn import(&mut self, only_links: bool) -> bool {
-        let marks = self.containerd.layout().directory.join("imported");
-        let mut known = read_marks(&marks);
+    async fn import(&mut self, only_links: bool) -> bool {
         let found = files::list(&self.directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read the images directory");
             Vec::new()
@@ -94,7 +119,7 @@ impl ArchiveImporter {
             }
             let mark = mark_of(&path);
             let previous = self.failures.remove(&path).filter(|failure| failure.mark == mark);
-            if known.get(&path) == Some(&mark) {
+            if self.imported.get(&path) == Some(&mark) {
                 continue;
             }
             let attempts = match previous {
@@ -104,16 +129,19 @@ impl ArchiveImporter {
                 }
                 previous => previous.map_or(0, |failure| failure.attempts),
             };
-            match import_file(&self.containerd, &path).await {
+            match import_file(&self.loader, &path).await {
                 Ok(()) => {
                     tracing::info!(archive = ?path, "imported an image archive");
-                    known.insert(path, mark);
+                    self.imported.insert(path, mark);
                     any = true;
                 }
                 Err(error) => self.report(path, mark, attempts + 1, &error),
             }
         }
-        if any && let Err(error) = write_marks(&marks, &known) {
+        if any
+            && let Some(record) = &self.record
+            && let Err(error) = write_marks(record, &self.imported)
+        {
             tracing::warn!(%error, "failed to record imported archives; they are imported again at the next start");
         }
         any
@@ -153,7 +181,7 @@ fn mark_of(path: &Path) -> String {
     mark.unwrap_or_else(|error| error.to_string())
 }
 
-async fn import_file(containerd: &Containerd, path: &Path) -> Result<()> {
+async fn import_file(loader: &ImageLoader, path: &Path) -> Result<()> {
     ensure!(
         has_suffix(path, &SUPPORTED),
         "unsupported format; the name must end in {}",
@@ -165,15 +193,15 @@ async fn import_file(containerd: &Containerd, path: &Path) -> Result<()> {
         if let Some(digest) = tokio::task::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
-        LinuxRunner.run(&containerd.import(&path.to_string_lossy()).limit(IMPORT_TIMEOUT)).await?;
+        LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?;
         return Ok(());
     };
     let (input, (reader, writer)) = (std::fs::File::open(path)?, io::pipe()?);
-    let mut command = containerd.import("-").limit(IMPORT_TIMEOUT);
+    let mut command = loader.command(None)?.limit(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
     let decompressed = tokio::task::spawn_blocking(move || compression.decompress(input, writer));
     let imported = LinuxRunner.run(&command).await;
-    // Closes the pipe, which stops the thread if ctr did not read everything.
+    // Closes the pipe, which stops the thread if the program did not read everything.
     drop(command);
     match decompressed.await.context("decompression failed")? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => bail!("damaged or incomplete: {error}"),
@@ -198,7 +226,6 @@ fn damaged_blob(input: impl io::Read) -> Option<String> {
     })
 }
 
-/// The archives that were imported. The file is beside containerd's data, so both are removed together.
 fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
     let text = std::fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()

@@ -1,0 +1,73 @@
+//! The programs that load an image archive into a container runtime. The CRI has no call for that.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use host::process::Command;
+
+/// How archives reach a runtime's image store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ImageLoader {
+    /// `ctr`, with containerd's socket and the snapshotter that its CRI plugin uses.
+    Ctr { socket: PathBuf, snapshotter: Option<String> },
+    /// A program with a `load` command: `docker`, or `podman`, which shares CRI-O's store.
+    Load(&'static str),
+    /// The name of a runtime for which no program is known.
+    Unknown(String),
+}
+
+impl ImageLoader {
+    /// The loader for a runtime, by the name that the runtime reports.
+    pub fn of(runtime_name: &str, socket: &Path, snapshotter: Option<String>) -> Self {
+        match runtime_name {
+            "containerd" => Self::Ctr { socket: socket.to_owned(), snapshotter },
+            "docker" => Self::Load("docker"),
+            "cri-o" => Self::Load("podman"),
+            other => Self::Unknown(other.to_owned()),
+        }
+    }
+
+    /// The command that loads an uncompressed archive from `file`, or else from its standard input.
+    pub fn command(&self, file: Option<&Path>) -> Result<Command> {
+        match self {
+            Self::Ctr { socket, snapshotter } => Ok(ctr_import(socket, snapshotter.as_deref(), file)),
+            Self::Load(program) => {
+                let input = file.into_iter().flat_map(|file| [Path::new("--input"), file]);
+                Ok(Command::new(*program).args(["load", "--quiet"]).args(input))
+            }
+            Self::Unknown(name) => {
+                bail!("archives cannot be imported into the container runtime {name:?}; use its own tools")
+            }
+        }
+    }
+}
+
+/// `ctr images import`, from `file` or else from standard input.
+pub(crate) fn ctr_import(socket: &Path, snapshotter: Option<&str>, file: Option<&Path>) -> Command {
+    let mut command = Command::new("ctr").args(["--address".as_ref(), socket.as_os_str()]);
+    command = command.args(["--namespace", "k8s.io", "images", "import"]);
+    if let Some(snapshotter) = snapshotter {
+        command = command.args(["--snapshotter", snapshotter]);
+    }
+    command.args([file.unwrap_or(Path::new("-")).as_os_str()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_runtime_has_its_program() {
+        let line = |runtime: &str, file: Option<&str>| {
+            let loader = ImageLoader::of(runtime, Path::new("/r.sock"), Some("native".to_owned()));
+            let command = loader.command(file.map(Path::new)).map_err(|error| error.to_string())?;
+            let arguments = command.args.join(std::ffi::OsStr::new(" "));
+            Ok::<_, String>(format!("{} {}", command.program.display(), arguments.display()))
+        };
+        let ctr = "ctr --address /r.sock --namespace k8s.io images import --snapshotter native -";
+        assert_eq!(line("containerd", None).as_deref(), Ok(ctr));
+        assert_eq!(line("docker", Some("/a.tar")).as_deref(), Ok("docker load --quiet --input /a.tar"));
+        assert_eq!(line("cri-o", None).as_deref(), Ok("podman load --quiet"));
+        assert!(line("other", None).is_err_and(|error| error.contains("runtime \"other\"")));
+    }
+}

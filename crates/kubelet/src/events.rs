@@ -34,6 +34,10 @@ impl EventRecorder {
         self.recorder.event(&subject(pod), kind, reason, note);
     }
 
+    pub fn object_event(&self, object: &ObjectReference, kind: EventType, reason: &str, note: &str) {
+        self.recorder.event(object, kind, reason, note);
+    }
+
     pub fn container_event(
         &self,
         pod: &Pod,

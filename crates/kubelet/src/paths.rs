@@ -121,6 +121,11 @@ pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
 /// Resolves a hostPath. Plugin directories below upstream's root are mapped to ours.
 pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
     let Some(data_dir) = pod_dir.ancestors().nth(3) else { return path.to_owned() };
+    resolve_kubelet_path(data_dir, path)
+}
+
+/// Maps a path in a plugin directory below upstream's root to ours. Other paths are unchanged.
+pub(crate) fn resolve_kubelet_path(data_dir: &Path, path: &Path) -> PathBuf {
     let below = path.strip_prefix(UPSTREAM_ROOT).ok();
     let below =
         below.filter(|below| below.starts_with(DEVICE_PLUGINS_DIR) || below.starts_with(POD_RESOURCES_DIR));

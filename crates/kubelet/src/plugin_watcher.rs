@@ -1,9 +1,11 @@
-//! The plugin watcher: registers the CSI drivers and DRA plugins whose sockets appear in `plugins_registry`.
+//! The plugin watcher: registers the CSI drivers, device plugins and DRA plugins whose sockets appear in
+//! `plugins_registry`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use component::Context;
 use grpc::Connection;
@@ -13,18 +15,23 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
 use crate::csi::{CsiManager, INFO_TIMEOUT, registration};
+use crate::devices::DeviceManager;
+use crate::devices::messages::DEVICE_PLUGIN;
 use crate::dra::DraManager;
 use crate::dra::messages::DRA_PLUGIN;
 use crate::dra::plugins::Plugin;
-use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, resolve_plugin_path};
+use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, resolve_kubelet_path};
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 
-type Socket = (PathBuf, u64);
+/// A path, its inode and its modification time: a plugin that restarts may get the same inode again.
+type Socket = (PathBuf, (u64, SystemTime));
 
 enum Registered {
     /// A CSI driver: its name, and which registration it is.
     Csi(String, u64),
+    /// A device plugin, which is connected until this is dropped.
+    Device { _connected: DropGuard },
     /// A DRA plugin, which is registered until this is dropped.
     Dra { _plugin: Arc<Plugin> },
 }
@@ -33,6 +40,7 @@ pub(crate) struct PluginWatcher {
     pub context: Context,
     pub paths: Paths,
     pub csi: Arc<CsiManager>,
+    pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
 }
 
@@ -106,19 +114,27 @@ impl PluginWatcher {
     }
 
     /// Registers a plugin and tells it the result.
-    async fn handshake(&self, plugin: &Connection, info: PluginInfo) -> Result<Registered, String> {
-        let known = if info.r#type == DRA_PLUGIN {
-            // Without an endpoint, the plugin serves at its registration socket.
-            let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
-            let endpoint = if info.endpoint.is_empty() { plugin.socket() } else { endpoint };
-            let socket =
-                resolve_plugin_path(&self.paths.data_dir, endpoint).unwrap_or_else(|| endpoint.to_owned());
-            let registered = self.dra.plugins.register(&info.name, &socket, &info.supported_versions);
-            registered.map(|plugin| Registered::Dra { _plugin: plugin })
-        } else {
-            registration::register(&self.csi, &info)
+    async fn handshake(&self, plugin: &Connection, mut info: PluginInfo) -> Result<Registered, String> {
+        // Without an endpoint, the plugin serves at its registration socket.
+        if info.endpoint.is_empty() {
+            info.endpoint = plugin.socket().to_string_lossy().into_owned();
+        }
+        let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
+        let socket = resolve_kubelet_path(&self.paths.data_dir, endpoint);
+        let (name, versions) = (&info.name, &info.supported_versions);
+        let known = match info.r#type.as_str() {
+            DRA_PLUGIN => self
+                .dra
+                .plugins
+                .register(name, &socket, versions)
+                .map(|plugin| Registered::Dra { _plugin: plugin }),
+            DEVICE_PLUGIN => {
+                let connected = self.devices.register_watched(name, &socket, versions).await;
+                connected.map(|connected| Registered::Device { _connected: connected })
+            }
+            _ => registration::register(&self.csi, &info)
                 .await
-                .map(|number| Registered::Csi(info.name.clone(), number))
+                .map(|number| Registered::Csi(name.clone(), number)),
         };
         let status = RegistrationStatus {
             plugin_registered: known.is_ok(),
@@ -135,8 +151,9 @@ fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
     let mut found = BTreeSet::new();
     for entry in std::fs::read_dir(registry)? {
         let entry = entry?;
-        if entry.file_type()?.is_socket() {
-            found.insert((entry.path(), entry.metadata()?.ino()));
+        if entry.file_type()?.is_socket() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            let metadata = entry.metadata()?;
+            found.insert((entry.path(), (metadata.ino(), metadata.modified()?)));
         }
     }
     Ok(found)

@@ -61,6 +61,17 @@ impl PodSetup {
         self.paths.remove_dead_links();
     }
 
+    /// The UIDs of the pod directories whose teardown may have to wait for a CSI driver or an NFS server.
+    pub fn with_remote_volumes(&self) -> std::io::Result<Vec<String>> {
+        let mut uids = Vec::new();
+        for entry in std::fs::read_dir(self.paths.pods_dir())? {
+            uids.extend(
+                entry?.file_name().into_string().ok().filter(|uid| self.volumes.has_remote_volumes(uid)),
+            );
+        }
+        Ok(uids)
+    }
+
     /// Tears down and removes what belongs to pods whose UIDs are not `known`.
     pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
         self.remove_orphans_in(&self.paths.pods_dir(), known, |name| Some(name)).await;

@@ -1,10 +1,13 @@
-//! The node side of CSI: registered drivers, and staging and publishing their volumes.
+//! The node side of CSI: registered drivers, and staging, publishing and expanding their volumes.
 //!
 //! A record is written to the pod's directory before the driver is called, so the volume is unpublished even after a
-//! crash. Not supported: block volumes, node expansion and `requiresRepublish`.
+//! crash.
 
+mod expansion;
 pub mod messages;
+mod records;
 pub(crate) mod registration;
+mod source;
 mod usage;
 mod volumes;
 
@@ -16,7 +19,9 @@ use std::time::Duration;
 use component::Context;
 use grpc::{Connection, Error};
 use host::mount::Mounts;
+use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::events::EventRecorder;
@@ -25,11 +30,15 @@ use crate::metrics::CSI_DURATION;
 use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
-pub(crate) use self::volumes::{in_use, of_pod, of_volume};
+pub(crate) use self::expansion::may_need_expansion;
+pub(crate) use self::records::{has_volumes, in_use, is_target};
+pub(crate) use self::source::{CsiVolume, of_pod, of_volume};
 
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of volume operations, which may have to format a device.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a mounted volume is republished and checked for expansion. A kubelet may not watch PVCs.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The `volume_plugin` of a driver's volumes in metrics.
 pub(crate) fn plugin_name(driver: &str) -> String {
@@ -53,10 +62,22 @@ impl Driver {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let started = tokio::time::Instant::now();
-        let result = self.connection.unary(path, question, limit).await;
+        self.try_call(path, question, limit).await.map_err(|error| error.to_string())
+    }
+
+    async fn try_call<Q, A>(&self, path: &'static str, request: Q, limit: Duration) -> Result<A, Error>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let started = Instant::now();
+        let result = self.connection.unary(path, request, limit).await;
         self.record(path, result.as_ref().err(), started.elapsed());
-        result.map_err(|error| error.to_string())
+        result
+    }
+
+    fn stages(&self, volume: &records::VolumeRecord) -> bool {
+        !volume.ephemeral && self.capabilities.contains(&messages::STAGE_UNSTAGE_VOLUME)
     }
 
     fn record(&self, method: &str, error: Option<&Error>, elapsed: Duration) {
@@ -76,6 +97,8 @@ impl Driver {
 struct State {
     drivers: BTreeMap<String, Driver>,
     registrations: u64,
+    /// The CSIDriver of each driver, and when it was read.
+    specs: BTreeMap<String, (Instant, CSIDriverSpec)>,
 }
 
 pub(crate) struct CsiManager {

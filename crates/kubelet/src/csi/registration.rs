@@ -66,7 +66,13 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64,
     let _alone = csi.writer.lock().await;
     let own = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await;
     check_topology(&own.map_err(|error| error.to_string())?, &node)?;
-    write(csi, name, Some(&node)).await.map_err(|error| error.to_string())?;
+    let mut written = write(csi, name, Some(&node)).await;
+    // A CSINode's entries are immutable, so that of a driver with a new node ID or volume limit must be replaced.
+    if matches!(&written, Err(kube::Error::Api(status)) if status.code == 422) {
+        write(csi, name, None).await.map_err(|error| error.to_string())?;
+        written = write(csi, name, Some(&node)).await;
+    }
+    written.map_err(|error| error.to_string())?;
     let mut state = csi.lock();
     state.registrations += 1;
     driver.number = state.registrations;

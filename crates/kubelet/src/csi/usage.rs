@@ -10,13 +10,14 @@ use super::messages::{
     GET_VOLUME_STATS, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, UNIT_BYTES, UNIT_INODES,
     VolumeUsage,
 };
+use super::records::PodVolume;
 use super::{CsiManager, VOLUME_TIMEOUT};
 
 impl CsiManager {
     /// Starts requesting the capacity and usage of the volume that is mounted at `path`. `None` if that is not a CSI volume, or
     /// if its driver does not report usage.
     pub fn request_usage(&self, path: &Path) -> Option<JoinHandle<Option<(Disk, DiskUsage)>>> {
-        let record = self.record_at(path)?;
+        let record = PodVolume::at(&self.paths, path)?.record;
         let driver = self.driver(&record.driver_name).ok()?;
         if !driver.capabilities.contains(&GET_VOLUME_STATS) {
             return None;

@@ -2,155 +2,40 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use component::Api;
 use component::api::Object;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Secret, Volume};
+use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use pod_rules::attachments;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::messages::*;
-use super::{CsiManager, Driver, VOLUME_TIMEOUT};
+use super::records::{self, PodVolume, VolumeRecord};
+use super::source::{CsiVolume, Map, SecretName};
+use super::{CHECK_INTERVAL, CsiManager, Driver, VOLUME_TIMEOUT};
 use crate::api::{REQUEST_TIMEOUT, request};
-use crate::paths::{Paths, unmount_and_remove};
+use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
 use crate::volume_ownership::apply_fs_group;
 
-const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-const MOUNT_DIR: &str = "mount";
-const RECORD_FILE: &str = "vol_data.json";
 /// How often the Node's `volumesInUse` is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-type Map = BTreeMap<String, String>;
-/// A secret's namespace and name.
-type Reference = (String, String);
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CsiVolume {
-    /// The name of the PersistentVolume, or of the inline volume.
-    name: String,
-    record: VolumeRecord,
-    fs_type: String,
-    read_only: bool,
-    attributes: Map,
-    options: Vec<String>,
-    modes: Vec<String>,
-    stage_secret: Option<Reference>,
-    publish_secret: Option<Reference>,
-}
-
-/// The on-disk record from which a volume can be unpublished.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct VolumeRecord {
-    pub driver_name: String,
-    pub volume_handle: String,
-    /// An inline volume, which lives as long as its pod.
-    ephemeral: bool,
-}
-
-impl VolumeRecord {
-    /// Its name in the Node's `volumesInUse`.
-    fn unique_name(&self) -> String {
-        attachments::volume(&self.driver_name, &self.volume_handle)
-    }
-}
-
-pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
-    let spec = volume.spec.clone()?;
-    let source = spec.csi?;
-    let secret = |reference: Option<k8s_openapi::api::core::v1::SecretReference>| {
-        reference.and_then(|reference| reference.namespace.zip(reference.name))
-    };
-    Some(CsiVolume {
-        name: volume.metadata.name.clone().unwrap_or_default(),
-        record: VolumeRecord {
-            driver_name: source.driver,
-            volume_handle: source.volume_handle,
-            ephemeral: false,
-        },
-        fs_type: source.fs_type.unwrap_or_default(),
-        read_only: read_only || source.read_only == Some(true),
-        attributes: source.volume_attributes.unwrap_or_default(),
-        options: spec.mount_options.unwrap_or_default(),
-        modes: spec.access_modes.unwrap_or_default(),
-        stage_secret: secret(source.node_stage_secret_ref),
-        publish_secret: secret(source.node_publish_secret_ref),
-    })
-}
-
-pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
-    let source = volume.csi.clone()?;
-    let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
-    Some(CsiVolume {
-        name: volume.name.clone(),
-        record: VolumeRecord {
-            driver_name: source.driver,
-            volume_handle: format!("csi-{}", attachments::digest(&[uid(pod), &volume.name])),
-            ephemeral: true,
-        },
-        fs_type: source.fs_type.unwrap_or_default(),
-        read_only: source.read_only == Some(true),
-        attributes: source.volume_attributes.unwrap_or_default(),
-        publish_secret: secret,
-        ..CsiVolume::default()
-    })
-}
-
-impl CsiVolume {
-    fn access_mode(&self, driver: &Driver) -> i32 {
-        let has = |mode: &str| self.modes.iter().any(|one| one == mode);
-        match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
-            _ if has("ReadWriteMany") => 5,
-            _ if has("ReadOnlyMany") && !has("ReadWriteOnce") => 3,
-            true if has("ReadWriteOncePod") => 6,
-            true if has("ReadWriteOnce") => 7,
-            _ => 1,
-        }
-    }
-
-    fn capability(&self, driver: &Driver, pod: &Pod) -> VolumeCapability {
-        let group = group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
-        let mount = MountVolume {
-            fs_type: self.fs_type.clone(),
-            mount_flags: self.options.clone(),
-            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
-        };
-        VolumeCapability {
-            block: None,
-            mount: Some(mount),
-            access_mode: Some(AccessMode { mode: self.access_mode(driver) }),
-        }
-    }
-
-    fn is_given_to_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
-        let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
-        let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
-        let wanted = match policy {
-            Some("None") => false,
-            Some("File") => true,
-            _ => by_type(),
-        };
-        wanted && !self.read_only && !driver.capabilities.contains(&VOLUME_MOUNT_GROUP)
-    }
-}
-
-fn group(pod: &Pod) -> Option<i64> {
-    spec(pod).security_context.as_ref()?.fs_group
-}
+/// How long one attempt waits for the attacher, so that a quick attachment causes no warning.
+const ATTACH_WAIT: Duration = Duration::from_secs(3);
+const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
     request(api.get_opt(name)).await
 }
 
 impl CsiManager {
-    async fn secret(&self, reference: Option<&Reference>) -> Result<Map, String> {
+    pub(super) async fn secret(&self, reference: Option<&SecretName>) -> Result<Map, String> {
         let Some((namespace, name)) = reference else { return Ok(Map::new()) };
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
         let found =
@@ -162,22 +47,54 @@ impl CsiManager {
         found.data.unwrap_or_default().into_iter().map(text).collect()
     }
 
+    /// A driver's CSIDriver, read at most `max_age` ago. Without the object, upstream's defaults apply.
+    async fn driver_spec(&self, driver: &str, max_age: Duration) -> Result<CSIDriverSpec, String> {
+        let cached = self.lock().specs.get(driver).cloned();
+        if let Some((_, spec)) = cached.filter(|(read, _)| read.elapsed() < max_age) {
+            return Ok(spec);
+        }
+        let found = get(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
+        let spec = found.map(|found| found.spec).unwrap_or_default();
+        self.lock().specs.insert(driver.to_owned(), (Instant::now(), spec.clone()));
+        Ok(spec)
+    }
+
     /// The metadata of the volume's VolumeAttachment; an error until it is attached.
     async fn attachment_metadata(&self, record: &VolumeRecord) -> Result<Map, String> {
         let VolumeRecord { driver_name: driver, volume_handle: handle, .. } = record;
         let name = attachments::name(driver, handle, &self.node);
-        let found = get(Api::<VolumeAttachment>::all(self.context.client.clone()), &name).await?;
-        if found.as_ref().is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
-            return Err(format!("volume attachment {name} is being deleted"));
+        let api = Api::<VolumeAttachment>::all(self.context.client.clone());
+        let deadline = Instant::now() + ATTACH_WAIT;
+        loop {
+            let found = request(async {
+                match api.get_opt(&name).await {
+                    // The Node authorizer refuses a VolumeAttachment that does not exist.
+                    Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
+                    found => found,
+                }
+            });
+            let waiting = match found.await? {
+                None => format!("waiting for VolumeAttachment {name} of volume {handle} to be created"),
+                Some(found) if found.metadata.deletion_timestamp.is_some() => {
+                    return Err(format!("volume attachment {name} is being deleted"));
+                }
+                Some(found) => {
+                    let status = found.status.unwrap_or_default();
+                    if status.attached {
+                        return Ok(status.attachment_metadata.unwrap_or_default());
+                    }
+                    status.attach_error.and_then(|error| error.message).unwrap_or_else(|| {
+                        format!(
+                            "waiting for external-attacher of {driver} CSI driver to attach volume {handle}"
+                        )
+                    })
+                }
+            };
+            if Instant::now() >= deadline {
+                return Err(waiting);
+            }
+            tokio::time::sleep(ATTACH_POLL_INTERVAL).await;
         }
-        let status = found.and_then(|found| found.status).unwrap_or_default();
-        if status.attached {
-            return Ok(status.attachment_metadata.unwrap_or_default());
-        }
-        let why = status.attach_error.and_then(|error| error.message);
-        Err(why.unwrap_or_else(|| {
-            format!("waiting for external-attacher of {driver} CSI driver to attach volume {handle}")
-        }))
     }
 
     /// The volume's attributes, plus the pod information and tokens that the CSIDriver requests.
@@ -233,125 +150,166 @@ impl CsiManager {
         })
     }
 
-    /// Stages and publishes a volume for the pod. Returns its mount point.
+    /// Stages and publishes a volume for the pod. Returns its mount point, or the device of a block volume.
     pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, String> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
         let _lock = self.volume_locks.lock(record.unique_name()).await;
-        let directory = self.paths.pod_dir(uid(pod)).join(VOLUMES_DIR).join(&wanted.name);
-        let target = directory.join(MOUNT_DIR);
-        let about = get(Api::<CSIDriver>::all(self.context.client.clone()), &record.driver_name).await?;
-        let about = about.map(|about| about.spec).unwrap_or_default();
+        let about = self.driver_spec(&record.driver_name, Duration::ZERO).await?;
         check_lifecycle_mode(record, &about)?;
-        let attaches = !record.ephemeral && about.attach_required != Some(false);
+        let volume = pod_volume(pod, wanted);
         let text = |error: io::Error| error.to_string();
-        host::files::make_dir(&directory, 0o750).map_err(text)?;
-        let written = serde_json::to_vec(record).map_err(|error| error.to_string())?;
-        host::files::write_atomic(&directory.join(RECORD_FILE), &written, 0o600).map_err(text)?;
+        volume.write(&self.paths).map_err(text)?;
 
         let mut publish_context = Map::new();
-        if attaches {
+        if is_attached(record, &about) {
             // In this order, so that the attachment cannot be detached after it was checked.
             self.wait_until_reported_in_use(&record.unique_name()).await?;
             publish_context = self.attachment_metadata(record).await?;
         }
-
-        let capability = wanted.capability(&driver, pod);
-        let mut staged = String::new();
-        if !record.ephemeral && driver.capabilities.contains(&STAGE_UNSTAGE_VOLUME) {
-            let place = staging(&self.paths, record);
-            host::files::make_dir(&place, 0o750).map_err(text)?;
-            staged = self.seen_by(&driver, &place);
+        if driver.stages(record) {
+            create_staging_target(&volume.staging_target(&self.paths)).map_err(text)?;
             let request = NodeStageVolumeRequest {
                 volume_id: record.volume_handle.clone(),
                 publish_context: publish_context.clone(),
-                staging_target_path: staged.clone(),
-                volume_capability: Some(capability.clone()),
+                staging_target_path: self.staging_path(&driver, &volume),
+                volume_capability: Some(wanted.capability(&driver, pod)),
                 secrets: self.secret(wanted.stage_secret.as_ref()).await?,
                 volume_context: wanted.attributes.clone(),
             };
             driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, VOLUME_TIMEOUT).await?;
         }
-        let mut request = NodePublishVolumeRequest {
-            volume_id: record.volume_handle.clone(),
-            publish_context,
-            staging_target_path: staged,
-            target_path: self.seen_by(&driver, &target),
-            volume_capability: Some(capability),
-            readonly: wanted.read_only,
-            secrets: self.secret(wanted.publish_secret.as_ref()).await?,
-            volume_context: self.volume_context(pod, wanted, &about).await?,
-        };
-        move_tokens_to_secrets(&mut request, &about);
-        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, VOLUME_TIMEOUT).await?;
-        if wanted.is_given_to_group(about.fs_group_policy.as_deref(), &driver) {
+        let target = volume.target(&self.paths);
+        host::files::make_dir(target.parent().unwrap_or(&target), 0o750).map_err(text)?;
+        self.node_publish(pod, wanted, &driver, &about, publish_context).await?;
+        if wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
             apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
         }
         Ok(target)
     }
 
-    /// Whether a CSI volume is mounted at `path`, which it is not after a reboot. `None` if `path` is not a CSI mount
-    /// point.
-    pub fn is_published(&self, path: &Path) -> io::Result<Option<bool>> {
-        if path.file_name().is_none_or(|name| name != MOUNT_DIR) || !path.with_file_name(RECORD_FILE).exists()
-        {
-            return Ok(None);
-        }
-        Ok(Some(self.mounts.under(path)?.iter().any(|at| at == path)))
+    /// Whether a driver's CSIDriver has `requiresRepublish`.
+    pub async fn requires_republish(&self, driver: &str) -> Result<bool, String> {
+        Ok(self.driver_spec(driver, CHECK_INTERVAL).await?.requires_republish == Some(true))
     }
 
-    /// The record of the CSI volume whose mount point is `path`.
-    pub(super) fn record_at(&self, path: &Path) -> Option<VolumeRecord> {
-        if !path.starts_with(self.paths.pods_dir()) || !path.ends_with(MOUNT_DIR) {
-            return None;
+    /// Publishes a mounted volume again, with current tokens and Secrets. A failure leaves it mounted.
+    pub async fn republish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<(), String> {
+        let record = &wanted.record;
+        let driver = self.driver(&record.driver_name)?;
+        let _lock = self.volume_locks.lock(record.unique_name()).await;
+        let about = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
+        let publish_context =
+            if is_attached(record, &about) { self.attachment_metadata(record).await? } else { Map::new() };
+        self.node_publish(pod, wanted, &driver, &about, publish_context).await?;
+        // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
+        if record.ephemeral && wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
+            let target = pod_volume(pod, wanted).target(&self.paths);
+            apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
         }
-        serde_json::from_slice(&std::fs::read(path.with_file_name(RECORD_FILE)).ok()?).ok()
+        Ok(())
     }
 
-    /// The driver of the CSI volume whose mount point is `path`.
+    async fn node_publish(
+        &self,
+        pod: &Pod,
+        wanted: &CsiVolume,
+        driver: &Driver,
+        about: &CSIDriverSpec,
+        publish_context: Map,
+    ) -> Result<(), String> {
+        let volume = pod_volume(pod, wanted);
+        let mut request = NodePublishVolumeRequest {
+            volume_id: wanted.record.volume_handle.clone(),
+            publish_context,
+            staging_target_path: self.staging_path(driver, &volume),
+            target_path: self.seen_by(driver, &volume.target(&self.paths)),
+            volume_capability: Some(wanted.capability(driver, pod)),
+            readonly: wanted.read_only,
+            secrets: self.secret(wanted.publish_secret.as_ref()).await?,
+            volume_context: self.volume_context(pod, wanted, about).await?,
+        };
+        move_tokens_to_secrets(&mut request, about);
+        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, VOLUME_TIMEOUT).await.map(drop)
+    }
+
+    /// The staging path as the driver sees it; empty if the volume is not staged.
+    pub(super) fn staging_path(&self, driver: &Driver, volume: &PodVolume) -> String {
+        if !driver.stages(&volume.record) {
+            return String::new();
+        }
+        self.seen_by(driver, &volume.staging_target(&self.paths))
+    }
+
+    /// The driver of the CSI volume that is published at `path`.
     pub fn driver_at(&self, path: &Path) -> Option<String> {
-        self.record_at(path).map(|record| record.driver_name)
+        PodVolume::at(&self.paths, path).map(|volume| volume.record.driver_name)
+    }
+
+    /// Whether the pod's volume at `path` is this one.
+    pub fn is_published_at(&self, pod: &Pod, wanted: &CsiVolume, path: &Path) -> bool {
+        let published = PodVolume::at(&self.paths, path).map(|volume| volume.record.unique_name());
+        published == Some(wanted.record.unique_name()) && pod_volume(pod, wanted).target(&self.paths) == path
     }
 
     /// Unpublishes the pod's volumes, and unstages those that no other pod uses. Its containers must have stopped.
     pub async fn unpublish_all(&self, uid: &str) -> Result<(), String> {
-        let text = |error: io::Error| error.to_string();
-        for (directory, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
-            let driver = self.driver(&record.driver_name)?;
-            let _lock = self.volume_locks.lock(record.unique_name()).await;
-            let request = |path: &Path| GiveBackRequest {
-                volume_id: record.volume_handle.clone(),
-                path: self.seen_by(&driver, path),
-            };
-            let target = directory.join(MOUNT_DIR);
-            driver
-                .call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), VOLUME_TIMEOUT)
-                .await?;
-            let place = staging(&self.paths, &record);
-            let held = held(&self.paths.pods_dir()).map_err(text)?;
-            let is_others = held.iter().any(|(other, held)| *other != directory && *held == record);
-            if place.exists() && !is_others {
-                driver
-                    .call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request(&place), VOLUME_TIMEOUT)
-                    .await?;
-                unmount_and_remove(self.mounts.as_ref(), place.parent().unwrap_or(&place)).map_err(text)?;
-            }
-            // Last: until the record is gone, the volume counts as in use and the calls are retried.
-            std::fs::remove_file(directory.join(RECORD_FILE)).map_err(text)?;
-            self.changed.send_replace(());
+        let mut result = Ok(());
+        // A driver that is down must not keep another one's volumes attached.
+        for volume in records::of_pod(&self.paths, uid).map_err(|error| error.to_string())? {
+            result = result.and(self.unpublish(&volume).await);
         }
+        result
+    }
+
+    async fn unpublish(&self, volume: &PodVolume) -> Result<(), String> {
+        let text = |error: io::Error| error.to_string();
+        let (paths, record) = (&self.paths, &volume.record);
+        let driver = self.driver(&record.driver_name)?;
+        let _lock = self.volume_locks.lock(record.unique_name()).await;
+        let request = |path: &Path| GiveBackRequest {
+            volume_id: record.volume_handle.clone(),
+            path: self.seen_by(&driver, path),
+        };
+        let target = volume.target(paths);
+        driver.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), VOLUME_TIMEOUT).await?;
+        let others = records::persistent(paths).map_err(text)?;
+        let mut others =
+            others.iter().filter(|other| (&other.uid, &other.name) != (&volume.uid, &volume.name));
+        let staging = volume.staging_dir(paths);
+        let is_last = !others.any(|other| other.staging_dir(paths) == staging);
+        if record.block {
+            let unused = target.parent().filter(|_| is_last).unwrap_or(&target);
+            unmount_and_remove(self.mounts.as_ref(), unused).map_err(text)?;
+        }
+        if is_last && staging.exists() {
+            let request = request(&volume.staging_target(paths));
+            driver.call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request, VOLUME_TIMEOUT).await?;
+            unmount_and_remove(self.mounts.as_ref(), &staging).map_err(text)?;
+        }
+        // Last: until the record is gone, the volume counts as in use and the calls are retried.
+        volume.remove(paths).map_err(text)?;
+        self.changed.send_replace(());
         Ok(())
     }
 }
 
-fn staging(paths: &Paths, record: &VolumeRecord) -> PathBuf {
-    let own = attachments::digest(&[&record.volume_handle]);
-    paths
-        .agent_dir()
-        .join("plugins/kubernetes.io/csi")
-        .join(&record.driver_name)
-        .join(own)
-        .join("globalmount")
+fn pod_volume(pod: &Pod, wanted: &CsiVolume) -> PodVolume {
+    PodVolume { uid: uid(pod).to_owned(), name: wanted.name.clone(), record: wanted.record.clone() }
+}
+
+/// Whether the volume needs a VolumeAttachment.
+fn is_attached(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
+    !record.ephemeral && driver.attach_required != Some(false)
+}
+
+/// An existing directory is not touched: it may be the root of the volume, staged for another pod, or a hung mount.
+fn create_staging_target(path: &Path) -> io::Result<()> {
+    host::files::make_dir(path.parent().unwrap_or(path), 0o750)?;
+    match std::fs::DirBuilder::new().mode(0o750).create(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
@@ -377,47 +335,6 @@ fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDr
     }
 }
 
-/// The directories and records of one pod's CSI volumes.
-fn records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
-    let mut found = Vec::new();
-    for directory in folders(&pod_dir.join(VOLUMES_DIR))? {
-        match std::fs::read(directory.join(RECORD_FILE)) {
-            Ok(text) => found.push((directory, serde_json::from_slice(&text)?)),
-            // The driver was not called yet.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(found)
-}
-
-fn folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(parent) {
-        // A stray file among the pod directories has no volumes.
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Vec::new())
-        }
-        entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
-    }
-}
-
-/// The directories and records of all pods' persistent CSI volumes.
-fn held(pods_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
-    let mut found = Vec::new();
-    for pod in folders(pods_dir)? {
-        found.extend(records(&pod)?.into_iter().filter(|(_, record)| !record.ephemeral));
-    }
-    Ok(found)
-}
-
-/// The volumes for the Node's `volumesInUse`, which must not be detached.
-pub(crate) fn in_use(pods_dir: &Path) -> io::Result<Vec<String>> {
-    let mut found: Vec<_> = held(pods_dir)?.iter().map(|(_, record)| record.unique_name()).collect();
-    found.sort();
-    found.dedup();
-    Ok(found)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -439,36 +356,6 @@ mod tests {
                 (request.volume_context.is_empty(), request.secrets.is_empty()),
                 (expected, !expected)
             );
-        }
-    }
-
-    #[tokio::test]
-    async fn access_modes_and_fs_group_follow_driver_capabilities() {
-        let driver = |capabilities: &[i32]| Driver {
-            name: String::new(),
-            connection: grpc::Connection::new(Path::new("/nobody")),
-            capabilities: capabilities.iter().copied().collect(),
-            sees_upstream: false,
-            number: 1,
-        };
-        let (plain, newer) = (driver(&[]), driver(&[SINGLE_NODE_MULTI_WRITER]));
-        let cases: [(&[&str], i32, i32); 6] = [
-            (&["ReadWriteOnce"], 1, 7),
-            (&["ReadWriteOncePod"], 1, 6),
-            (&["ReadOnlyMany"], 3, 3),
-            (&["ReadWriteMany", "ReadWriteOnce"], 5, 5),
-            (&["ReadOnlyMany", "ReadWriteOnce"], 1, 7),
-            (&[], 1, 1),
-        ];
-        for (modes, old, new) in cases {
-            let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
-            let wanted = CsiVolume { modes, fs_type: "ext4".to_owned(), ..CsiVolume::default() };
-            assert_eq!((wanted.access_mode(&plain), wanted.access_mode(&newer)), (old, new), "{wanted:?}");
-            let once = wanted.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
-            assert_eq!(wanted.is_given_to_group(None, &plain), once);
-            assert!(wanted.is_given_to_group(Some("File"), &plain));
-            assert!(!wanted.is_given_to_group(Some("None"), &plain));
-            assert!(!wanted.is_given_to_group(Some("File"), &driver(&[VOLUME_MOUNT_GROUP])));
         }
     }
 }

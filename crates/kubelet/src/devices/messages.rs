@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// The supported device plugin API version.
 pub const VERSION: &str = "v1beta1";
+/// The plugin type that device plugins register with in `plugins_registry`.
+pub const DEVICE_PLUGIN: &str = "DevicePlugin";
 /// The health of a usable device; any other value means unhealthy.
 pub const HEALTHY: &str = "Healthy";
 

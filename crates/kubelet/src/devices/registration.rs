@@ -1,4 +1,4 @@
-//! Device plugin registration, and each plugin's `ListAndWatch` stream.
+//! Device plugin registration, at the kubelet's socket or through the plugin watcher, and each plugin's `ListAndWatch` stream.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_machinery::names::is_qualified_name;
 use grpc::{Service, Status};
 use pod_rules::resources::is_extended;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::DeviceManager;
 use super::messages::{Empty, RegisterRequest, VERSION};
@@ -28,9 +29,7 @@ fn check(request: &RegisterRequest) -> Result<(), String> {
             "requested API version {version:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
         ));
     }
-    if !is_extended(name) || !is_qualified_name(&format!("requests.{name}")).is_empty() {
-        return Err(format!("the ResourceName {name:?} is invalid"));
-    }
+    check_name(name)?;
     // The endpoint must be in the plugin directory.
     if Path::new(endpoint).file_name().is_none_or(|file| file != endpoint.as_str()) {
         return Err(format!("the Endpoint {endpoint:?} is invalid"));
@@ -38,10 +37,49 @@ fn check(request: &RegisterRequest) -> Result<(), String> {
     Ok(())
 }
 
+fn check_name(name: &str) -> Result<(), String> {
+    if !is_extended(name) || !is_qualified_name(&format!("requests.{name}")).is_empty() {
+        return Err(format!("the ResourceName {name:?} is invalid"));
+    }
+    Ok(())
+}
+
+impl DeviceManager {
+    /// Registers a plugin that the plugin watcher found. It is disconnected when the result is dropped.
+    pub async fn register_watched(
+        self: &Arc<Self>,
+        resource: &str,
+        socket: &Path,
+        versions: &[String],
+    ) -> Result<DropGuard, String> {
+        if !versions.iter().any(|version| version == VERSION) {
+            return Err(format!(
+                "manager version, {VERSION}, is not among plugin supported versions {versions:?}"
+            ));
+        }
+        check_name(resource)?;
+        let removed = CancellationToken::new();
+        let connected = connect(self.clone(), resource.to_owned(), socket, removed.clone()).await;
+        connected.map_err(|status| status.message().to_owned())?;
+        Ok(removed.drop_guard())
+    }
+}
+
 async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Result<Empty, Status> {
     check(&request).map_err(Status::unknown)?;
     let RegisterRequest { endpoint, resource_name: name, .. } = request;
-    let plugin = Plugin::reach(&devices.directory.join(endpoint)).await;
+    let socket = devices.directory.join(endpoint);
+    connect(devices, name, &socket, CancellationToken::new()).await.map(|()| Empty {})
+}
+
+/// Follows a plugin's devices until it disconnects or `removed` is cancelled.
+async fn connect(
+    devices: Arc<DeviceManager>,
+    name: String,
+    socket: &Path,
+    removed: CancellationToken,
+) -> Result<(), Status> {
+    let plugin = Plugin::reach(socket).await;
     let plugin =
         plugin.map_err(|error| Status::unknown(format!("failed to get device plugin options: {error}")))?;
     let stop = devices.context.shutdown.child_token();
@@ -56,13 +94,20 @@ async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Resu
     };
     tracing::info!(resource = name, "registered device plugin");
     devices.write_checkpoint();
-    let following = follow(devices.clone(), name, plugin, number);
+    let following = follow(devices.clone(), name, plugin, number, removed);
     devices.context.tasks.spawn(stop.run_until_cancelled_owned(following));
-    Ok(Empty {})
+    Ok(())
 }
 
-async fn follow(devices: Arc<DeviceManager>, resource: String, plugin: Plugin, number: u64) {
-    let detail = listen(&devices, &resource, &plugin, number).await;
+async fn follow(
+    devices: Arc<DeviceManager>,
+    resource: String,
+    plugin: Plugin,
+    number: u64,
+    removed: CancellationToken,
+) {
+    let detail = removed.run_until_cancelled(listen(&devices, &resource, &plugin, number)).await;
+    let detail = detail.unwrap_or_else(|| "its registration socket was removed".to_owned());
     tracing::warn!(resource, detail, "device plugin disconnected");
     devices.change(|allocations| allocations.lose(&resource, number));
     tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;

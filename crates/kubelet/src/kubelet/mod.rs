@@ -247,6 +247,7 @@ impl Kubelet {
             context: self.context.clone(),
             paths: self.config.paths(),
             csi: self.csi.clone(),
+            devices: self.devices.clone(),
             dra: self.dra.clone(),
         };
         self.spawn(Arc::new(watcher).run());

@@ -40,6 +40,8 @@ const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A stock controller manager attaches volumes only to nodes with this annotation.
+const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 pub(crate) struct Facts {
     pub machine: Machine,
@@ -192,7 +194,7 @@ impl NodeStatusManager {
         });
         let (pressure, devices) = (self.pressure.borrow().clone(), self.devices.borrow().clone());
         let ending = *self.ending.borrow();
-        let volumes = csi::in_use(&self.config.paths().pods_dir());
+        let volumes = csi::in_use(&self.config.paths());
         let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);
@@ -236,11 +238,13 @@ impl NodeStatusManager {
             return api.get(&self.config.node_name).await;
         }
         let labels = status::labels(&self.config, &facts.machine);
+        let mut annotations = cloud::annotations(&self.config).unwrap_or_default();
+        annotations.insert(CONTROLLER_ATTACHES.to_owned(), "true".to_owned());
         let node = Node {
             metadata: ObjectMeta {
                 name: Some(self.config.node_name.clone()),
                 labels: Some(labels.clone()),
-                annotations: cloud::annotations(&self.config),
+                annotations: Some(annotations),
                 ..ObjectMeta::default()
             },
             spec: Some(NodeSpec {
@@ -256,10 +260,11 @@ impl NodeStatusManager {
         }
         let known = api.get(&self.config.node_name).await?;
         let has = known.metadata.labels.clone().unwrap_or_default();
-        if labels.iter().all(|(key, value)| has.get(key) == Some(value)) {
+        let attaches = pod_rules::volumes::annotation(&known.metadata, CONTROLLER_ATTACHES) == Some("true");
+        if attaches && labels.iter().all(|(key, value)| has.get(key) == Some(value)) {
             return Ok(known);
         }
-        let patch = json!({"metadata": {"labels": labels}});
+        let patch = json!({"metadata": {"labels": labels, "annotations": {CONTROLLER_ATTACHES: "true"}}});
         api.patch(&self.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
     }
 

@@ -218,7 +218,9 @@ impl PodWorker {
     /// Refreshes volumes if that is due; otherwise returns when it will be.
     pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
         let due = self.refresh_at?;
-        if !self.memory.volumes_ready || self.memory.in_flight.contains_key(&Op::Volumes) {
+        // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
+        let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.memory.in_flight.contains_key(op));
+        if !self.memory.volumes_ready || self.memory.torn_down || busy {
             return None;
         }
         if due > now {

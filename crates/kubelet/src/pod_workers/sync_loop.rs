@@ -358,6 +358,14 @@ impl SyncLoop {
             // Its UID is unknown, so any pod directory may be its.
             return Err(format!("pod {pod} is unreadable").into());
         }
+        // Workers tear these down: they retry, and do not hold up this loop.
+        for uid in self.deps.setup.with_remote_volumes()? {
+            if known.insert(uid.clone()) {
+                let metadata = ObjectMeta { uid: Some(uid), ..ObjectMeta::default() };
+                let pod = Pod { metadata, spec: Some(PodSpec::default()), status: None };
+                self.start(PodUpdate { pod: Arc::new(pod), gone: true }, None);
+            }
+        }
         self.deps.setup.remove_orphans(&known).await;
         Ok(())
     }

@@ -74,7 +74,7 @@ impl RuntimeManager {
             images: &by_runtime,
             isolation: &isolation,
         };
-        let mounts = self.volumes.container_mounts(pod, container, &parts).map_err(config_error)?;
+        let mounts = self.volumes.container_mounts(pod, container, &parts).await.map_err(config_error)?;
         host::files::make_dir(&log_dir.join(&container.name), 0o755)
             .map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
         let target = match start.target.clone() {
@@ -88,6 +88,7 @@ impl RuntimeManager {
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
         let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
         run_options.add_to(&mut config);
+        config.devices.extend(self.volumes.container_devices(pod, container).map_err(config_error)?);
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);
         default_user(&mut config, &image);

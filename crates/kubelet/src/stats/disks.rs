@@ -178,7 +178,10 @@ fn of_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
 }
 
 pub(crate) fn is_external(volume: &Volume) -> bool {
-    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || volume.csi.is_some()
+        || volume.nfs.is_some()
 }
 
 /// Reads one path's statistics. Missing paths are normal while a pod starts or terminates.

@@ -1,9 +1,9 @@
-//! Usage of PVC and CSI volumes. They can be huge or on a hung network mount, so each is measured on a thread of its own
+//! Usage of PVC, CSI and NFS volumes. They can be huge or on a hung network mount, so each is measured on a thread of its own
 //! and a slow one reports its previous value instead of delaying metrics and eviction.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Seek};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,10 +96,15 @@ impl Measurement {
     }
 }
 
-/// A file system of its own knows its usage; a directory on a shared one is walked.
+/// A file system of its own knows its usage; a directory on a shared one is walked. A block device has only a size.
 fn usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
     let path = path.canonicalize()?;
-    let (disk, metadata) = (host::system::disk(&path)?, path.metadata()?);
+    let metadata = path.metadata()?;
+    if metadata.file_type().is_block_device() {
+        let total = std::fs::File::open(&path)?.seek(io::SeekFrom::End(0))?;
+        return Ok((Disk { total, ..Disk::default() }, DiskUsage::default()));
+    }
+    let disk = host::system::disk(&path)?;
     let used = if !metadata.is_dir() {
         DiskUsage { bytes: metadata.len(), inodes: 1 }
     } else if metadata.dev() == path.join("..").metadata()?.dev() {

@@ -1,10 +1,12 @@
 //! The volume manager: sets up volumes before containers start, refreshes them while they run, and tears them down.
 //! Unsupported types are rejected with an error. Attaching and provisioning happen elsewhere.
 
+mod csi_checks;
 mod empty_dir;
 mod env_files;
 mod images;
 mod mounts;
+mod nfs;
 mod pvc;
 mod states;
 mod trust_bundles;
@@ -69,11 +71,15 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if let Some(path) = &volume.host_path {
         return resolve_host_path(pod_dir, Path::new(&path.path));
     }
+    if volume.nfs.is_some() {
+        return nfs::mount_point(pod_dir, &volume.name);
+    }
     let place = volume_dir(pod_dir, volume);
     if volume.csi.is_some() {
         return place.join("mount");
     }
-    if pvc::is_claimed(volume) { std::fs::read_link(&place).unwrap_or(place) } else { place }
+    let linked = pvc::is_claimed(volume).then(|| pvc::read_link(pod_dir, volume)).flatten();
+    linked.map_or(place, |(_, target)| target)
 }
 
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
@@ -103,6 +109,8 @@ fn kind(volume: &Volume) -> &'static str {
         "image"
     } else if volume.csi.is_some() {
         "csi"
+    } else if volume.nfs.is_some() {
+        "nfs"
     } else if pvc::is_claimed(volume) {
         "claim"
     } else {
@@ -115,11 +123,12 @@ impl VolumeManager {
     pub async fn prepare(&self, pod: &Pod, pod_ips: &[String]) -> Result<Option<Timestamp>, VolumeError> {
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
+        let mut to_check = Vec::new();
         for volume in spec(pod).volumes.iter().flatten() {
+            let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
             let (started, mut plugin) = (Instant::now(), plugin(volume));
             let prepared = if pvc::is_claimed(volume) {
-                let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
-                self.prepare_claim(pod, volume, &place, &mut plugin).await.map(|()| None)
+                self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
             } else {
                 let prepared = self.prepare_one(pod, pod_ips, volume).await;
                 prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
@@ -127,13 +136,34 @@ impl VolumeManager {
             if let Some(plugin) = plugin {
                 self.states.set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
             }
+            if prepared.is_ok() && (volume.csi.is_some() || pvc::is_claimed(volume)) {
+                let target = volume_path(&self.paths.pod_dir(uid(pod)), volume);
+                to_check
+                    .extend(self.csi.driver_at(&target).map(|driver| (volume, driver, target, was_mounted)));
+            }
             // A deleted ConfigMap must not stop the other volumes, such as the token's, from being refreshed.
             match prepared {
                 Ok(due) => refresh = refresh.into_iter().chain(due).min(),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
+        // Last, and not in the first pass after a kubelet restart: containers must not wait for a slow driver.
+        for (volume, driver, target, was_mounted) in to_check {
+            if was_mounted {
+                self.check_csi_volume(pod, volume, &driver, &target).await;
+            }
+            refresh = refresh.into_iter().chain([self.context.clock.now() + csi::CHECK_INTERVAL]).min();
+        }
         first_error.map_or(Ok(refresh), Err)
+    }
+
+    fn is_mount_point(&self, path: &Path) -> Result<bool, String> {
+        Ok(self.mounts.under(path).map_err(|error| error.to_string())?.iter().any(|at| at == path))
+    }
+
+    /// Whether this process has set the volume up, or finds it mounted. Not every CSI driver publishes with a mount.
+    fn is_mounted(&self, pod: &Pod, volume: &Volume, path: &Path) -> Result<bool, String> {
+        Ok(self.states.is_mounted(uid(pod), &volume.name) || self.is_mount_point(path)?)
     }
 
     async fn prepare_one(
@@ -152,9 +182,13 @@ impl VolumeManager {
             return Ok(None);
         }
         if let Some(wanted) = csi::of_pod(pod, volume) {
-            if !self.csi.is_published(&path).map_err(|error| error.to_string())?.unwrap_or(false) {
+            if !self.is_mounted(pod, volume, &path)? {
                 self.csi.publish(pod, &wanted).await?;
             }
+            return Ok(None);
+        }
+        if let Some(source) = &volume.nfs {
+            self.mount_nfs(source, &[], false, &path).await?;
             return Ok(None);
         }
         if let Some(source) = &volume.empty_dir {
@@ -189,20 +223,33 @@ impl VolumeManager {
     async fn unmount_all(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
         self.csi.unpublish_all(uid).await?;
-        host::mount::unmount_under(self.mounts.as_ref(), &directory).map_err(|error| error.to_string())?;
+        let (mounts, below) = (self.mounts.clone(), directory.clone());
+        blocking(move || host::mount::unmount_under(mounts.as_ref(), &below)).await?;
         self.release_images(uid).await?;
-        for part in ["volumes", "volume-subpaths"] {
+        for part in ["volumes", "volumeDevices", "volume-subpaths"] {
             host::remove::remove_tree(&directory.join(part)).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
+
+    /// Whether tearing down a pod's volumes may have to wait for a CSI driver or an NFS server.
+    pub fn has_remote_volumes(&self, uid: &str) -> bool {
+        csi::has_volumes(&self.paths, uid) || nfs::mount_point(&self.paths.pod_dir(uid), "").exists()
+    }
+}
+
+/// Runs work that blocks for as long as a volume's server is down. The kubelet's shutdown does not wait for it. There is no
+/// timeout, so that each operation of a pod holds at most one thread.
+async fn blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Result<(), String> {
+    let result = tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| error.to_string())
 }
 
 fn unsupported(volume: &Volume) -> String {
     let fields = serde_json::json!(volume);
     let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));
     format!(
-        "volume type {:?} is not supported; use configMap, csi, downwardAPI, emptyDir, ephemeral, hostPath, image, \
+        "volume type {:?} is not supported; use configMap, csi, downwardAPI, emptyDir, ephemeral, hostPath, image, nfs, \
          persistentVolumeClaim, projected or secret",
         kind.map_or("", String::as_str)
     )

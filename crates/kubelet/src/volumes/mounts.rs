@@ -1,11 +1,11 @@
-//! A container's mounts: its volumes, `/etc/hosts` and the termination message file.
+//! A container's mounts (its volumes, `/etc/hosts` and the termination message file) and its block devices.
 
 use std::path::{Path, PathBuf};
 
-use cri::messages::{Mount, MountPropagation};
-use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
+use cri::messages::{Device, Mount, MountPropagation};
+use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMount};
 
-use super::{RuntimeImageMounts, VolumeManager, pvc, volume_path};
+use super::{RuntimeImageMounts, VolumeManager, blocking, nfs, pvc, volume_path};
 use crate::isolation::PodIsolation;
 use crate::pod::{spec, uid};
 use crate::podspec::{ConfigError, expand, hosts_file};
@@ -24,18 +24,42 @@ pub(crate) struct MountParts<'a> {
 }
 
 impl VolumeManager {
-    pub fn container_mounts(
+    /// The devices of a container's `volumeDevices`.
+    pub fn container_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<Device>, ConfigError> {
+        let device = |wanted: &VolumeDevice| {
+            let VolumeDevice { name, device_path } = wanted;
+            if !device_path.starts_with('/') {
+                return Err(ConfigError::new(format!(
+                    "error DevicePath `{device_path}` must be an absolute path"
+                )));
+            }
+            let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == *name);
+            // Not every runtime follows links, such as those in /dev/disk.
+            let path = pvc::device_link(&self.paths.pod_dir(uid(pod)), name).canonicalize();
+            let (Some(volume), Ok(path)) = (volume, path) else {
+                return Err(ConfigError::new(format!(
+                    "cannot find volume {name:?} to pass into container {:?} in volumeDevices",
+                    container.name
+                )));
+            };
+            Ok(Device {
+                container_path: device_path.clone(),
+                host_path: path.to_string_lossy().into_owned(),
+                permissions: if pvc::is_read_only(volume) { "r" } else { "rwm" }.to_owned(),
+            })
+        };
+        container.volume_devices.iter().flatten().map(device).collect()
+    }
+
+    pub async fn container_mounts(
         &self,
         pod: &Pod,
         container: &Container,
         parts: &MountParts<'_>,
     ) -> Result<Vec<Mount>, ConfigError> {
-        if container.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
-            return Err(ConfigError::new("volumeDevices are not supported"));
-        }
         let mut mounts = Vec::new();
         for (position, wanted) in container.volume_mounts.iter().flatten().enumerate() {
-            mounts.push(self.volume_mount(pod, container, parts, position, wanted)?);
+            mounts.push(self.volume_mount(pod, container, parts, position, wanted).await?);
         }
         let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
         if !has(&mounts, HOSTS) {
@@ -66,7 +90,7 @@ impl VolumeManager {
         Ok(path)
     }
 
-    fn volume_mount(
+    async fn volume_mount(
         &self,
         pod: &Pod,
         container: &Container,
@@ -78,6 +102,9 @@ impl VolumeManager {
         let volume =
             volume.ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", wanted.name)))?;
         let pod_dir = self.paths.pod_dir(uid(pod));
+        if pvc::device_link(&pod_dir, &volume.name).is_symlink() {
+            return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
+        }
         let mut path = volume_path(&pod_dir, volume);
         if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
             return Err(ConfigError::new(format!(
@@ -86,7 +113,7 @@ impl VolumeManager {
             )));
         }
         let recursive_read_only = is_recursive_read_only(wanted, parts.isolation)?;
-        let selinux_relabel = parts.isolation.relabel && self.may_relabel(volume, &path)?;
+        let selinux_relabel = parts.isolation.relabel && self.may_relabel(&pod_dir, volume, &path)?;
         let below = sub_path(wanted, parts.env)?;
         if let Some(image) = parts.images.get(&wanted.name) {
             return Ok(Mount {
@@ -99,35 +126,21 @@ impl VolumeManager {
             });
         }
         if let Some(below) = below {
-            let place = pod_dir
-                .join("volume-subpaths")
-                .join(&wanted.name)
-                .join(&container.name)
-                .join(position.to_string());
-            // Bind it outside the volume, where no container can swap it for a symlink.
-            host::mount::bind_beneath(self.mounts.as_ref(), &path, Path::new(&below), &place)
-                .map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
-            path = place;
+            let place = pod_dir.join("volume-subpaths").join(&wanted.name).join(&container.name);
+            path = self.bind_sub_path(path, &below, place.join(position.to_string())).await?;
         }
         let propagation = match wanted.mount_propagation.as_deref() {
             Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
             Some("Bidirectional") => MountPropagation::PropagationBidirectional,
             _ => MountPropagation::PropagationPrivate,
         };
-        let made_by_us = volume.config_map.is_some()
-            || volume.secret.is_some()
-            || volume.downward_api.is_some()
-            || volume.projected.is_some()
-            || volume.image.is_some();
-        let read_only_source = pvc::is_read_only(volume)
-            || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true));
         // An overlay mount cannot be idmapped.
         let id_mappings =
             if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
         Ok(Mount {
             container_path: absolute(&wanted.mount_path),
             host_path: path.to_string_lossy().into_owned(),
-            readonly: wanted.read_only.unwrap_or(false) || made_by_us || read_only_source,
+            readonly: wanted.read_only.unwrap_or(false) || is_read_only(volume),
             recursive_read_only,
             selinux_relabel,
             uid_mappings: id_mappings.clone(),
@@ -137,8 +150,25 @@ impl VolumeManager {
         })
     }
 
+    /// Binds a subPath at `place`: outside the volume, where no container can swap it for a symlink.
+    async fn bind_sub_path(
+        &self,
+        volume: PathBuf,
+        below: &str,
+        place: PathBuf,
+    ) -> Result<PathBuf, ConfigError> {
+        let (mounts, relative, at) = (self.mounts.clone(), PathBuf::from(below), place.clone());
+        let bound =
+            blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
+        bound.map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
+        Ok(place)
+    }
+
     /// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
-    fn may_relabel(&self, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
+    fn may_relabel(&self, pod_dir: &Path, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
+        if path == nfs::mount_point(pod_dir, &volume.name) {
+            return Ok(false);
+        }
         if volume.csi.is_none() && !pvc::is_claimed(volume) {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
@@ -150,6 +180,18 @@ impl VolumeManager {
         let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
         Ok(has("seclabel") && has("rw") && !pvc::is_read_only(volume))
     }
+}
+
+/// Whether a volume is read-only in every container.
+fn is_read_only(volume: &Volume) -> bool {
+    volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.downward_api.is_some()
+        || volume.projected.is_some()
+        || volume.image.is_some()
+        || pvc::is_read_only(volume)
+        || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true))
+        || volume.nfs.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
 pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {

@@ -37,6 +37,12 @@ impl VolumeStates {
         }
     }
 
+    /// Whether this process has set a volume up.
+    pub(super) fn is_mounted(&self, uid: &str, volume: &str) -> bool {
+        let pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pods.get(uid).and_then(|volumes| volumes.get(volume)).is_some_and(|state| state.mounted.is_some())
+    }
+
     /// Records an attempt to unmount all volumes of a pod.
     pub(super) fn torn_down(&self, uid: &str, started: Instant, succeeded: bool) {
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);

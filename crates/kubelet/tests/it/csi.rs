@@ -2,6 +2,7 @@
 //! at upstream's paths.
 
 use std::future::ready;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::machine::{Machine, is_ready, within};
 use crate::pods::{FOREVER, shell};
-use crate::sandbox::{block_on, data_dir, isolated};
+use crate::sandbox::{block_on, data_dir, isolated, run};
 use crate::server::{Authority, get};
 
 const DRIVER: &str = "folders.example.com";
@@ -55,19 +56,53 @@ impl Driver {
 
     fn unmount(&self, at: &Path) -> Result<Empty, Status> {
         host::mount::unmount_under(&LinuxMounts, at)
-            .and_then(|()| if at.exists() { std::fs::remove_dir(at) } else { Ok(()) })
+            .and_then(|()| if at.is_dir() { std::fs::remove_dir(at) } else { Ok(()) })
             .map(|()| Empty {})
             .map_err(|error| Status::internal(error.to_string()))
     }
 
     fn stage(&self, request: &NodeStageVolumeRequest) -> Result<Empty, Status> {
         self.note(format!("stage {} {:?}", request.volume_id, request.publish_context));
+        if is_block(request.volume_capability.as_ref()) {
+            return Ok(Empty {});
+        }
         self.mount(&self.store.join(&request.volume_id), &self.real(&request.staging_target_path))
+    }
+
+    /// As kubernetes-csi's hostpath driver, creates the file but not its directory.
+    fn publish_device(&self, target: &Path) -> Result<Empty, Status> {
+        std::fs::write(target, "")
+            .and_then(|()| LinuxMounts.bind(&self.store.join("device"), target))
+            .map(|()| Empty {})
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// Volumes hold at most 4 GiB.
+    fn expand(&self, request: &NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
+        let bytes = request.capacity_range.unwrap_or_default().required_bytes;
+        let exist = [&request.volume_path, &request.staging_target_path].map(|path| self.real(path).exists());
+        let block = is_block(request.volume_capability.as_ref());
+        self.note(format!(
+            "expand to {} GiB, block {block}, paths {exist:?}, {:?}",
+            bytes >> 30,
+            request.secrets
+        ));
+        if bytes > 4 << 30 {
+            return Err(Status::out_of_range("too large"));
+        }
+        Ok(NodeExpandVolumeResponse { capacity_bytes: bytes })
     }
 
     fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty, Status> {
         let pod = request.volume_context.get("csi.storage.k8s.io/pod.name").cloned().unwrap_or_default();
         self.note(format!("publish for {pod}"));
+        if is_block(request.volume_capability.as_ref()) {
+            return self.publish_device(&self.real(&request.target_path));
+        }
+        if let Some(words) = request.secrets.get("words") {
+            std::fs::create_dir_all(self.store.join(&request.volume_id)).expect("a directory");
+            std::fs::write(self.store.join(&request.volume_id).join("words"), words).expect("written");
+        }
         let source = match request.staging_target_path.as_str() {
             "" => self.store.join(&request.volume_id),
             staged => self.real(staged),
@@ -92,7 +127,7 @@ impl Driver {
     /// Starts serving, and creates the registration socket.
     fn start(&self) -> JoinSet<()> {
         let can = NodeGetCapabilitiesResponse {
-            capabilities: [STAGE_UNSTAGE_VOLUME, GET_VOLUME_STATS]
+            capabilities: [STAGE_UNSTAGE_VOLUME, GET_VOLUME_STATS, EXPAND_VOLUME]
                 .map(|r#type| NodeServiceCapability { rpc: Some(Rpc { r#type }) })
                 .into(),
         };
@@ -104,8 +139,9 @@ impl Driver {
             }),
         };
         let (stage, publish, unpublish, unstage) = (self.clone(), self.clone(), self.clone(), self.clone());
-        let stats = self.clone();
+        let (stats, expand) = (self.clone(), self.clone());
         let service = Service::default()
+            .unary("/csi.v1.Node/NodeExpandVolume", move |request| ready(expand.expand(&request)))
             .unary("/csi.v1.Node/NodeGetVolumeStats", move |request| ready(stats.usage(&request)))
             .unary("/csi.v1.Node/NodeGetCapabilities", move |Empty {}| ready(Ok(can.clone())))
             .unary("/csi.v1.Node/NodeGetInfo", move |Empty {}| ready(Ok(node.clone())))
@@ -153,6 +189,10 @@ impl Driver {
     }
 }
 
+fn is_block(capability: Option<&VolumeCapability>) -> bool {
+    capability.is_some_and(|capability| capability.block.is_some() && capability.mount.is_none())
+}
+
 /// A node with the driver, one of its volumes and a PVC.
 async fn begin(data: &Path, authority: &Authority) -> (Machine, Driver, JoinSet<()>) {
     let mut machine = Machine::new(data);
@@ -182,6 +222,15 @@ async fn begin(data: &Path, authority: &Authority) -> (Machine, Driver, JoinSet<
         "spec": {"volumeName": "pv", "accessModes": ["ReadWriteOnce"]}, "status": {"phase": "Bound"}}),
     );
     (machine, driver, serving)
+}
+
+fn the_driver_is_listed(machine: &Machine) {
+    let node = machine.api.get("csinodes/node-1").expect("there");
+    assert_eq!(node["spec"]["drivers"][0]["allocatable"]["count"], 7, "{node:#}");
+    assert_eq!(node["metadata"]["ownerReferences"][0]["kind"], "Node");
+    let node = &machine.api.get("nodes/node-1").expect("there")["metadata"];
+    assert_eq!(node["labels"]["topology.example.com/rack"], "r1", "{node:#}");
+    assert_eq!(node["annotations"]["volumes.kubernetes.io/controller-managed-attach-detach"], "true");
 }
 
 /// Two pods share the PVC, which has one series of each metric.
@@ -214,26 +263,24 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
             let (_guard, data) = data_dir();
             let authority = Authority::new();
             let (mut machine, driver, mut serving) = begin(&data, &authority).await;
-            let node = machine.api.get("csinodes/node-1").expect("there");
-            assert_eq!(node["spec"]["drivers"][0]["allocatable"]["count"], 7, "{node:#}");
-            assert_eq!(node["metadata"]["ownerReferences"][0]["kind"], "Node");
-            let node = machine.api.get("nodes/node-1").expect("there");
-            assert_eq!(node["metadata"]["labels"]["topology.example.com/rack"], "r1", "{node:#}");
+            the_driver_is_listed(&machine);
 
             // Unless the driver opts out, the volume must be attached first.
             let claimed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "claim"}});
             let first = machine.pod("first", reader(&claimed));
-            let waits = "waiting for external-attacher of folders.example.com CSI driver to attach volume v1";
-            crate::machine::until("its event", || machine.events().iter().any(|event| event.contains(waits)))
-                .await;
+            machine.event("of volume v1 to be created").await;
             let name = pod_rules::attachments::name(DRIVER, "v1", "node-1");
             let status = json!({"attached": true, "attachmentMetadata": {"device": "sdb"}});
             let spec =
                 json!({"attacher": DRIVER, "nodeName": "node-1", "source": {"persistentVolumeName": "pv"}});
             machine.api.put(&format!("volumeattachments/{name}"), json!({"spec": spec, "status": status}));
             machine.status(&first, "ready", is_ready).await;
+            let root = driver.store.join("v1");
+            host::files::set_mode(&root, 0o777).expect("changed");
             let second = machine.pod("second", reader(&claimed));
             machine.status(&second, "ready", is_ready).await;
+            let mode = root.metadata().expect("there").permissions().mode();
+            assert_eq!(mode & 0o777, 0o777, "staging again leaves the volume's root alone");
             assert_eq!(
                 driver.calls(),
                 "registered true\nstage v1 {\"device\": \"sdb\"}\npublish for first\nstage v1 {\"device\": \"sdb\"}\npublish for second"
@@ -270,6 +317,177 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
             assert_eq!(driver.calls(), "publish for third\nunpublish");
             let left = LinuxMounts.under(&data.join("agent/plugins")).expect("the table");
             assert!(left.is_empty(), "{left:?}");
+            machine.end().await;
+        });
+    });
+}
+
+const CLAIM: &str = "namespaces/default/persistentvolumeclaims/claim";
+
+fn change(machine: &Machine, path: &str, change: impl FnOnce(&mut Value)) {
+    let mut object = machine.api.get(path).expect("there");
+    change(&mut object);
+    machine.api.put(path, object);
+}
+
+/// Does the resizer's part of an expansion.
+fn resize(machine: &Machine, size: &str) {
+    change(machine, "persistentvolumes/pv", |volume| volume["spec"]["capacity"] = json!({"storage": size}));
+    change(machine, CLAIM, |claim| {
+        claim["status"]["allocatedResources"] = json!({"storage": size});
+        claim["status"]["allocatedResourceStatuses"] = json!({"storage": "NodeResizePending"});
+        claim["status"]["conditions"] = json!([{"type": "FileSystemResizePending", "status": "True"}]);
+    });
+}
+
+/// A changed annotation refreshes a pod's volumes without waiting for the next check.
+fn refresh(machine: &Machine, pod: &str, value: &str) {
+    change(machine, pod, |pod| pod["metadata"]["annotations"] = json!({"refresh": value}));
+}
+
+async fn claim_status(machine: &Machine, what: &str, check: impl Fn(&Value) -> bool) -> Value {
+    let check = |claim: Option<&Value>| Some(claim?["status"].clone()).filter(&check);
+    within(machine.api.until(CLAIM, what, check), what).await
+}
+
+/// A pod that is ready if it has the PVC's volume as a block device.
+fn with_device(claim: &str) -> Value {
+    let mut container = shell(FOREVER);
+    container["volumeDevices"] = json!([{"name": "v", "devicePath": "/dev/volume"}]);
+    let check = "test -b /dev/volume && test $(busybox stat -c %t:%T /dev/volume) = f0:9";
+    container["readinessProbe"] = json!({"exec": {"command": ["sh", "-c", check]}, "periodSeconds": 1});
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": claim}});
+    json!({"containers": [container], "terminationGracePeriodSeconds": 1, "volumes": [volume]})
+}
+
+/// Makes the PVC a block volume of 1 GiB that needs no attachment.
+fn use_block_mode(machine: &Machine, driver: &Driver) {
+    std::fs::create_dir_all(&driver.store).expect("a directory");
+    // A major number that is reserved for local use: no device is behind it.
+    run("mknod", &[&driver.store.join("device").to_string_lossy(), "b", "240", "9"]);
+    change(machine, &format!("csidrivers/{DRIVER}"), |driver| {
+        driver["spec"]["attachRequired"] = json!(false)
+    });
+    machine.api.put("namespaces/default/secrets/grow", json!({"data": {"key": "MQ=="}}));
+    change(machine, "persistentvolumes/pv", |volume| {
+        volume["spec"]["volumeMode"] = json!("Block");
+        volume["spec"]["csi"]["nodeExpandSecretRef"] = json!({"namespace": "default", "name": "grow"});
+    });
+    change(machine, CLAIM, |claim| claim["status"]["capacity"] = json!({"storage": "1Gi"}));
+}
+
+async fn a_local_device_reaches_its_pod(machine: &Machine, device: &Path) {
+    machine.bound_claim("local", json!({"volumeMode": "Block", "local": {"path": device}}));
+    let pod = machine.pod("local", with_device("local"));
+    machine.status(&pod, "ready", is_ready).await;
+    machine.api.delete_pod(&pod, 1);
+    machine.gone(&pod).await;
+    assert!(device.exists());
+}
+
+#[test]
+fn block_volumes_are_published_and_expanded() {
+    isolated("csi::block_volumes_are_published_and_expanded", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let (mut machine, driver, _serving) = begin(&data, &Authority::new()).await;
+            use_block_mode(&machine, &driver);
+            let claimed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "claim"}});
+            let wrong = machine.pod("wrong", reader(&claimed));
+            machine.event("volume v has volumeMode Block, but is specified in volumeMounts").await;
+            machine.api.delete_pod(&wrong, 1);
+            machine.gone(&wrong).await;
+
+            // An expansion that waits for a pod is completed before its containers start.
+            resize(&machine, "2Gi");
+            let pod = machine.pod("raw", with_device("claim"));
+            machine.status(&pod, "ready", is_ready).await;
+            let expanded =
+                |size| format!("expand to {size} GiB, block true, paths [true, true], {{\"key\": \"1\"}}");
+            assert_eq!(
+                driver.calls(),
+                format!("registered true\nstage v1 {{}}\npublish for raw\n{}", expanded(2))
+            );
+            let status = machine.api.get(CLAIM).expect("there")["status"].clone();
+            assert_eq!((&status["capacity"]["storage"], &status["conditions"]), (&json!("2Gi"), &json!([])));
+            assert_eq!(status.get("allocatedResourceStatuses"), None);
+            machine.event("Normal FileSystemResizeSuccessful").await;
+
+            resize(&machine, "3Gi");
+            refresh(&machine, &pod, "1");
+            claim_status(&machine, "expanded in use", |status| status["capacity"]["storage"] == "3Gi").await;
+            resize(&machine, "5Gi");
+            refresh(&machine, &pod, "2");
+            let infeasible =
+                |status: &Value| status["allocatedResourceStatuses"]["storage"] == "NodeResizeInfeasible";
+            let status = claim_status(&machine, "infeasible", infeasible).await;
+            assert_eq!(status["conditions"][1]["type"], "NodeResizeError", "{status}");
+            assert_eq!(driver.calls(), format!("{}\n{}", expanded(3), expanded(5)));
+
+            machine.stop().await;
+            machine.start();
+            a_local_device_reaches_its_pod(&machine, &driver.store.join("device")).await;
+            machine.api.delete_pod(&pod, 1);
+            machine.gone(&pod).await;
+            assert_eq!(driver.calls(), "registered true\nunpublish\nunstage v1");
+            let published = data.join("agent/plugins/kubernetes.io/csi/volumeDevices/publish");
+            assert_eq!(published.read_dir().expect("there").count(), 0);
+            machine.end().await;
+        });
+    });
+}
+
+/// The volume of a pod that was deleted while the kubelet was down, and never had a sandbox, is released once the driver
+/// is back.
+async fn an_orphaned_volume_is_released(machine: &mut Machine, driver: &Driver, mut serving: JoinSet<()>) {
+    machine.stop().await;
+    serving.shutdown().await;
+    let directory = driver.agent.join("pods/orphan/volumes/kubernetes.io~csi/pv");
+    std::fs::create_dir_all(&directory).expect("a directory");
+    let record = json!({"driverName": DRIVER, "volumeHandle": "v1", "ephemeral": false});
+    std::fs::write(directory.join("vol_data.json"), record.to_string()).expect("written");
+    machine.start();
+    // This pod runs only after the first search for orphans.
+    let later = machine.pod("later", json!({"containers": [shell("true")], "restartPolicy": "Never"}));
+    machine.status(&later, "done", |status| status["phase"] == "Succeeded").await;
+    machine.api.delete_pod(&later, 1);
+    machine.gone(&later).await;
+    driver.calls();
+    let _serving = driver.start();
+    crate::machine::until("the orphan is removed", || !driver.agent.join("pods/orphan").exists()).await;
+    assert!(driver.calls().contains("unpublish"));
+}
+
+#[test]
+fn volumes_are_republished_if_the_driver_requires_it() {
+    isolated("csi::volumes_are_republished_if_the_driver_requires_it", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let (mut machine, driver, serving) = begin(&data, &Authority::new()).await;
+            let path = format!("csidrivers/{DRIVER}");
+            change(&machine, &path, |driver| driver["spec"]["requiresRepublish"] = json!(true));
+            let secret = "namespaces/default/secrets/s";
+            machine.api.put(secret, json!({"data": {"words": "MQ=="}}));
+            let source = json!({"driver": DRIVER, "nodePublishSecretRef": {"name": "s"}});
+            let pod = machine.pod("p", reader(&json!({"name": "v", "csi": source})));
+            machine.status(&pod, "ready", is_ready).await;
+            let uid = machine.api.get(&pod).expect("there")["metadata"]["uid"].clone();
+            let words = driver.agent.join("pods").join(uid.as_str().expect("a UID"));
+            let words = words.join("volumes/kubernetes.io~csi/v/mount/words");
+            let read = || std::fs::read_to_string(&words).expect("it stays mounted");
+            assert_eq!(read(), "1");
+
+            // Nothing but the kubelet's timer causes this.
+            machine.api.put(secret, json!({"data": {"words": "Mg=="}}));
+            crate::machine::until("the new Secret", || read() == "2").await;
+
+            change(&machine, secret, |secret| secret["data"]["words"] = json!("/w=="));
+            refresh(&machine, &pod, "1");
+            machine.event("Warning FailedMount: MountVolume.SetUp failed for volume \"v\"").await;
+            assert_eq!(read(), "2");
+            machine.api.delete_pod(&pod, 1);
+            machine.gone(&pod).await;
+            an_orphaned_volume_is_released(&mut machine, &driver, serving).await;
             machine.end().await;
         });
     });

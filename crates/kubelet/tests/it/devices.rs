@@ -1,10 +1,14 @@
 //! Device plugin devices in containers, across kubelet restarts and health changes.
 
+use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use grpc::Connection;
+use grpc::{Connection, Service};
+use kubelet::csi::messages::PluginInfo;
 use serde_json::{Value, json};
+use tokio::net::UnixListener;
+use tokio::task::JoinSet;
 
 use crate::machine::{Machine, is_ready, restarts, until, within};
 use crate::messages::{AllocatableResourcesResponse, Empty, ListPodResourcesResponse};
@@ -162,6 +166,46 @@ fn allocations_are_restored_before_the_plugin_registers() {
             assert_eq!(read(&seen, "late"), " 00\na\n", "the one that nobody has");
             assert_eq!(plugin.calls(), ["allocate a", "start a"]);
             end(machine, &[&has, &late]).await;
+        });
+    });
+}
+
+#[test]
+fn a_plugin_registers_through_the_plugin_watcher() {
+    isolated("devices::a_plugin_registers_through_the_plugin_watcher", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let mut machine = Machine::new(&data);
+            machine.start();
+            let (registry, own) = (data.join("agent/plugins_registry"), data.join("agent/plugins"));
+            until("the directory of registrations", || registry.exists()).await;
+            let plugin = FakePlugin::start(&own, &data, "a b");
+            let info = PluginInfo {
+                r#type: "DevicePlugin".to_owned(),
+                name: RESOURCE.to_owned(),
+                endpoint: "/var/lib/kubelet/plugins/thing.sock".to_owned(),
+                supported_versions: vec!["v1beta1".to_owned()],
+            };
+            let registrar = Service::default()
+                .unary("/pluginregistration.Registration/GetInfo", move |Empty {}| ready(Ok(info.clone())))
+                .unary("/pluginregistration.Registration/NotifyRegistrationStatus", |Empty {}| {
+                    ready(Ok(Empty {}))
+                });
+            let mut serving = JoinSet::new();
+            serving.spawn(grpc::serve(
+                UnixListener::bind(registry.join("thing.sock")).expect("a socket"),
+                registrar,
+            ));
+            node_has(&machine, "2", "2").await;
+
+            // Unlike with `Register`, the plugin does nothing to be found again.
+            machine.stop().await;
+            plugin.set("a b c");
+            machine.start();
+            node_has(&machine, "3", "3").await;
+            std::fs::remove_file(registry.join("thing.sock")).expect("removed");
+            node_has(&machine, "3", "0").await;
+            machine.end().await;
         });
     });
 }

@@ -144,6 +144,20 @@ impl Machine {
         within(self.api.until("nodes/node-1", "ready or not", check), "the node's condition").await
     }
 
+    /// Creates a PVC that is bound to a PersistentVolume of the same name, with this spec.
+    pub fn bound_claim(&self, name: &str, mut spec: Value) {
+        spec["claimRef"] = json!({"namespace": "default", "name": name});
+        self.api.put(&format!("persistentvolumes/{name}"), json!({"spec": spec}));
+        let metadata = json!({"annotations": {"pv.kubernetes.io/bind-completed": "yes"}});
+        let claim = json!({"metadata": metadata, "spec": {"volumeName": name}});
+        self.api.put(&format!("namespaces/default/persistentvolumeclaims/{name}"), claim);
+    }
+
+    /// Waits for an event that contains this text.
+    pub async fn event(&self, text: &str) {
+        until(text, || self.events().iter().any(|event| event.contains(text))).await;
+    }
+
     /// Reasons and notes of the events so far.
     pub fn events(&self) -> Vec<String> {
         self.api.under("namespaces/default/events/").iter().map(event).collect()

@@ -11,6 +11,7 @@ mod dra;
 mod features;
 mod isolation;
 mod machine;
+mod nfs;
 mod plugin;
 mod pods;
 mod sandbox;

@@ -90,7 +90,8 @@ async fn containers_with_unsupported_settings_do_not_start() {
 #[tokio::test(start_paused = true)]
 async fn unsupported_volumes_are_named() {
     let cases = [
-        ("nfs", json!({"server": "s", "path": "/"}), "volume type \"nfs\" is not supported"),
+        ("fc", json!({"wwids": ["w"]}), "volume type \"fc\" is not supported"),
+        ("nfs", json!({"server": "-s", "path": "/"}), "is not a host name"),
         ("emptyDir", json!({"medium": "memory"}), "unknown storage medium"),
         ("emptyDir", json!({"medium": "HugePages"}), "no resource request for huge pages"),
         ("emptyDir", json!({"mode": 0o4777}), "mode must be between"),

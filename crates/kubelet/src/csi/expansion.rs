@@ -1,0 +1,294 @@
+//! Expands volumes on the node, after the driver's resizer has expanded the storage, and completes the PVC's status.
+//!
+//! The progress is in the PVC, so an expansion continues after a kubelet restart. A current resizer hands over with
+//! `allocatedResourceStatuses`; an older one only raises the PersistentVolume's capacity above the PVC's.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use api_machinery::quantity::Quantity;
+use component::Api;
+use component::events::{EventType, reference};
+use grpc::Error;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
+use kube::api::{Patch, PatchParams};
+use pod_rules::volumes;
+use serde_json::{Value, json};
+
+use super::messages::{CapacityRange, EXPAND_VOLUME, NodeExpandVolumeRequest, NodeExpandVolumeResponse};
+use super::records::PodVolume;
+use super::source::CsiVolume;
+use super::{CsiManager, VOLUME_TIMEOUT};
+use crate::api::request;
+
+const PENDING: &str = "NodeResizePending";
+const IN_PROGRESS: &str = "NodeResizeInProgress";
+const INFEASIBLE: &str = "NodeResizeInfeasible";
+const ERROR_CONDITION: &str = "NodeResizeError";
+const RESIZE_CONDITIONS: [&str; 4] =
+    ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR_CONDITION];
+/// Set on a PVC by the resizer if the driver needs no call on the nodes.
+const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
+
+fn storage(amounts: Option<&BTreeMap<String, QuantityText>>) -> Option<Quantity> {
+    Quantity::parse(&amounts?.get("storage")?.0).ok()
+}
+
+/// The PVC's `status.capacity`.
+pub(super) fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    storage(claim.status.as_ref()?.capacity.as_ref())
+}
+
+fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
+    claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get("storage").map(String::as_str)
+}
+
+fn is_shared(claim: &PersistentVolumeClaim) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    modes.any(|mode| mode == "ReadWriteMany")
+}
+
+/// False if the PVC alone shows that there is nothing to expand, which saves reading its PersistentVolume.
+pub(crate) fn may_need_expansion(claim: &PersistentVolumeClaim) -> bool {
+    resize_status(claim).is_some() || reported_capacity(claim) < volumes::requested(claim) || is_shared(claim)
+}
+
+/// Why a volume must be expanded on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// `allocatedResourceStatuses` says so.
+    Status,
+    /// The PersistentVolume is larger than the PVC reports.
+    LargerVolume,
+    /// Another node has completed the PVC's expansion, and each node that shares the volume must follow.
+    OtherNode,
+}
+
+/// The size to expand to, if any. `expanded` is the size in bytes that this node last gave the volume.
+fn plan(
+    claim: &PersistentVolumeClaim,
+    volume_capacity: Option<Quantity>,
+    expanded: i64,
+) -> Option<(Cause, Quantity)> {
+    let reported = reported_capacity(claim)?;
+    let allocated = storage(claim.status.as_ref()?.allocated_resources.as_ref());
+    match resize_status(claim) {
+        Some(PENDING | IN_PROGRESS) => return Some((Cause::Status, allocated.or(volume_capacity)?)),
+        // It is the resizer's turn, or the expansion is infeasible.
+        Some(_) => return None,
+        None => {}
+    }
+    if let Some(size) = volume_capacity.filter(|size| allocated.is_none() && *size > reported) {
+        return Some((Cause::LargerVolume, size));
+    }
+    let required = volumes::annotation(&claim.metadata, NOT_REQUIRED_ANNOTATION).is_none();
+    (is_shared(claim) && required && expanded < reported.units()).then_some((Cause::OtherNode, reported))
+}
+
+/// The status patch that completes an expansion.
+fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
+    let status = claim.status.as_ref();
+    let conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+    let stale = conditions.filter(|condition| RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
+    let stale: Vec<_> = stale.map(|condition| json!({"type": condition.type_, "$patch": "delete"})).collect();
+    let mut patch = json!({"capacity": {"storage": size.to_string()}});
+    if !stale.is_empty() {
+        patch["conditions"] = stale.into();
+    }
+    if let Some(statuses) = status.and_then(|status| status.allocated_resource_statuses.as_ref()) {
+        let has_others = statuses.keys().any(|resource| resource != "storage");
+        patch["allocatedResourceStatuses"] = if has_others { json!({"storage": null}) } else { Value::Null };
+    }
+    patch
+}
+
+/// The status patch after a failed call. `None` if the PVC says so already, or if the call may still succeed.
+fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Value> {
+    let infeasible = match error {
+        Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
+        Error::Unavailable(_)
+        | Error::Deadline(_)
+        | Error::Failed { code: "Canceled" | "ResourceExhausted" | "Aborted", .. } => return None,
+        Error::Unimplemented(_) | Error::Failed { .. } => false,
+    };
+    let message = format!("failed to expand pvc with {error}");
+    let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let known =
+        conditions.any(|known| known.type_ == ERROR_CONDITION && known.message.as_ref() == Some(&message));
+    let condition =
+        json!({"type": ERROR_CONDITION, "status": "True", "lastTransitionTime": now, "message": message});
+    match infeasible {
+        true => {
+            Some(json!({"conditions": [condition], "allocatedResourceStatuses": {"storage": INFEASIBLE}}))
+        }
+        false => (!known).then(|| json!({"conditions": [condition]})),
+    }
+}
+
+impl CsiManager {
+    /// Whether a driver is registered and expands volumes on the node.
+    pub fn expands(&self, driver: &str) -> bool {
+        self.driver(driver).is_ok_and(|driver| driver.capabilities.contains(&EXPAND_VOLUME))
+    }
+
+    /// Expands the volume that is published at `target`, if its PVC waits for that. A failure is reported in events, and
+    /// leaves the volume usable at its old size.
+    pub async fn expand(&self, pod: &Pod, wanted: &CsiVolume, claim: &PersistentVolumeClaim, target: &Path) {
+        let about =
+            |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {:?}", wanted.name);
+        let (kind, reason, note) = match self.try_expand(pod, wanted, claim, target).await {
+            Ok(false) => return,
+            Ok(true) => (
+                EventType::Normal,
+                "FileSystemResizeSuccessful",
+                format!("{} {}", about("succeeded"), self.node),
+            ),
+            Err(detail) => {
+                (EventType::Warning, "VolumeResizeFailed", format!("{} : {detail}", about("failed")))
+            }
+        };
+        self.events.object_event(&reference(claim), kind, reason, &note);
+        self.events.pod_event(pod, kind, reason, note);
+    }
+
+    /// Returns whether there was anything to expand.
+    async fn try_expand(
+        &self,
+        pod: &Pod,
+        wanted: &CsiVolume,
+        claim: &PersistentVolumeClaim,
+        target: &Path,
+    ) -> Result<bool, String> {
+        let Some(mut volume) = PodVolume::at(&self.paths, target) else { return Ok(false) };
+        // Earlier versions recorded no size.
+        if volume.record.capacity_bytes.is_none() && wanted.record.capacity_bytes.is_some() {
+            volume.record.capacity_bytes = wanted.record.capacity_bytes;
+            volume.write(&self.paths).map_err(|error| error.to_string())?;
+        }
+        let expanded = volume.record.capacity_bytes.unwrap_or(0);
+        let Some((cause, size)) = plan(claim, wanted.capacity, expanded) else { return Ok(false) };
+        let driver = self.driver(&volume.record.driver_name)?;
+        match (driver.capabilities.contains(&EXPAND_VOLUME), wanted.read_only, cause) {
+            (true, false, _) => {}
+            (false, _, Cause::Status) => {
+                return Err(format!("NodeExpand is not supported by the CSI driver {}", driver.name));
+            }
+            (true, true, Cause::Status | Cause::LargerVolume) => {
+                return Err("requested read-only file system".to_owned());
+            }
+            _ => return Ok(false),
+        }
+        let _lock = self.volume_locks.lock(volume.record.unique_name()).await;
+        let mut claim = claim.clone();
+        if resize_status(&claim) == Some(PENDING) {
+            let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
+            let Some(written) = self.patch_claim_status(&claim, &status).await? else { return Ok(false) };
+            claim = written;
+        }
+        let request = NodeExpandVolumeRequest {
+            volume_id: volume.record.volume_handle.clone(),
+            volume_path: self.seen_by(&driver, target),
+            capacity_range: Some(CapacityRange { required_bytes: size.units() }),
+            staging_target_path: self.staging_path(&driver, &volume),
+            volume_capability: Some(wanted.capability(&driver, pod)),
+            secrets: self.secret(wanted.expand_secret.as_ref()).await?,
+        };
+        let method = "/csi.v1.Node/NodeExpandVolume";
+        if let Err(error) =
+            driver.try_call::<_, NodeExpandVolumeResponse>(method, request, VOLUME_TIMEOUT).await
+        {
+            let status = failed(&claim, &error, &self.context.clock.now_rfc3339());
+            if let Some(status) = status.filter(|_| cause == Cause::Status) {
+                self.patch_claim_status(&claim, &status)
+                    .await
+                    .map_err(|detail| format!("{error}; {detail}"))?;
+            }
+            return Err(error.to_string());
+        }
+        volume.record.capacity_bytes = Some(size.units());
+        volume.write(&self.paths).map_err(|error| error.to_string())?;
+        if cause == Cause::OtherNode {
+            return Ok(true);
+        }
+        Ok(self.patch_claim_status(&claim, &finished(&claim, size)).await?.is_some())
+    }
+
+    /// `None` if the PVC has changed since it was read: the next check decides again.
+    async fn patch_claim_status(
+        &self,
+        claim: &PersistentVolumeClaim,
+        status: &Value,
+    ) -> Result<Option<PersistentVolumeClaim>, String> {
+        let key = component::ObjectKey::of(claim);
+        let api = Api::<PersistentVolumeClaim>::namespaced(self.context.client.clone(), &key.namespace);
+        let metadata = json!({"resourceVersion": claim.metadata.resource_version});
+        let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));
+        let written = request(async {
+            match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
+                Err(kube::Error::Api(status)) if status.code == 409 => Ok(None),
+                written => written.map(Some),
+            }
+        });
+        written.await.map_err(|detail| format!("failed to update the status of PVC {key}: {detail}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(mode: &str, status: Value) -> PersistentVolumeClaim {
+        let mut claim = json!({"metadata": {}, "spec": {"accessModes": [mode]}, "status": status});
+        claim["status"]["capacity"] = json!({"storage": "2"});
+        serde_json::from_value(claim).unwrap()
+    }
+
+    fn with_status(status: &str) -> Value {
+        json!({"allocatedResources": {"storage": "3"}, "allocatedResourceStatuses": {"storage": status}})
+    }
+
+    #[test]
+    fn the_node_expands_when_it_is_its_turn() {
+        let allocated = json!({"allocatedResources": {"storage": "2"}});
+        // The access mode, the PVC's status, the PV's capacity, the size on this node, and the result.
+        let cases = [
+            ("ReadWriteOnce", json!({}), "2", 2, None),
+            ("ReadWriteOnce", json!({}), "4", 2, Some((Cause::LargerVolume, 4))),
+            ("ReadWriteOnce", allocated.clone(), "4", 2, None),
+            ("ReadWriteOnce", with_status("ControllerResizeInProgress"), "4", 2, None),
+            ("ReadWriteOnce", with_status(PENDING), "4", 2, Some((Cause::Status, 3))),
+            ("ReadWriteOnce", with_status(IN_PROGRESS), "4", 2, Some((Cause::Status, 3))),
+            ("ReadWriteOnce", with_status(INFEASIBLE), "4", 2, None),
+            ("ReadWriteOnce", allocated.clone(), "2", 1, None),
+            ("ReadWriteMany", allocated.clone(), "2", 1, Some((Cause::OtherNode, 2))),
+            ("ReadWriteMany", allocated, "2", 2, None),
+        ];
+        for (mode, status, capacity, expanded, expected) in cases {
+            let found = plan(&claim(mode, status.clone()), Quantity::parse(capacity).ok(), expanded);
+            assert_eq!(found.map(|(cause, size)| (cause, size.units())), expected, "{mode} {status}");
+        }
+        let mut opted_out = claim("ReadWriteMany", json!({}));
+        opted_out.metadata.annotations =
+            Some([(NOT_REQUIRED_ANNOTATION.to_owned(), "true".to_owned())].into());
+        assert!(plan(&opted_out, None, 1).is_none());
+    }
+
+    #[test]
+    fn only_final_errors_reach_the_pvc_and_only_some_are_infeasible() {
+        let pending = claim("ReadWriteOnce", with_status(IN_PROGRESS));
+        let error = |code| Error::Failed { code, message: "no".to_owned() };
+        let now = "2026-01-01T00:00:00Z";
+        assert_eq!(failed(&pending, &error("Aborted"), now), None);
+        let infeasible = failed(&pending, &error("OutOfRange"), now).unwrap();
+        assert_eq!(infeasible["allocatedResourceStatuses"]["storage"], INFEASIBLE);
+        let internal = failed(&pending, &error("Internal"), now).unwrap();
+        assert_eq!(internal["allocatedResourceStatuses"], Value::Null);
+        assert_eq!(internal["conditions"][0]["type"], ERROR_CONDITION);
+        assert_eq!(
+            failed(&claim("ReadWriteOnce", internal), &error("Internal"), now),
+            None,
+            "it is written once"
+        );
+    }
+}

@@ -1,0 +1,165 @@
+//! What the kubelet asks of a CSI driver for a PersistentVolume or an inline volume. Pure.
+
+use std::collections::BTreeMap;
+
+use api_machinery::quantity::Quantity;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use pod_rules::attachments;
+
+use super::Driver;
+use super::expansion::reported_capacity;
+use super::messages::*;
+use super::records::VolumeRecord;
+use crate::pod::{namespace, spec, uid};
+
+pub(super) type Map = BTreeMap<String, String>;
+/// A Secret's namespace and name.
+pub(super) type SecretName = (String, String);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CsiVolume {
+    /// The name of the PersistentVolume, or of the inline volume.
+    pub(super) name: String,
+    pub(super) record: VolumeRecord,
+    fs_type: String,
+    pub(super) read_only: bool,
+    pub(super) attributes: Map,
+    options: Vec<String>,
+    modes: Vec<String>,
+    pub(super) stage_secret: Option<SecretName>,
+    pub(super) publish_secret: Option<SecretName>,
+    pub(super) expand_secret: Option<SecretName>,
+    /// The PersistentVolume's capacity.
+    pub(super) capacity: Option<Quantity>,
+}
+
+pub(crate) fn of_volume(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+    read_only: bool,
+) -> Option<CsiVolume> {
+    let spec = volume.spec.clone()?;
+    let source = spec.csi?;
+    let secret = |reference: Option<k8s_openapi::api::core::v1::SecretReference>| {
+        reference.and_then(|reference| reference.namespace.zip(reference.name))
+    };
+    Some(CsiVolume {
+        name: volume.metadata.name.clone().unwrap_or_default(),
+        record: VolumeRecord {
+            driver_name: source.driver,
+            volume_handle: source.volume_handle,
+            ephemeral: false,
+            block: spec.volume_mode.as_deref() == Some("Block"),
+            capacity_bytes: reported_capacity(claim).map(Quantity::units),
+        },
+        fs_type: source.fs_type.unwrap_or_default(),
+        read_only: read_only || source.read_only == Some(true),
+        attributes: source.volume_attributes.unwrap_or_default(),
+        options: spec.mount_options.unwrap_or_default(),
+        modes: spec.access_modes.unwrap_or_default(),
+        stage_secret: secret(source.node_stage_secret_ref),
+        publish_secret: secret(source.node_publish_secret_ref),
+        expand_secret: secret(source.node_expand_secret_ref),
+        capacity: pod_rules::volumes::capacity(volume),
+    })
+}
+
+pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
+    let source = volume.csi.clone()?;
+    let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
+    Some(CsiVolume {
+        name: volume.name.clone(),
+        record: VolumeRecord {
+            driver_name: source.driver,
+            volume_handle: format!("csi-{}", attachments::digest(&[uid(pod), &volume.name])),
+            ephemeral: true,
+            ..VolumeRecord::default()
+        },
+        fs_type: source.fs_type.unwrap_or_default(),
+        read_only: source.read_only == Some(true),
+        attributes: source.volume_attributes.unwrap_or_default(),
+        publish_secret: secret,
+        ..CsiVolume::default()
+    })
+}
+
+impl CsiVolume {
+    fn access_mode(&self, driver: &Driver) -> i32 {
+        let has = |mode: &str| self.modes.iter().any(|one| one == mode);
+        match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
+            _ if has("ReadWriteMany") => 5,
+            _ if has("ReadOnlyMany") && !has("ReadWriteOnce") => 3,
+            true if has("ReadWriteOncePod") => 6,
+            true if has("ReadWriteOnce") => 7,
+            _ => 1,
+        }
+    }
+
+    pub(super) fn capability(&self, driver: &Driver, pod: &Pod) -> VolumeCapability {
+        let group = group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
+        let mount = MountVolume {
+            fs_type: self.fs_type.clone(),
+            mount_flags: self.options.clone(),
+            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+        };
+        VolumeCapability {
+            block: self.record.block.then_some(Empty {}),
+            // A driver that is asked for a file system formats the device.
+            mount: (!self.record.block).then_some(mount),
+            access_mode: Some(AccessMode { mode: self.access_mode(driver) }),
+        }
+    }
+
+    /// Whether the kubelet applies `fsGroup`.
+    pub(super) fn needs_fs_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
+        let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
+        let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
+        let wanted = match policy {
+            Some("None") => false,
+            Some("File") => true,
+            _ => by_type(),
+        };
+        wanted && !self.read_only && !self.record.block && !driver.capabilities.contains(&VOLUME_MOUNT_GROUP)
+    }
+}
+
+fn group(pod: &Pod) -> Option<i64> {
+    spec(pod).security_context.as_ref()?.fs_group
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn access_modes_and_fs_group_follow_driver_capabilities() {
+        let driver = |capabilities: &[i32]| Driver {
+            name: String::new(),
+            connection: grpc::Connection::new(Path::new("/nobody")),
+            capabilities: capabilities.iter().copied().collect(),
+            sees_upstream: false,
+            number: 1,
+        };
+        let (plain, newer) = (driver(&[]), driver(&[SINGLE_NODE_MULTI_WRITER]));
+        let cases: [(&[&str], i32, i32); 6] = [
+            (&["ReadWriteOnce"], 1, 7),
+            (&["ReadWriteOncePod"], 1, 6),
+            (&["ReadOnlyMany"], 3, 3),
+            (&["ReadWriteMany", "ReadWriteOnce"], 5, 5),
+            (&["ReadOnlyMany", "ReadWriteOnce"], 1, 7),
+            (&[], 1, 1),
+        ];
+        for (modes, old, new) in cases {
+            let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
+            let wanted = CsiVolume { modes, fs_type: "ext4".to_owned(), ..CsiVolume::default() };
+            assert_eq!((wanted.access_mode(&plain), wanted.access_mode(&newer)), (old, new), "{wanted:?}");
+            let once = wanted.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+            assert_eq!(wanted.needs_fs_group(None, &plain), once);
+            assert!(wanted.needs_fs_group(Some("File"), &plain));
+            assert!(!wanted.needs_fs_group(Some("None"), &plain));
+            assert!(!wanted.needs_fs_group(Some("File"), &driver(&[VOLUME_MOUNT_GROUP])));
+        }
+    }
+}

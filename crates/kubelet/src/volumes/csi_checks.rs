@@ -1,0 +1,61 @@
+//! The periodic work on CSI volumes that are mounted: `requiresRepublish` and expansion. A failure never keeps
+//! a pod's containers from starting or restarting.
+
+use std::path::Path;
+
+use component::events::EventType;
+use k8s_openapi::api::core::v1::{Pod, Volume};
+
+use super::{VolumeError, VolumeManager, pvc};
+use crate::csi::{self, CsiVolume};
+use crate::pod::full_name;
+
+impl VolumeManager {
+    /// Checks a volume that `driver` has published at `target`.
+    pub(super) async fn check_csi_volume(&self, pod: &Pod, volume: &Volume, driver: &str, target: &Path) {
+        if let Err(error) = self.republish_and_expand(pod, volume, driver, target).await {
+            tracing::warn!(error, pod = full_name(pod), volume = volume.name, "failed to check a CSI volume");
+        }
+    }
+
+    async fn republish(&self, pod: &Pod, volume: &Volume, wanted: &CsiVolume) {
+        if let Err(reason) = self.csi.republish(pod, wanted).await {
+            let error = VolumeError::SetUp { volume: volume.name.clone(), reason };
+            self.events.pod_event(pod, EventType::Warning, "FailedMount", error.to_string());
+        }
+    }
+
+    async fn republish_and_expand(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        driver: &str,
+        target: &Path,
+    ) -> Result<(), String> {
+        let republish = self.csi.requires_republish(driver).await?;
+        if let Some(wanted) = csi::of_pod(pod, volume) {
+            if republish {
+                self.republish(pod, volume, &wanted).await;
+            }
+            return Ok(());
+        }
+        let Some(name) = pvc::claim_name(pod, volume).filter(|_| republish || self.csi.expands(driver))
+        else {
+            return Ok(());
+        };
+        let claim = self.read_claim(pod, &name).await?;
+        if !republish && !csi::may_need_expansion(&claim) {
+            return Ok(());
+        }
+        let found = self.bound_volume(&claim).await?;
+        let wanted = csi::of_volume(&found, &claim, pvc::is_read_only(volume));
+        let Some(wanted) = wanted.filter(|wanted| self.csi.is_published_at(pod, wanted, target)) else {
+            return Err(format!("PVC {name} is no longer bound to the volume that is mounted"));
+        };
+        self.csi.expand(pod, &wanted, &claim, target).await;
+        if republish {
+            self.republish(pod, volume, &wanted).await;
+        }
+        Ok(())
+    }
+}

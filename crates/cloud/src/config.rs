@@ -26,6 +26,8 @@ pub struct Config {
     pub node_status_update_frequency: Duration,
     /// How often routes are compared without a change (`--route-reconciliation-period`).
     pub route_reconciliation_period: Duration,
+    /// The first delay after a provider error.
+    pub retry_delay: Duration,
     /// Which controllers run (`--controllers`).
     pub controllers: crate::selection::Selection,
 }
@@ -40,6 +42,7 @@ impl Config {
             node_monitor_period: Duration::from_secs(5),
             node_status_update_frequency: Duration::from_secs(300),
             route_reconciliation_period: Duration::from_secs(300),
+            retry_delay: Duration::from_secs(5),
             controllers: crate::selection::Selection::default(),
         }
     }

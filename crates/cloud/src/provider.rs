@@ -117,7 +117,7 @@ pub struct ServiceId {
 }
 
 /// One port of a load balancer.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoadBalancerPort {
     /// `TCP` or `UDP`.
     pub protocol: String,
@@ -125,6 +125,8 @@ pub struct LoadBalancerPort {
     pub port: u16,
     /// The port on every node; 0 if none is allocated.
     pub node_port: u16,
+    /// Its name in the Service, which annotations may refer to.
+    pub name: String,
 }
 
 /// The desired state of a load balancer.
@@ -206,7 +208,7 @@ pub struct VolumeSpec {
     pub claim: ObjectKey,
     /// The minimum size in GiB.
     pub gibibytes: i64,
-    /// The zone of its pod. Without one, the provider chooses.
+    /// The zone of its pod, or another that the StorageClass allows. `None` if no zone is known.
     pub zone: Option<String>,
     /// Parameters of the StorageClass, except the file system type.
     pub parameters: BTreeMap<String, String>,
@@ -237,6 +239,14 @@ pub enum Progress<T> {
 pub trait Volumes: Send + Sync {
     /// The provisioner that StorageClasses name.
     fn provisioner(&self) -> &'static str;
+    /// The configured zone of volumes for which neither pod nor StorageClass gives one.
+    fn default_zone(&self) -> Option<&str> {
+        None
+    }
+    /// Whether the volume was created empty, but its unwritten blocks read as random bytes rather than zeros.
+    async fn blank_reads_as_noise(&self, _handle: &str) -> ProviderResult<bool> {
+        Ok(false)
+    }
     /// Creates a volume, or returns the existing one of this name.
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>>;
     /// Removes a volume; `Transient` while it is in use.

@@ -43,16 +43,20 @@ pub(crate) enum ReconcileError {
     Cloud(#[from] ProviderError),
 }
 
-/// Per-key backoff after provider errors: as upstream, from 5 s to 5 min.
-#[derive(Debug, Default)]
+/// Per-key backoff after provider errors: it doubles up to 5 min, as upstream's.
+#[derive(Debug)]
 pub(crate) struct ProviderBackoff {
+    initial: Duration,
     failures: Mutex<BTreeMap<String, u32>>,
 }
 
-const MIN_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 impl ProviderBackoff {
+    pub(crate) fn new(initial: Duration) -> Self {
+        Self { initial, failures: Mutex::default() }
+    }
+
     /// Converts a reconciler's result to the workqueue's next step.
     pub(crate) fn settle(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,10 +68,10 @@ impl ProviderBackoff {
             Err(ReconcileError::Api(error)) => Err(error),
             Err(ReconcileError::Cloud(error)) => {
                 let count = failures.entry(key.to_owned()).or_default();
-                let backoff = retry::Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay(*count);
+                let backoff = retry::Backoff::new(self.initial, MAX_BACKOFF).delay(*count);
                 *count += 1;
                 let delay = match error {
-                    ProviderError::Throttled { retry_after, .. } => retry_after.max(MIN_BACKOFF),
+                    ProviderError::Throttled { retry_after, .. } => retry_after.max(self.initial),
                     ProviderError::Permanent(_) => MAX_BACKOFF,
                     ProviderError::NotFound(_)
                     | ProviderError::Transient(_)
@@ -88,7 +92,7 @@ mod tests {
 
     #[test]
     fn provider_errors_back_off_and_honour_throttling() {
-        let retries = ProviderBackoff::default();
+        let retries = ProviderBackoff::new(Duration::from_secs(5));
         let wait = |error: ProviderError| match retries.settle("k", Err(error.into())) {
             Ok(Next::After(delay)) => delay.as_secs(),
             other => panic!("{other:?}"),

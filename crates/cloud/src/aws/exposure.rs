@@ -4,21 +4,14 @@ use std::collections::BTreeSet;
 
 use api_machinery::range::Range;
 
+use super::annotations::{self, PREFIX, SUPPORTED, annotation};
 use crate::provider::LoadBalancerSpec;
 
-const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
 const PUBLIC: &str = "internet-facing";
 /// The scheme of a load balancer that has private addresses only.
 pub(super) const INTERNAL: &str = "internal";
 /// Unsupported annotations whose purpose is to restrict clients.
 const FIREWALL_ANNOTATIONS: [&str; 2] = ["security-groups", "security-group-prefix-lists"];
-
-fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option<&'a str> {
-    spec.annotations
-        .get(&format!("{PREFIX}{suffix}"))
-        .map(|value| value.trim())
-        .filter(|value| !value.is_empty())
-}
 
 /// The ELB scheme. Any value of the `internal` annotation but `false` counts: old manifests set it to `0.0.0.0/0`.
 pub(super) fn scheme(spec: &LoadBalancerSpec) -> &'static str {
@@ -45,11 +38,12 @@ pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>
 
 /// Describes the settings that are not applied as written.
 pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
-    let (mut warnings, mut ignored) = (Vec::new(), Vec::new());
+    let (mut warnings, mut ignored) = (annotations::incomplete(spec), Vec::new());
     for suffix in spec.annotations.keys().filter_map(|name| name.strip_prefix(PREFIX)) {
         let Some(value) = annotation(spec, suffix) else { continue };
         match (suffix, value) {
             ("internal", _) | ("type", "nlb") | ("nlb-target-type", "instance") | ("ip-address-type", "ipv4") => {}
+            _ if SUPPORTED.contains(&suffix) => {}
             ("scheme", _) if value.eq_ignore_ascii_case(scheme(spec)) => {}
             ("scheme", _) => warnings.push(format!(
                 "{PREFIX}scheme is invalid or contradicts {PREFIX}internal: the load balancer is internal"
@@ -65,7 +59,6 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
         warnings.push(format!("Source range {range:?} is not an IPv4 CIDR and admits no client"));
     }
     ignored.extend(spec.requested_address.is_some().then(|| "spec.loadBalancerIP".to_owned()));
-    ignored.extend(spec.client_affinity.then(|| "spec.sessionAffinity".to_owned()));
     // Several names share a message, because the recorder combines many similar events into one.
     let describe =
         |names: &[String]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));

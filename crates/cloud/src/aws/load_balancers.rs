@@ -6,17 +6,20 @@
 //! Access is narrowed before anything else can fail, so an error leaves a load balancer unreachable rather than
 //! exposed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use roxmltree::Node;
 use sha2::{Digest, Sha256};
 
 use super::Aws;
+use super::annotations::Settings;
+use super::attributes::with_pairs;
 use super::client::Parameters;
-use super::exposure::{self, INTERNAL, allowed_ranges, scheme};
+use super::exposure::{self, allowed_ranges, scheme};
 use super::sign::hexadecimal;
-use super::targets::{TargetGroup, target_group_name};
+use super::subnets::{Placement, read_placement, with_subnets};
+use super::targets::target_group_name;
 use super::xml::{items, text};
 use crate::provider::{
     Ingress, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, ProviderError, ProviderResult, ServiceId,
@@ -30,6 +33,7 @@ struct Balancer {
     scheme: String,
     state: String,
     security_groups: Vec<String>,
+    placement: Placement,
 }
 
 impl Balancer {
@@ -37,15 +41,6 @@ impl Balancer {
     fn can_serve(&self, spec: &LoadBalancerSpec) -> bool {
         self.scheme == scheme(spec) && (allowed_ranges(spec).is_none() || !self.security_groups.is_empty())
     }
-}
-
-/// A listener, as ELB describes it.
-#[derive(Debug)]
-struct Listener {
-    arn: String,
-    protocol: String,
-    port: u16,
-    target_group: String,
 }
 
 fn read_balancer(node: Node<'_, '_>) -> Balancer {
@@ -58,16 +53,7 @@ fn read_balancer(node: Node<'_, '_>) -> Balancer {
             .into_iter()
             .map(|group| text(group, &[]).to_owned())
             .collect(),
-    }
-}
-
-fn read_listener(node: Node<'_, '_>) -> Listener {
-    let action = items(node, &["DefaultActions"]).into_iter().next();
-    Listener {
-        arn: text(node, &["ListenerArn"]).to_owned(),
-        protocol: text(node, &["Protocol"]).to_owned(),
-        port: text(node, &["Port"]).parse().unwrap_or(0),
-        target_group: action.map(|action| text(action, &["TargetGroupArn"]).to_owned()).unwrap_or_default(),
+        placement: read_placement(node),
     }
 }
 
@@ -126,68 +112,35 @@ impl Aws {
         }
     }
 
-    async fn listeners(&self, balancer: &str) -> ProviderResult<Vec<Listener>> {
-        let parameters = Parameters::default().with("LoadBalancerArn", balancer);
-        Ok(self.elb_pages("DescribeListeners", parameters, read_listener, "Listeners").await?)
+    pub(super) fn elb_tags(
+        &self,
+        parameters: Parameters,
+        service: &ServiceId,
+        settings: &Settings,
+    ) -> Parameters {
+        let mut tags = settings.tags.clone();
+        tags.insert(self.cluster_tag(), "owned".to_owned());
+        tags.insert("kubernetes.io/service-name".to_owned(), service.key.to_string());
+        tags.insert("skiff.dev/service-uid".to_owned(), service.uid.clone());
+        with_pairs(parameters, "Tags", &tags)
     }
 
-    /// A subnet for each zone: those of the configuration, or those that are tagged for load balancers.
-    async fn subnets(&self, scheme: &str) -> ProviderResult<Vec<String>> {
-        if !self.config.subnets.is_empty() {
-            return Ok(self.config.subnets.clone());
-        }
-        let role = if scheme == INTERNAL { "internal-elb" } else { "elb" };
-        let role = format!("kubernetes.io/role/{role}");
-        let parameters =
-            Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, "tag-key", &[&role]);
-        let token = ("NextToken", &["nextToken"][..]);
-        let found = self.client.pages(&self.ec2, "DescribeSubnets", parameters, token, |page| {
-            let subnets = items(page, &["subnetSet"]);
-            let pair = |subnet| {
-                (text(subnet, &["availabilityZone"]).to_owned(), text(subnet, &["subnetId"]).to_owned())
-            };
-            subnets.into_iter().map(pair).collect()
-        });
-        let mut by_zone: BTreeMap<String, String> = BTreeMap::new();
-        for (zone, subnet) in found.await? {
-            let chosen = by_zone.entry(zone).or_insert_with(|| subnet.clone());
-            *chosen = subnet.min(chosen.clone());
-        }
-        match by_zone.is_empty() {
-            true => {
-                Err(ProviderError::Permanent(format!("no subnet of {} is tagged {role}", self.config.vpc)))
-            }
-            false => Ok(by_zone.into_values().collect()),
-        }
-    }
-
-    pub(super) fn elb_tags(&self, parameters: Parameters, service: &ServiceId) -> Parameters {
-        let (owned, name) = (self.cluster_tag(), service.key.to_string());
-        let tags = [
-            (owned.as_str(), "owned"),
-            ("kubernetes.io/service-name", &name),
-            ("skiff.dev/service-uid", &service.uid),
-        ];
-        tags.iter().enumerate().fold(parameters, |parameters, (index, (key, value))| {
-            let at = format!("Tags.member.{}", index + 1);
-            parameters.with(format!("{at}.Key"), *key).with(format!("{at}.Value"), *value)
-        })
-    }
-
-    async fn create_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> ProviderResult<Balancer> {
+    async fn create_balancer(
+        &self,
+        name: &str,
+        spec: &LoadBalancerSpec,
+        settings: &Settings,
+    ) -> ProviderResult<Balancer> {
         let scheme = scheme(spec);
-        let subnets = self.subnets(scheme).await?;
-        let mut parameters =
+        let parameters =
             Parameters::default().with("Name", name).with("Type", "network").with("Scheme", scheme);
-        for (index, subnet) in subnets.iter().enumerate() {
-            parameters = parameters.with(format!("Subnets.member.{}", index + 1), subnet);
-        }
+        let mut parameters = with_subnets(parameters, &self.subnets(scheme, settings).await?, settings)?;
         if allowed_ranges(spec).is_some() {
             let group = self.narrow_security_group(name, spec).await?;
             self.admit_clients(&group, spec).await?;
             parameters = parameters.with("SecurityGroups.member.1", group.id);
         }
-        let parameters = self.elb_tags(parameters, &spec.service);
+        let parameters = self.elb_tags(parameters, &spec.service, settings);
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
         let made = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
         made.ok_or_else(|| {
@@ -235,21 +188,9 @@ impl Aws {
             Err(ProviderError::Permanent(_) | ProviderError::Forbidden(_) | ProviderError::QuotaExceeded(_))
         );
         if is_refused && allowed_ranges(spec).is_some() {
-            self.ensure_listeners(balancer, &[], &BTreeMap::new()).await?;
+            self.delete_listeners(&balancer.arn).await?;
         }
         self.admit_clients(&narrowed?, spec).await
-    }
-
-    async fn ensure_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> ProviderResult<Balancer> {
-        let existing = self.reusable_balancer(name, spec).await?;
-        if let Some(balancer) = existing.as_ref().filter(|found| !found.security_groups.is_empty()) {
-            self.update_access(name, balancer, spec).await?;
-        }
-        check_ports(&spec.ports)?;
-        match existing {
-            Some(balancer) => Ok(balancer),
-            None => self.create_balancer(name, spec).await,
-        }
     }
 
     async fn delete_balancer(&self, arn: &str) -> ProviderResult<()> {
@@ -261,61 +202,19 @@ impl Aws {
         }
     }
 
-    /// Ensures exactly one listener per port. Obsolete ones are deleted first.
-    async fn ensure_listeners(
-        &self,
-        balancer: &Balancer,
-        ports: &[LoadBalancerPort],
-        groups: &BTreeMap<LoadBalancerPort, TargetGroup>,
-    ) -> ProviderResult<()> {
-        let there = self.listeners(&balancer.arn).await?;
-        for listener in there.iter().filter(|listener| !ports.iter().any(|port| port.port == listener.port)) {
-            let parameters = Parameters::default().with("ListenerArn", &listener.arn);
-            match self.client.call(&self.elb, "DeleteListener", &parameters).await {
-                Err(refusal) if refusal.code != "ListenerNotFound" => return Err(refusal.into()),
-                Ok(_) | Err(_) => {}
-            }
-        }
-        for port in ports {
-            let group = &groups[port].arn;
-            let wanted = Parameters::default()
-                .with("Protocol", &port.protocol)
-                .with("Port", port.port.to_string())
-                .with("DefaultActions.member.1.Type", "forward")
-                .with("DefaultActions.member.1.TargetGroupArn", group);
-            match there.iter().find(|listener| listener.port == port.port) {
-                Some(same) if same.protocol == port.protocol && same.target_group == *group => {}
-                Some(other) => {
-                    let parameters = wanted.with("ListenerArn", &other.arn);
-                    self.client.call(&self.elb, "ModifyListener", &parameters).await?;
-                }
-                None => self.create_listener(&wanted.with("LoadBalancerArn", &balancer.arn)).await?,
-            }
-        }
-        Ok(())
-    }
-
-    async fn create_listener(&self, parameters: &Parameters) -> ProviderResult<()> {
-        let answer = self.client.create(&self.elb, "CreateListener", parameters).await?;
-        let document = super::xml::parse(&answer)?;
-        match items(document.root_element(), &["CreateListenerResult", "Listeners"]).is_empty() {
-            true => Err(ProviderError::Transient("CreateListener: no listener in the response".to_owned())),
-            false => Ok(()),
-        }
-    }
-
+    /// Returns the ARNs of the ports' target groups.
     async fn ensure_groups(
         &self,
         name: &str,
         spec: &LoadBalancerSpec,
-    ) -> ProviderResult<BTreeMap<LoadBalancerPort, TargetGroup>> {
-        let mut there = self.target_groups(name).await?;
-        let mut groups = BTreeMap::new();
-        for port in &spec.ports {
-            let group =
-                self.ensure_target_group(&target_group_name(name, port), spec, port, &mut there).await?;
-            self.ensure_targets(&group.arn, port, &spec.nodes).await?;
-            groups.insert(port.clone(), group);
+        settings: &Settings,
+    ) -> ProviderResult<Vec<String>> {
+        let existing = self.target_groups(name).await?;
+        let mut groups = Vec::new();
+        for port in &settings.ports {
+            let arn = self.ensure_target_group(name, &existing, &spec.service, settings, port).await?;
+            self.ensure_targets(&arn, &port.port, &spec.nodes).await?;
+            groups.push(arn);
         }
         Ok(groups)
     }
@@ -333,13 +232,31 @@ impl LoadBalancers for Aws {
 
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let name = base_name(&self.cluster, &spec.service);
-        let balancer = self.ensure_balancer(&name, spec).await?;
-        let groups = self.ensure_groups(&name, spec).await?;
-        self.ensure_listeners(&balancer, &spec.ports, &groups).await?;
+        let existing = self.reusable_balancer(&name, spec).await?;
+        if let Some(balancer) = existing.as_ref().filter(|found| !found.security_groups.is_empty()) {
+            self.update_access(&name, balancer, spec).await?;
+        }
+        check_ports(&spec.ports)?;
+        let (settings, is_new) = (Settings::of(spec)?, existing.is_none());
+        let balancer = match existing {
+            Some(balancer) => balancer,
+            None => self.create_balancer(&name, spec, &settings).await?,
+        };
+        let groups = self.ensure_groups(&name, spec, &settings).await?;
+        self.ensure_listeners(&balancer.arn, &settings, &groups).await?;
         for old in self.target_groups(&name).await? {
-            if !groups.values().any(|group| group.arn == old.arn) {
+            if !groups.contains(&old.arn) {
                 self.delete_target_group(&old.arn).await?;
             }
+        }
+        // Last, so that a refusal does not keep ports and targets from being updated.
+        for group in &groups {
+            self.ensure_attributes("TargetGroup", group, &settings.target_group_attributes).await?;
+        }
+        self.ensure_attributes("LoadBalancer", &balancer.arn, &settings.attributes).await?;
+        if !is_new {
+            self.ensure_tags(&balancer.arn, &settings.tags).await?;
+            self.ensure_subnets((&balancer.arn, &balancer.scheme), &balancer.placement, &settings).await?;
         }
         match balancer.hostname.as_str() {
             "" => Err(ProviderError::Transient(format!("load balancer {name} has no DNS name yet"))),
@@ -350,12 +267,12 @@ impl LoadBalancers for Aws {
     async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         let name = base_name(&self.cluster, &spec.service);
         let there = self.target_groups(&name).await?;
-        for port in &spec.ports {
-            let wanted = target_group_name(&name, port);
+        for port in &Settings::of(spec)?.ports {
+            let wanted = target_group_name(&name, &port.target_protocol, port.port.port);
             let Some(group) = there.iter().find(|group| group.name == wanted) else {
                 return Err(ProviderError::NotFound(format!("target group {wanted}")));
             };
-            self.ensure_targets(&group.arn, port, &spec.nodes).await?;
+            self.ensure_targets(&group.arn, &port.port, &spec.nodes).await?;
         }
         Ok(())
     }
@@ -382,7 +299,7 @@ mod tests {
     use component::ObjectKey;
 
     fn port(protocol: &str, port: u16) -> LoadBalancerPort {
-        LoadBalancerPort { protocol: protocol.to_owned(), port, node_port: 30080 }
+        LoadBalancerPort { protocol: protocol.to_owned(), port, node_port: 30080, name: String::new() }
     }
 
     #[test]
@@ -392,7 +309,7 @@ mod tests {
             [("c", "1"), ("c", "2"), ("d", "1")].map(|(cluster, uid)| base_name(cluster, &service(uid)));
         assert_eq!(BTreeSet::from(names.clone()).len(), 3);
         for name in names {
-            assert!(target_group_name(&name, &port("UDP", 65535)).len() <= 32);
+            assert!(target_group_name(&name, "UDP", 65535).len() <= 32);
         }
     }
 

@@ -4,17 +4,21 @@
 //! Resources are tagged `kubernetes.io/cluster/NAME = owned`. The nodes' security groups are not changed, and must
 //! admit node ports and health checks. Classic and application load balancers and IPv6 are not supported.
 
+mod annotations;
+mod attributes;
 pub mod client;
 mod credential_source;
 pub mod credentials;
 mod exposure;
 mod instances;
+mod listeners;
 mod load_balancers;
 pub mod profile;
 mod routes;
 mod security_groups;
 pub mod session;
 pub mod sign;
+mod subnets;
 mod targets;
 mod volumes;
 pub mod xml;
@@ -66,6 +70,8 @@ pub struct Aws {
     cluster: String,
     config: AwsConfig,
     clock: api_machinery::clock::Clock,
+    /// Held while a device name is chosen and taken.
+    attaching: tokio::sync::Mutex<()>,
 }
 
 impl Aws {
@@ -84,7 +90,15 @@ impl Aws {
             config.vpc = session.discover_vpc().await?;
         }
         let (client, clock) = (Client::new(session)?, environment.clock.clone());
-        Ok(Self { client, ec2, elb, cluster: cluster.to_owned(), config, clock })
+        Ok(Self {
+            client,
+            ec2,
+            elb,
+            cluster: cluster.to_owned(),
+            config,
+            clock,
+            attaching: tokio::sync::Mutex::default(),
+        })
     }
 
     /// The tag that marks this cluster's resources.

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::Aws;
+use super::annotations::{PortSettings, Settings};
 use super::client::{Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, text};
-use crate::provider::{LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ProviderResult};
+use crate::provider::{LoadBalancerPort, NodeRef, ProviderError, ProviderResult, ServiceId};
 
 /// The most targets in one request.
 const MAX_TARGETS_PER_REQUEST: usize = 100;
@@ -16,31 +17,29 @@ const MAX_TARGETS_PER_REQUEST: usize = 100;
 pub(super) struct TargetGroup {
     pub arn: String,
     pub name: String,
-    /// Protocol and port of health checks.
-    health: (String, String),
+    /// Its fields by the names of their parameters.
+    fields: Vec<(String, String)>,
 }
 
-pub(super) fn target_group_name(base: &str, port: &LoadBalancerPort) -> String {
-    let letter = if port.protocol == "UDP" { 'u' } else { 't' };
-    format!("{base}-{letter}{}", port.port)
-}
-
-/// How nodes are checked: by the Service's own health check, or by connecting to the node port. Health is not checked by
-/// UDP: the port of the kubelet stands for the node.
-fn health(spec: &LoadBalancerSpec, port: &LoadBalancerPort) -> (String, String) {
-    match (spec.health_check_port, port.protocol.as_str()) {
-        (Some(check), _) => ("HTTP".to_owned(), check.to_string()),
-        (None, "UDP") => ("TCP".to_owned(), "10250".to_owned()),
-        (None, _) => ("TCP".to_owned(), "traffic-port".to_owned()),
-    }
+/// The name includes the protocol, which cannot be changed.
+pub(super) fn target_group_name(base: &str, protocol: &str, port: u16) -> String {
+    let letter = match protocol {
+        "UDP" => 'u',
+        "TLS" => 's',
+        _ => 't',
+    };
+    format!("{base}-{letter}{port}")
 }
 
 fn read(node: roxmltree::Node<'_, '_>) -> TargetGroup {
-    let field = |name: &str| text(node, &[name]).to_owned();
+    let field =
+        |child: roxmltree::Node<'_, '_>| (child.tag_name().name().to_owned(), text(child, &[]).to_owned());
+    let mut fields: Vec<_> = node.children().map(field).collect();
+    fields.push(("Matcher.HttpCode".to_owned(), text(node, &["Matcher", "HttpCode"]).to_owned()));
     TargetGroup {
-        arn: field("TargetGroupArn"),
-        name: field("TargetGroupName"),
-        health: (field("HealthCheckProtocol"), field("HealthCheckPort")),
+        arn: text(node, &["TargetGroupArn"]).to_owned(),
+        name: text(node, &["TargetGroupName"]).to_owned(),
+        fields,
     }
 }
 
@@ -52,37 +51,42 @@ impl Aws {
         Ok(all.into_iter().filter(|group| group.name.starts_with(&prefix)).collect())
     }
 
+    /// Returns the group's ARN.
     pub(super) async fn ensure_target_group(
         &self,
-        name: &str,
-        spec: &LoadBalancerSpec,
-        port: &LoadBalancerPort,
-        there: &mut [TargetGroup],
-    ) -> ProviderResult<TargetGroup> {
-        let (protocol, check) = health(spec, port);
-        let checks = |parameters: Parameters| {
-            let parameters =
-                parameters.with("HealthCheckProtocol", &protocol).with("HealthCheckPort", &check);
-            if protocol == "HTTP" { parameters.with("HealthCheckPath", "/healthz") } else { parameters }
-        };
-        if let Some(found) = there.iter_mut().find(|group| group.name == name) {
-            if found.health != (protocol.clone(), check.clone()) {
-                let parameters = checks(Parameters::default().with("TargetGroupArn", &found.arn));
-                self.client.call(&self.elb, "ModifyTargetGroup", &parameters).await?;
+        base: &str,
+        existing: &[TargetGroup],
+        service: &ServiceId,
+        settings: &Settings,
+        port: &PortSettings,
+    ) -> ProviderResult<String> {
+        let name = target_group_name(base, &port.target_protocol, port.port.port);
+        let check =
+            port.health_check.iter().fold(Parameters::default(), |all, (key, value)| all.with(*key, value));
+        if let Some(found) = existing.iter().find(|group| group.name == name) {
+            if !port
+                .health_check
+                .iter()
+                .all(|(key, value)| found.fields.contains(&((*key).to_owned(), value.clone())))
+            {
+                self.client
+                    .call(&self.elb, "ModifyTargetGroup", &check.with("TargetGroupArn", &found.arn))
+                    .await?;
             }
-            return Ok(found.clone());
+            self.ensure_tags(&found.arn, &settings.tags).await?;
+            return Ok(found.arn.clone());
         }
-        let parameters = Parameters::default()
+        let parameters = check
             .with("Name", name)
-            .with("Protocol", &port.protocol)
-            .with("Port", port.node_port.to_string())
+            .with("Protocol", &port.target_protocol)
+            .with("Port", port.port.node_port.to_string())
             .with("VpcId", &self.config.vpc)
             .with("TargetType", "instance");
-        let parameters = self.elb_tags(checks(parameters), &spec.service);
+        let parameters = self.elb_tags(parameters, service, settings);
         let answer = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
         let document = super::xml::parse(&answer)?;
         let made = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
-        made.into_iter().next().map(read).filter(|group| !group.arn.is_empty()).ok_or_else(|| {
+        made.into_iter().next().map(|group| read(group).arn).filter(|arn| !arn.is_empty()).ok_or_else(|| {
             ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())
         })
     }

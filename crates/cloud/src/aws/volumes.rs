@@ -1,8 +1,7 @@
 //! EBS volumes. A volume is found by a tag with its PersistentVolume's name, so a creation whose response was lost is
 //! found even after its idempotency token has expired.
 //!
-//! StorageClass parameters: `type` (default gp3), `iops`, `throughput`, `encrypted`, `kmsKeyId`, `zone`. Formatting and
-//! mounting are up to the node.
+//! StorageClass parameters: `type` (default gp3), `iops`, `throughput`, `encrypted`, `kmsKeyId`, `zone`.
 
 use async_trait::async_trait;
 use roxmltree::Node;
@@ -22,6 +21,8 @@ struct EbsVolume {
     volume: Volume,
     state: String,
     owned: bool,
+    /// Encrypted, and not restored from a snapshot.
+    is_encrypted_from_blank: bool,
     /// Instance, device and state.
     attachments: Vec<(String, String, String)>,
 }
@@ -39,6 +40,8 @@ fn read(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
         },
         state: text(node, &["status"]).to_owned(),
         owned: tag(node, cluster_tag).is_some(),
+        is_encrypted_from_blank: text(node, &["encrypted"]) == "true"
+            && text(node, &["snapshotId"]).is_empty(),
         attachments: items(node, &["attachmentSet"]).into_iter().map(attachment).collect(),
     }
 }
@@ -121,7 +124,7 @@ impl Aws {
                 "throughput" => parameters.with("Throughput", value),
                 "encrypted" => parameters.with("Encrypted", value),
                 "kmsKeyId" => parameters.with("KmsKeyId", value),
-                "type" | "zone" | "csi.storage.k8s.io/fstype" => parameters,
+                "type" | "zone" => parameters,
                 other => {
                     return Err(ProviderError::Permanent(format!(
                         "StorageClass parameter {other:?} is unknown"
@@ -149,6 +152,14 @@ fn usable(found: EbsVolume) -> ProviderResult<Progress<Volume>> {
 impl Volumes for Aws {
     fn provisioner(&self) -> &'static str {
         PROVISIONER
+    }
+
+    fn default_zone(&self) -> Option<&str> {
+        self.config.default_zone.as_deref()
+    }
+
+    async fn blank_reads_as_noise(&self, handle: &str) -> ProviderResult<bool> {
+        Ok(self.by_handle(handle).await?.is_some_and(|found| found.owned && found.is_encrypted_from_blank))
     }
 
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
@@ -199,6 +210,7 @@ impl Volumes for Aws {
         let Some(found) = self.by_handle(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
+        let _attaching = self.attaching.lock().await;
         let Some(instance) = self.instance(node).await? else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
@@ -231,12 +243,15 @@ impl Volumes for Aws {
             .with("VolumeId", handle)
             .with("InstanceId", &instance.id)
             .with("Device", &device);
-        let state = call_and_read(&self.client, &self.ec2, "AttachVolume", &parameters, |root| {
-            text(root, &["status"]).to_owned()
-        });
-        // Only the volume's description proves the state.
-        state.await?;
-        Ok(Progress::Pending)
+        match self.client.call(&self.ec2, "AttachVolume", &parameters).await {
+            // Only the volume's description proves the state.
+            Ok(_) => Ok(Progress::Pending),
+            // The instance's description did not show an earlier attachment yet.
+            Err(refusal) if refusal.error.to_string().contains("already in use") => {
+                Err(ProviderError::Transient(refusal.error.to_string()))
+            }
+            Err(refusal) => Err(refusal.into()),
+        }
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
@@ -269,8 +284,11 @@ impl Volumes for Aws {
             return Ok(Progress::Done(found.volume.gibibytes));
         }
         let parameters = Parameters::default().with("VolumeId", handle).with("Size", gibibytes.to_string());
-        self.client.call(&self.ec2, "ModifyVolume", &parameters).await?;
-        Ok(Progress::Pending)
+        match self.client.call(&self.ec2, "ModifyVolume", &parameters).await {
+            // The previous call's modification has not taken effect yet.
+            Err(refusal) if !refusal.error.to_string().contains("MODIFYING") => Err(refusal.into()),
+            Ok(_) | Err(_) => Ok(Progress::Pending),
+        }
     }
 }
 

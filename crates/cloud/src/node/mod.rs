@@ -51,7 +51,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
         again: config.node_status_update_frequency,
-        retries: ProviderBackoff::default(),
+        retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
@@ -60,6 +60,12 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             let controller = controller.clone();
             async move {
                 let result = controller.reconcile(&name).await;
+                if let Err(ReconcileError::Cloud(error)) = &result
+                    && let Some(node) = controller.nodes.get(&ObjectKey::new("", name.as_str()))
+                {
+                    let note = format!("Error syncing node with its instance: {error}");
+                    controller.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
+                }
                 controller.retries.settle(&name, result)
             }
         });

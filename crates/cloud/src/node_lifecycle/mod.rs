@@ -58,7 +58,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         provider: config.provider.clone(),
         period: config.node_monitor_period,
         missing: Mutex::default(),
-        retries: ProviderBackoff::default(),
+        retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-lifecycle-controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
@@ -81,7 +81,11 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let machine = if plan::asks(&node) { self.look(&node).await? } else { InstanceState::NotAsked };
+        let machine = if plan::asks(&node) { self.look(&node).await } else { Ok(InstanceState::NotAsked) };
+        let machine = machine.inspect_err(|error| {
+            let note = format!("Error checking whether the node's instance exists: {error}");
+            self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
+        })?;
         let before = match machine {
             InstanceState::Gone => {
                 let since = *self.missing().entry(uid.clone()).or_insert_with(Instant::now);

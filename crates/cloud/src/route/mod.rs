@@ -55,7 +55,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         range: config.cluster_cidr.as_deref().and_then(|cidr| cidr.parse().ok()),
         clock: context.clock.clone(),
         resync: config.route_reconciliation_period,
-        retries: ProviderBackoff::default(),
+        retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "route_controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
@@ -75,7 +75,16 @@ impl Controller {
         let none = || ProviderError::Permanent("the provider has no routes".to_owned());
         let cloud = self.provider.routes().ok_or_else(none)?;
         let nodes = self.nodes.list();
-        let plan = plan::plan(&nodes, &cloud.list().await?, self.range);
+        let existing = cloud.list().await.inspect_err(|error| {
+            let waits = |node: &&Arc<Node>| {
+                !plan::routes_of(node).is_empty() && plan::is_available(node) != Some(true)
+            };
+            for node in nodes.iter().filter(waits) {
+                let note = format!("Could not list the routes for node {}: {error}", name(node));
+                self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
+            }
+        })?;
+        let plan = plan::plan(&nodes, &existing, self.range);
         // One failed route must not block the others.
         let mut failed: Option<ProviderError> = None;
         // A route without a known node may belong to an unreadable one.

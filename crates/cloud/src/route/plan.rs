@@ -32,9 +32,10 @@ pub(super) fn routes_of(node: &Node) -> Vec<Route> {
     cidrs.iter().filter(|cidr| cidr.parse::<Ipv4Net>().is_ok()).map(route).collect()
 }
 
-/// Whether two provider IDs name one machine: zones do not count.
+/// Whether two provider IDs name one instance. AWS's routes have no zone, and Azure's IDs vary in case.
 fn same_machine(one: &str, other: &str) -> bool {
-    one.rsplit('/').next() == other.rsplit('/').next()
+    one.eq_ignore_ascii_case(other)
+        || (one.starts_with("aws://") && one.rsplit('/').next() == other.rsplit('/').next())
 }
 
 /// Compares. Only routes within `range` are deleted.

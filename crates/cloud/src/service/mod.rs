@@ -55,7 +55,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         provider: config.provider.clone(),
         applied: Mutex::default(),
         written: Freshness::default(),
-        retries: ProviderBackoff::default(),
+        retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "service-controller", None),
     });
     let waiting = controller.clone();

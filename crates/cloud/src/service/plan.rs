@@ -115,7 +115,8 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
         };
         let node_port = number(port.node_port).unwrap_or(0);
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-        ports.push(LoadBalancerPort { protocol, port: listen, node_port });
+        let name = port.name.clone().unwrap_or_default();
+        ports.push(LoadBalancerPort { protocol, port: listen, node_port, name });
     }
     if ports.is_empty() {
         return Err(ProviderError::Permanent("no ports provided to load balancer".to_owned()));

@@ -15,15 +15,21 @@ use crate::reconcile::{ReconcileError, is_not_found};
 
 /// The annotation with the instance's provider ID, for detaching after the Node is deleted.
 const PROVIDER_ID_ANNOTATION: &str = "skiff.dev/provider-id";
+/// The annotation with the volume's handle, for detaching after the PersistentVolume is deleted.
+const HANDLE_ANNOTATION: &str = "skiff.dev/volume-handle";
+
+fn annotation<'a>(attachment: &'a VolumeAttachment, name: &str) -> Option<&'a String> {
+    attachment.metadata.annotations.as_ref()?.get(name)
+}
 
 impl Controller {
     pub(super) async fn reconcile_attachment(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         let Some(attachment) = self.attachments.get(key) else { return Ok(Next::Done) };
         let held = plan::has_finalizer(&attachment.metadata, self.provisioner);
-        if attachment.spec.attacher != self.provisioner || !held {
+        let leaves = attachment.metadata.deletion_timestamp.is_some();
+        if attachment.spec.attacher != self.provisioner || (leaves && !held) {
             return Ok(Next::Done);
         }
-        let leaves = attachment.metadata.deletion_timestamp.is_some();
         let attached = attachment.status.as_ref().is_some_and(|status| status.attached);
         let done = match leaves {
             true => self.detach(key, &attachment).await,
@@ -46,17 +52,17 @@ impl Controller {
         let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
         let mut node =
             node.map_or_else(|| NodeRef { name: name.clone(), ..NodeRef::default() }, |node| node_ref(&node));
-        if let Some(noted) =
-            attachment.metadata.annotations.as_ref().and_then(|all| all.get(PROVIDER_ID_ANNOTATION))
-        {
+        if let Some(noted) = annotation(attachment, PROVIDER_ID_ANNOTATION) {
             node.provider_id = Some(noted.clone());
         }
         node
     }
 
     fn handle(&self, attachment: &VolumeAttachment) -> Option<String> {
-        let volume = self.volumes.get(&plan::attached(attachment))?;
-        plan::handle(&volume, self.provisioner).map(str::to_owned)
+        annotation(attachment, HANDLE_ANNOTATION).cloned().or_else(|| {
+            let volume = self.volumes.get(&plan::attached(attachment))?;
+            plan::csi_handle(&volume, self.provisioner).map(str::to_owned)
+        })
     }
 
     async fn attach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
@@ -65,33 +71,39 @@ impl Controller {
             return Err(ProviderError::NotFound(format!("PersistentVolume {volume}")).into());
         };
         let machine = self.machine(attachment);
-        let noted = attachment
-            .metadata
-            .annotations
-            .as_ref()
-            .is_some_and(|all| all.contains_key(PROVIDER_ID_ANNOTATION));
-        if let Some(provider_id) = machine.provider_id.as_ref().filter(|_| !noted) {
-            self.patch_attachment(
-                key,
-                &json!({"metadata": {"annotations": {PROVIDER_ID_ANNOTATION: provider_id}}}),
-                false,
-            )
-            .await?;
+        // What a detach needs is recorded before the cloud is called.
+        if !plan::has_finalizer(&attachment.metadata, self.provisioner)
+            || annotation(attachment, PROVIDER_ID_ANNOTATION) != machine.provider_id.as_ref()
+        {
+            let mut metadata = plan::finalizers(&attachment.metadata, self.provisioner, true);
+            metadata["annotations"] =
+                json!({PROVIDER_ID_ANNOTATION: machine.provider_id, HANDLE_ANNOTATION: handle});
+            let api: Api<VolumeAttachment> = Api::all(self.client.clone());
+            let change = json!({"metadata": metadata});
+            match api.patch(&key.name, &PatchParams::default(), &Patch::Merge(&change)).await {
+                Err(error) if is_not_found(&error) => return Ok(Next::Done),
+                written => written?,
+            };
         }
-        match self.cloud()?.attach(&handle, &machine).await? {
-            Progress::Pending => Ok(Next::After(POLL_INTERVAL)),
-            Progress::Done(device) => {
-                let status = json!({
-                    "attached": true, "attachError": null, "attachmentMetadata": {"devicePath": device},
-                });
-                self.patch_attachment(key, &json!({"status": status}), true).await?;
-                Ok(Next::Done)
-            }
+        let Progress::Done(device) = self.cloud()?.attach(&handle, &machine).await? else {
+            return Ok(Next::After(POLL_INTERVAL));
+        };
+        // The kubelet's `cloud_disks` reads these.
+        let mut metadata = json!({"devicePath": device});
+        if self.cloud()?.blank_reads_as_noise(&handle).await? {
+            metadata["unwrittenBlocks"] = "random".into();
         }
+        let status = json!({"attached": true, "attachError": null, "attachmentMetadata": metadata});
+        self.patch_attachment(
+            key,
+            &json!({"metadata": {"uid": attachment.metadata.uid}, "status": status}),
+            true,
+        )
+        .await?;
+        Ok(Next::Done)
     }
 
     async fn detach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
-        // A PersistentVolume that is gone was deleted with its volume, which is attached nowhere.
         if let Some(handle) = self.handle(attachment) {
             match self.cloud()?.detach(&handle, &self.machine(attachment)).await? {
                 Progress::Pending => return Ok(Next::After(POLL_INTERVAL)),

@@ -7,7 +7,7 @@ use component::ObjectKey;
 use component::api::Decode;
 use component::controller::Next;
 use component::events::{EventType, reference};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ impl Controller {
         let class = class.and_then(|class| self.classes.get(&ObjectKey::new("", class)));
         let zone_of = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
-            node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").cloned()
+            node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned()
         };
         let step = plan::claim(
             &claim,
@@ -71,7 +71,7 @@ impl Controller {
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
-        spec: VolumeSpec,
+        mut spec: VolumeSpec,
     ) -> Result<Next, ReconcileError> {
         if !plan::has_finalizer(&claim.metadata, self.provisioner) {
             let note = format!("External provisioner is provisioning volume for claim \"{key}\"");
@@ -79,6 +79,11 @@ impl Controller {
             let change = json!({"metadata": plan::finalizers(&claim.metadata, self.provisioner, true)});
             // The change queues the key again.
             return self.patch_claim(key, &change, false).await.map(|_| Next::Done);
+        }
+        if spec.zone.is_none() {
+            let zone = |node: &Arc<Node>| node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned();
+            let of_nodes = self.nodes.list().iter().filter_map(zone).collect();
+            spec.zone = plan::fallback_zone(class, self.cloud()?.default_zone(), of_nodes);
         }
         let Progress::Done(made) = self.cloud()?.create(&spec).await? else {
             return Ok(Next::After(POLL_INTERVAL));
@@ -122,7 +127,10 @@ impl Controller {
         let Some(name) = plan::volume_of(claim) else { return Ok(Next::Done) };
         // A volume that is not in the cache yet queues its claim when it is.
         let Some(volume) = self.volumes.get(&name) else { return Ok(Next::Done) };
-        let Some(handle) = plan::handle(&volume, self.provisioner) else { return Ok(Next::Done) };
+        let is_bound = plan::claim_uid(&volume) == claim.metadata.uid.as_deref();
+        let Some(handle) = plan::csi_handle(&volume, self.provisioner).filter(|_| is_bound) else {
+            return Ok(Next::Done);
+        };
         let status = claim.status.clone().unwrap_or_default();
         if status.phase.as_deref() != Some("Bound") {
             let spec = volume.spec.clone().unwrap_or_default();
@@ -133,6 +141,9 @@ impl Controller {
         }
         let wanted = plan::gibibytes(claim)?;
         if wanted <= plan::capacity(&volume) {
+            if plan::lacks_resize_condition(claim, &volume) {
+                self.mark_resize_pending(key, claim).await?;
+            }
             return Ok(Next::Done);
         }
         if class.is_none_or(|class| class.allow_volume_expansion != Some(true)) {
@@ -141,35 +152,29 @@ impl Controller {
             )
             .into());
         }
-        self.grow(key, claim, (&name, handle), wanted).await
-    }
-
-    async fn grow(
-        &self,
-        key: &ObjectKey,
-        claim: &PersistentVolumeClaim,
-        (name, handle): (&ObjectKey, &str),
-        wanted: i64,
-    ) -> Result<Next, ReconcileError> {
         let Progress::Done(size) = self.cloud()?.resize(handle, wanted).await? else {
             return Ok(Next::After(POLL_INTERVAL));
         };
-        let capacity = json!({"storage": format!("{size}Gi")});
-        self.patch_volume(name, &json!({"spec": {"capacity": capacity}}), false).await?;
-        let block = claim.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
-        let status = if block {
-            json!({"capacity": capacity})
-        } else {
-            // The node still has to grow the file system; the claim's capacity is what is usable.
-            let now = self.clock.now_rfc3339();
-            let message =
-                "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
-            json!({"conditions": [{
-                "type": "FileSystemResizePending", "status": "True", "lastTransitionTime": now, "message": message,
-            }]})
-        };
-        self.patch_claim(key, &json!({"status": status}), true).await?;
+        // The change queues the key again.
+        self.patch_volume(&name, &json!({"spec": {"capacity": {"storage": format!("{size}Gi")}}}), false)
+            .await?;
         Ok(Next::Done)
+    }
+
+    /// The kubelet raises the PVC's capacity once the new size is usable.
+    async fn mark_resize_pending(
+        &self,
+        key: &ObjectKey,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<(), ReconcileError> {
+        let condition = json!({
+            "type": plan::RESIZE_PENDING, "status": "True", "lastTransitionTime": self.clock.now_rfc3339(),
+            "message": "Waiting for user to (re-)start a pod to finish file system resize of volume on node.",
+        });
+        let change = json!({
+            "metadata": {"resourceVersion": claim.metadata.resource_version}, "status": {"conditions": [condition]},
+        });
+        self.patch_claim(key, &change, true).await
     }
 
     async fn patch_claim(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), ReconcileError> {

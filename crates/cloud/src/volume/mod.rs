@@ -2,15 +2,13 @@
 //!
 //! - [`claim`] provisions, binds and expands.
 //! - [`release`] applies the reclaim policy once a PVC is deleted.
-//! - [`desired_attachments`] creates a VolumeAttachment for each node whose pods use a volume.
-//! - [`attachment`] attaches and detaches.
+//! - [`attachment`] attaches and detaches, as the attach/detach controller's VolumeAttachments ask.
 //!
 //! Nothing leaks: the PVC gets a finalizer before the volume is created, and the PersistentVolume takes it over.
-//! Binding to existing volumes, snapshots and mounting are not handled here.
+//! The kubelet formats, mounts and grows the file system.
 
 mod attachment;
 mod claim;
-mod desired_attachments;
 mod plan;
 mod release;
 #[cfg(test)]
@@ -37,7 +35,7 @@ const WORKERS: usize = 4;
 /// The interval at which a pending cloud operation is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state that the four controllers share.
+/// The state that the three controllers share.
 struct Controller {
     client: kube::Client,
     clock: api_machinery::clock::Clock,
@@ -51,7 +49,6 @@ struct Controller {
     attachments: Informer<VolumeAttachment>,
     claim_writes: Freshness<ObjectKey>,
     volume_writes: Freshness<ObjectKey>,
-    attachment_writes: Freshness<ObjectKey>,
     retries: ProviderBackoff,
     events: Recorder,
 }
@@ -61,7 +58,6 @@ struct Controller {
 struct Queues {
     claims: WorkQueue<ObjectKey>,
     released: WorkQueue<ObjectKey>,
-    wanted: WorkQueue<ObjectKey>,
     attachments: WorkQueue<ObjectKey>,
 }
 
@@ -80,8 +76,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         attachments: follow(context),
         claim_writes: Freshness::default(),
         volume_writes: Freshness::default(),
-        attachment_writes: Freshness::default(),
-        retries: ProviderBackoff::default(),
+        retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, volumes.provisioner(), None),
     });
     let queues = Queues::default();
@@ -106,7 +101,6 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         }
         run!("volume-claim", queues.claims, reconcile_claim);
         run!("volume-release", queues.released, reconcile_release);
-        run!("volume-wanted", queues.wanted, reconcile_desired_attachments);
         run!("volume-attachment", queues.attachments, reconcile_attachment);
     });
 }
@@ -132,16 +126,14 @@ impl Controller {
             let claim = change.latest();
             keys.claims.add(ObjectKey::of(&**claim));
             if let Some(volume) = plan::volume_of(claim) {
-                keys.released.add(volume.clone());
-                keys.wanted.add(volume);
+                keys.released.add(volume);
             }
         });
         let (keys, provisioner) = (queues.clone(), self.provisioner);
         self.volumes.on_change(move |change: Change<'_, PersistentVolume>| {
             let volume = change.latest();
-            if plan::handle(volume, provisioner).is_some() {
+            if plan::csi_handle(volume, provisioner).is_some() {
                 keys.released.add(ObjectKey::of(&**volume));
-                keys.wanted.add(ObjectKey::of(&**volume));
                 keys.claims.add(plan::claim_of(volume));
             }
         });
@@ -159,32 +151,27 @@ impl Controller {
         let (keys, provisioner) = (queues.clone(), self.provisioner);
         self.attachments.on_change(move |change: Change<'_, VolumeAttachment>| {
             let attachment = change.latest();
-            if attachment.spec.attacher == provisioner {
+            // A recorded error must not cut the backoff short.
+            let identity = |one: &Arc<VolumeAttachment>| {
+                (one.metadata.uid.clone(), one.metadata.deletion_timestamp.is_some())
+            };
+            if attachment.spec.attacher == provisioner && change.old.map(identity) != change.new.map(identity)
+            {
                 keys.attachments.add(ObjectKey::of(&**attachment));
-                keys.wanted.add(plan::attached(attachment));
             }
         });
-        let (keys, it) = (queues.clone(), Arc::downgrade(self));
+        let keys = queues.clone();
         self.pods.on_change(move |change: Change<'_, Pod>| {
-            let concerns = |pod: &Arc<Pod>| plan::uses(pod);
-            let Some(it) = it.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))
-            else {
-                return;
-            };
-            for (claim, _) in [change.old, change.new].into_iter().flatten().flat_map(concerns) {
-                keys.wanted
-                    .add(it.claims.get(&claim).and_then(|claim| plan::volume_of(&claim)).unwrap_or_default());
-                keys.claims.add(claim);
+            let used = change.new.map(plan::uses);
+            if change.old.map(plan::uses) != used {
+                for (claim, _) in used.into_iter().flatten() {
+                    keys.claims.add(claim);
+                }
             }
         });
         let (keys, it) = (queues.clone(), Arc::downgrade(self));
         self.nodes.on_change(move |change: Change<'_, Node>| {
-            let concerns = |node: &Arc<Node>| {
-                (
-                    pod_rules::attachments::in_use(node).to_vec(),
-                    crate::node::plan::provider_id(node).map(str::to_owned),
-                )
-            };
+            let concerns = |node: &Arc<Node>| crate::node::plan::provider_id(node).map(str::to_owned);
             let Some(it) = it.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))
             else {
                 return;
@@ -194,7 +181,6 @@ impl Controller {
                 it.attachments.list().iter().filter(|attachment| attachment.spec.node_name == name)
             {
                 keys.attachments.add(ObjectKey::of(&**attachment));
-                keys.wanted.add(plan::attached(attachment));
             }
         });
     }

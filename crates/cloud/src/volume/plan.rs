@@ -1,5 +1,6 @@
 //! Decisions about PVCs, PersistentVolumes and their attachments. Pure.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_machinery::quantity::Quantity;
@@ -15,6 +16,12 @@ use crate::provider::{ProviderError, Volume, VolumeSpec};
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The annotation with the node that the scheduler chose for a PVC's first pod.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The label with a node's zone.
+pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The condition of a PVC whose volume has grown in the cloud, but not yet on its node.
+pub(super) const RESIZE_PENDING: &str = "FileSystemResizePending";
+/// The StorageClass parameters that name the file system.
+const FILE_SYSTEM_PARAMETERS: [&str; 3] = ["csi.storage.k8s.io/fstype", "fsType", "fstype"];
 const GIB: i64 = 1 << 30;
 
 /// The next step for a PVC.
@@ -44,11 +51,46 @@ pub(super) fn claim_of(volume: &PersistentVolume) -> ObjectKey {
     ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default())
 }
 
-/// The cloud's name for a volume, if this provisioner made it.
-pub(super) fn handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
-    let made_by = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
+/// The cloud's ID of a volume of this driver, whoever created it.
+pub(super) fn csi_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
-    (made_by == provisioner && source.driver == provisioner).then_some(source.volume_handle.as_str())
+    (source.driver == provisioner).then_some(source.volume_handle.as_str())
+}
+
+/// The cloud's ID of a volume that this provisioner created.
+pub(super) fn handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
+    let created_by = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
+    csi_handle(volume, provisioner).filter(|_| created_by == provisioner)
+}
+
+/// The UID of the PVC that a volume is, or was, bound to.
+pub(super) fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
+    volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
+}
+
+/// The zone of a volume that no pod decides: the configured one, else the first that has a node, as far as the
+/// StorageClass allows them.
+pub(super) fn fallback_zone(
+    class: &StorageClass,
+    configured: Option<&str>,
+    of_nodes: BTreeSet<String>,
+) -> Option<String> {
+    let terms = class.allowed_topologies.iter().flatten();
+    let requirements = terms.flat_map(|term| term.match_label_expressions.iter().flatten());
+    let allowed: Vec<&String> =
+        requirements.filter(|one| one.key == ZONE_LABEL).flat_map(|one| &one.values).collect();
+    let mut preferred = configured.map(str::to_owned).into_iter().chain(of_nodes);
+    preferred
+        .find(|zone| allowed.is_empty() || allowed.contains(&zone))
+        .or(allowed.first().map(|zone| (*zone).clone()))
+}
+
+/// Whether the PVC has yet to show that the node must grow its volume.
+pub(super) fn lacks_resize_condition(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+    let Some(status) = &claim.status else { return false };
+    let usable = status.capacity.as_ref().and_then(|all| Quantity::parse(&all.get("storage")?.0).ok());
+    usable.is_some_and(|usable| rounded_up(&usable) < capacity(volume))
+        && !status.conditions.iter().flatten().any(|condition| condition.type_ == RESIZE_PENDING)
 }
 
 pub(super) fn attached(attachment: &VolumeAttachment) -> ObjectKey {
@@ -101,13 +143,17 @@ pub(super) fn gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, ProviderEr
         requests.and_then(|requests| requests.get("storage")).map_or("", |quantity| quantity.0.as_str());
     let size = Quantity::parse(text)
         .map_err(|error| ProviderError::Permanent(format!("storage {text:?}: {error}")))?;
-    Ok(size.units().saturating_add(GIB - 1) / GIB)
+    Ok(rounded_up(&size))
 }
 
-/// The size of a PersistentVolume, in GiB, rounded down.
+/// The size of a PersistentVolume, in GiB, rounded up.
 pub(super) fn capacity(volume: &PersistentVolume) -> i64 {
     let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
-    capacity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).map_or(0, |size| size.units() / GIB)
+    capacity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).map_or(0, |size| rounded_up(&size))
+}
+
+fn rounded_up(size: &Quantity) -> i64 {
+    size.units().saturating_add(GIB - 1) / GIB
 }
 
 /// What to do for a claim. `zone_of` knows the zones of nodes, `node` that of the first pod.
@@ -148,12 +194,14 @@ pub(super) fn claim(
     if waits && node.is_none() {
         return Ok(ClaimStep::Wait);
     }
+    let mut parameters = class.parameters.clone().unwrap_or_default();
+    parameters.retain(|name, _| !FILE_SYSTEM_PARAMETERS.contains(&name.as_str()));
     Ok(ClaimStep::Provision(VolumeSpec {
         name: volume_name(claim),
         claim: ObjectKey::of(claim),
         gibibytes: gibibytes(claim)?,
         zone: node.and_then(zone_of),
-        parameters: class.parameters.clone().unwrap_or_default(),
+        parameters,
     }))
 }
 
@@ -164,8 +212,9 @@ pub(super) fn persistent_volume(
     made: &Volume,
 ) -> Value {
     let (spec, metadata) = (claim.spec.clone().unwrap_or_default(), &claim.metadata);
-    let file_system =
-        class.parameters.as_ref().and_then(|parameters| parameters.get("csi.storage.k8s.io/fstype"));
+    let file_system = FILE_SYSTEM_PARAMETERS.iter().find_map(|name| class.parameters.as_ref()?.get(*name));
+    let in_zone = json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [made.zone]}]});
+    let affinity = (!made.zone.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": [in_zone]}}));
     let block = spec.volume_mode.as_deref() == Some("Block");
     let file_system = (!block).then(|| file_system.map_or("ext4", String::as_str));
     json!({
@@ -185,9 +234,7 @@ pub(super) fn persistent_volume(
                 "name": metadata.name, "uid": metadata.uid,
             },
             "csi": {"driver": provisioner, "volumeHandle": made.handle, "fsType": file_system},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                {"key": "topology.kubernetes.io/zone", "operator": "In", "values": [made.zone]},
-            ]}]}},
+            "nodeAffinity": affinity,
         },
     })
 }

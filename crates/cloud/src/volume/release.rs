@@ -21,6 +21,11 @@ impl Controller {
             return Ok(Next::Done);
         };
         let Some(handle) = plan::handle(&volume, self.provisioner) else { return Ok(Next::Done) };
+        if plan::claim_uid(&volume).is_none() {
+            // An administrator has made it available again, so the reclaim policy does not apply.
+            let is_deleted = volume.metadata.deletion_timestamp.is_some();
+            return if is_deleted { self.let_go(key, &volume).await } else { Ok(Next::Done) };
+        }
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
         if self.is_claimed(&volume).await? {
             if phase != "Bound" {

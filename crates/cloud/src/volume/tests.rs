@@ -75,6 +75,18 @@ fn a_persistent_volume_has_its_zone_and_handle() {
 }
 
 #[test]
+fn a_volume_without_a_pod_goes_to_an_allowed_zone_that_has_nodes() {
+    let zone = |allowed: &[&str], configured| {
+        let terms = json!([{"matchLabelExpressions": [{"key": plan::ZONE_LABEL, "values": allowed}]}]);
+        let of_nodes = ["c".to_owned(), "b".to_owned()].into();
+        plan::fallback_zone(&class(&json!({"allowedTopologies": terms})), configured, of_nodes)
+            .expect("a zone")
+    };
+    assert_eq!([zone(&[], None), zone(&[], Some("d"))], ["b", "d"]);
+    assert_eq!([zone(&["a", "c"], Some("d")), zone(&["a"], None)], ["c", "a"]);
+}
+
+#[test]
 fn a_legacy_finalizer_is_removed() {
     let metadata = |held: &str| k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
         finalizers: Some(vec![held.to_owned(), "others/too".to_owned()]),

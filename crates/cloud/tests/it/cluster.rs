@@ -66,6 +66,7 @@ impl Cluster {
         };
         let mut config = cloud::Config::new(provider);
         config.node_monitor_period = Duration::from_millis(200);
+        config.retry_delay = Duration::from_millis(500);
         config.cluster_cidr = Some("10.42.0.0/16".to_owned());
         self.tasks.spawn(cloud::run(context, config));
     }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use cloud::aws::client::Parameters;
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use cloud::provider::Provider;
-use k8s_openapi::api::core::v1::{
-    Node, PersistentVolume, PersistentVolumeClaim, Pod, Service, ServiceAccount,
-};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Service};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
@@ -206,11 +204,8 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client(), "default");
     let volumes: Api<PersistentVolume> = Api::all(client());
     let attachments: Api<VolumeAttachment> = Api::all(client());
-    let pods: Api<Pod> = Api::namespaced(client(), "default");
     let class = json!({"metadata": {"name": "ebs"}, "provisioner": "ebs.aws.skiff.dev", "allowVolumeExpansion": true});
     make(&Api::<StorageClass>::all(client()), class).await;
-    make(&Api::<ServiceAccount>::namespaced(client(), "default"), json!({"metadata": {"name": "default"}}))
-        .await;
     make(&claims, claim("data")).await;
     unprotect(&claims, "data").await;
     let phase = |claim: &PersistentVolumeClaim| claim.status.as_ref().and_then(|status| status.phase.clone());
@@ -223,11 +218,9 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     assert_eq!(moto.volumes().await.len(), 1);
     let made = volumes.list(&kube::api::ListParams::default()).await.expect("a list").items;
     unprotect(&volumes, made[0].metadata.name.as_deref().expect("a name")).await;
-    let pod = json!({"metadata": {"name": "db"}, "spec": {
-        "nodeName": name, "automountServiceAccountToken": false, "containers": [{"name": "db", "image": "db"}],
-        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
-    }});
-    make(&pods, pod).await;
+    let source = json!({"persistentVolumeName": made[0].metadata.name});
+    let attachment = json!({"attacher": "ebs.aws.skiff.dev", "nodeName": name, "source": source});
+    make(&attachments, json!({"metadata": {"name": "db"}, "spec": attachment})).await;
     until(&attachments, "attached", |all| {
         all.iter().any(|one| one.status.as_ref().is_some_and(|status| status.attached))
     })
@@ -243,7 +236,7 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     let away = || Fault::Refuse(503, None, String::new());
     moto.fail("DetachVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
     moto.fail("DeleteVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
-    delete(&pods, "db").await;
+    delete(&attachments, "db").await;
     until(&attachments, "detached", <[_]>::is_empty).await;
     delete(&claims, "data").await;
     until(&volumes, "gone", <[_]>::is_empty).await;

@@ -85,13 +85,13 @@ async fn annotations_select_the_scheme_and_unsupported_ones_give_events() {
     let cluster = Cluster::start(Arc::new(aws)).await;
     let annotations = json!({
         format!("{PREFIX}internal"): "true",
-        format!("{PREFIX}proxy-protocol"): "*",
+        format!("{PREFIX}connection-idle-timeout"): "60",
         "service.beta.kubernetes.io/load-balancer-source-ranges": "10.1.0.0/16, 10.2.0.0/16",
     });
     let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
     make(&cluster.services(), json!({"metadata": {"name": "web", "annotations": annotations}, "spec": spec}))
         .await;
-    cluster.told("web", "UnsupportedLoadBalancerSetting", "aws-load-balancer-proxy-protocol").await;
+    cluster.told("web", "UnsupportedLoadBalancerSetting", "aws-load-balancer-connection-idle-timeout").await;
     cluster.told("web", "EnsuredLoadBalancer", "Ensured").await;
     assert_eq!(described(&moto, "Scheme").await, ["internal"]);
     assert_eq!(admitted(&moto).await, ["10.1.0.0/16", "10.2.0.0/16"]);

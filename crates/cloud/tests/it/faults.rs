@@ -21,6 +21,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
         protocol: (*protocol).to_owned(),
         port: *port,
         node_port: *node_port,
+        name: format!("port-{port}"),
     };
     let node = |id: &&str| NodeRef {
         name: (*id).to_owned(),

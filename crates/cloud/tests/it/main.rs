@@ -2,6 +2,9 @@
 //! responses, and against the real API server in this process. Without moto (see scripts/setup) the tests print a
 //! notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
 
+mod aws_annotations;
+mod aws_contract;
+mod aws_credentials;
 mod cluster;
 mod contract;
 mod controllers;

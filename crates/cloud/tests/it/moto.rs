@@ -43,8 +43,8 @@ pub fn error(code: &str) -> String {
 struct Orders {
     /// The pending faults of each action.
     faults: BTreeMap<String, Vec<Fault>>,
-    /// Every request, in order.
-    seen: Vec<String>,
+    /// The action and body of every request, in order.
+    seen: Vec<(String, String)>,
     /// Responses by idempotency token. EC2 replays them, and moto does not.
     made: BTreeMap<String, Bytes>,
 }
@@ -62,7 +62,7 @@ pub struct Moto {
     pub zone: String,
 }
 
-fn environment() -> Environment {
+pub fn environment() -> Environment {
     let keys = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
     loopback::environment(&[
         keys[0],
@@ -160,7 +160,12 @@ impl Moto {
 
     /// The number of requests for an action so far.
     pub fn count(&self, action: &str) -> usize {
-        self.orders().seen.iter().filter(|seen| *seen == action).count()
+        self.orders().seen.iter().filter(|(seen, _)| seen == action).count()
+    }
+
+    /// The body of the last request for an action.
+    pub fn last(&self, action: &str) -> String {
+        self.orders().seen.iter().rfind(|(seen, _)| seen == action).expect("a request").1.clone()
     }
 
     fn endpoint(&self, elb: bool) -> Endpoint {
@@ -299,7 +304,7 @@ async fn pass(
     let token = field("ClientToken");
     let fault = {
         let mut orders = orders.lock().unwrap_or_else(PoisonError::into_inner);
-        orders.seen.push(action.clone());
+        orders.seen.push((action.clone(), text.clone()));
         orders.faults.get_mut(&action).filter(|faults| !faults.is_empty()).map(|faults| faults.remove(0))
     };
     match fault {

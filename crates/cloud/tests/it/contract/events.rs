@@ -43,8 +43,8 @@ pub(super) async fn refusals_become_events(cloud: &dyn TestCloud, node: &NodeRef
         make(&claims, json!({"metadata": {"name": name}, "spec": claim})).await;
         cluster.told(name, "SyncLoadBalancerFailed", cause).await;
         cluster.told(name, "ProvisioningFailed", cause).await;
-        assert_eq!(cloud.resources().await, before);
     }
+    assert_eq!(cloud.resources().await, before);
     faults.refuse(None);
     for (_, name, _) in CAUSES {
         cluster.told(name, "EnsuredLoadBalancer", "").await;

@@ -66,6 +66,7 @@ impl Faults {
         self.state().writes
     }
 
+    /// Sets the refusal of all further requests.
     pub fn refuse(&self, refusal: Option<Refusal>) {
         self.state().refusal = refusal;
     }

@@ -68,7 +68,12 @@ fn balancer(node: &NodeRef) -> LoadBalancerSpec {
             key: ObjectKey::new("default", "web"),
             uid: "0b5e8c1e-7d55-4c0a-9a51-3f2f6d1c0001".to_owned(),
         },
-        ports: vec![LoadBalancerPort { protocol: "TCP".to_owned(), port: 80, node_port: 30080 }],
+        ports: vec![LoadBalancerPort {
+            protocol: "TCP".to_owned(),
+            port: 80,
+            node_port: 30080,
+            name: "http".to_owned(),
+        }],
         nodes: vec![node.clone()],
         health_check_port: None,
         requested_address: None,

@@ -1,0 +1,265 @@
+//! The settings that a Service's annotations give its load balancer, apart from who may reach it. Pure.
+
+use std::collections::BTreeMap;
+
+use crate::provider::{LoadBalancerPort, LoadBalancerSpec, ProviderError, ProviderResult};
+
+pub(super) const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+/// The annotations that take effect here, without [`PREFIX`].
+pub(super) const SUPPORTED: [&str; 23] = [
+    "access-log-enabled",
+    "access-log-s3-bucket-name",
+    "access-log-s3-bucket-prefix",
+    "additional-resource-tags",
+    "attributes",
+    "backend-protocol",
+    "cross-zone-load-balancing-enabled",
+    "eip-allocations",
+    "healthcheck-healthy-threshold",
+    "healthcheck-interval",
+    "healthcheck-path",
+    "healthcheck-port",
+    "healthcheck-protocol",
+    "healthcheck-success-codes",
+    "healthcheck-timeout",
+    "healthcheck-unhealthy-threshold",
+    "private-ipv4-addresses",
+    "proxy-protocol",
+    "ssl-cert",
+    "ssl-negotiation-policy",
+    "ssl-ports",
+    "subnets",
+    "target-group-attributes",
+];
+/// The most entries of a list. AWS allows no more tags either.
+const MAX_ENTRIES: usize = 50;
+/// The port that stands for a node's health where the Service's own port is UDP, which cannot be checked.
+const KUBELET_PORT: &str = "10250";
+
+pub(super) type Pairs = BTreeMap<String, String>;
+
+/// The trimmed value of an annotation, unless it is empty.
+pub(super) fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option<&'a str> {
+    spec.annotations
+        .get(&format!("{PREFIX}{suffix}"))
+        .map(|value| value.trim())
+        .filter(|value| !value.is_empty())
+}
+
+pub(super) fn invalid(suffix: &str, what: &str) -> ProviderError {
+    ProviderError::Permanent(format!("annotation {PREFIX}{suffix} {what}"))
+}
+
+fn list(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Vec<String>> {
+    let entries = annotation(spec, suffix).unwrap_or_default().split(',').map(str::trim);
+    let entries: Vec<String> = entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
+    if entries.len() > MAX_ENTRIES {
+        return Err(invalid(suffix, &format!("has more than {MAX_ENTRIES} entries")));
+    }
+    Ok(entries)
+}
+
+/// A list of `KEY=VALUE`. A bare key has an empty value.
+fn pairs(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Pairs> {
+    let pair = |entry: &String| match entry.split_once('=').unwrap_or((entry, "")) {
+        ("", _) => Err(invalid(suffix, "must be a list of KEY=VALUE")),
+        (key, value) => Ok((key.trim().to_owned(), value.trim().to_owned())),
+    };
+    list(spec, suffix)?.iter().map(pair).collect()
+}
+
+/// The value in lower case, which must be one of `allowed`.
+fn choice(spec: &LoadBalancerSpec, suffix: &str, allowed: &[&str]) -> ProviderResult<Option<String>> {
+    match annotation(spec, suffix).map(str::to_ascii_lowercase) {
+        Some(value) if !allowed.contains(&value.as_str()) => {
+            Err(invalid(suffix, &format!("must be one of: {}", allowed.join(", "))))
+        }
+        value => Ok(value),
+    }
+}
+
+fn number(
+    spec: &LoadBalancerSpec,
+    suffix: &str,
+    (min, max): (u16, u16),
+    default: u16,
+) -> ProviderResult<u16> {
+    let Some(text) = annotation(spec, suffix) else { return Ok(default) };
+    let number = text.parse().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| invalid(suffix, &format!("must be a number from {min} to {max}")))
+}
+
+/// What a port's listener and target group look like.
+#[derive(Debug)]
+pub(super) struct PortSettings {
+    pub port: LoadBalancerPort,
+    /// `TCP`, `UDP` or `TLS`.
+    pub listener_protocol: String,
+    pub target_protocol: String,
+    /// The parameters of the target group's health check.
+    pub health_check: Vec<(&'static str, String)>,
+}
+
+/// The validated annotations.
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub ports: Vec<PortSettings>,
+    /// The certificates of TLS listeners, the default one first.
+    pub certificates: Vec<String>,
+    pub tls_policy: Option<String>,
+    pub attributes: Pairs,
+    pub target_group_attributes: Pairs,
+    pub tags: Pairs,
+    /// IDs or `Name` tags.
+    pub subnets: Vec<String>,
+    /// The field of a subnet mapping, and its value for each subnet.
+    pub addresses: Option<(&'static str, Vec<String>)>,
+}
+
+impl Settings {
+    pub fn of(spec: &LoadBalancerSpec) -> ProviderResult<Self> {
+        let certificates = list(spec, "ssl-cert")?;
+        let tags = pairs(spec, "additional-resource-tags")?;
+        if tags.keys().any(|key| key.starts_with("kubernetes.io/") || key.starts_with("skiff.dev/")) {
+            return Err(invalid(
+                "additional-resource-tags",
+                "must not set tags below kubernetes.io/ or skiff.dev/",
+            ));
+        }
+        let addresses = match (list(spec, "eip-allocations")?, list(spec, "private-ipv4-addresses")?) {
+            (public, private) if private.is_empty() => {
+                (!public.is_empty()).then_some(("AllocationId", public))
+            }
+            (public, private) if public.is_empty() => Some(("PrivateIPv4Address", private)),
+            _ => return Err(invalid("eip-allocations", "cannot be combined with private-ipv4-addresses")),
+        };
+        Ok(Self {
+            ports: ports(spec, !certificates.is_empty())?,
+            certificates,
+            tls_policy: annotation(spec, "ssl-negotiation-policy").map(str::to_owned),
+            attributes: attributes(spec)?,
+            target_group_attributes: target_group_attributes(spec)?,
+            tags,
+            subnets: list(spec, "subnets")?,
+            addresses,
+        })
+    }
+}
+
+fn ports(spec: &LoadBalancerSpec, has_certificate: bool) -> ProviderResult<Vec<PortSettings>> {
+    let selected = list(spec, "ssl-ports")?;
+    let names = |entry: &String, port: &LoadBalancerPort| {
+        port.protocol == "TCP" && (entry == "*" || *entry == port.name || *entry == port.port.to_string())
+    };
+    // A misspelt port must not be served without TLS.
+    if has_certificate && !selected.iter().all(|entry| spec.ports.iter().any(|port| names(entry, port))) {
+        return Err(invalid("ssl-ports", "must list names or numbers of the Service's TCP ports"));
+    }
+    let backend = choice(spec, "backend-protocol", &["tcp", "http", "ssl", "https"])?;
+    let encrypts_backend = matches!(backend.as_deref(), Some("ssl" | "https"));
+    let settings = |port: &LoadBalancerPort| {
+        let is_selected = selected.is_empty() || selected.iter().any(|entry| names(entry, port));
+        let is_tls = has_certificate && port.protocol == "TCP" && is_selected;
+        let protocol = |tls: bool| if tls { "TLS".to_owned() } else { port.protocol.clone() };
+        Ok(PortSettings {
+            port: port.clone(),
+            listener_protocol: protocol(is_tls),
+            target_protocol: protocol(is_tls && encrypts_backend),
+            health_check: health_check(spec, port)?,
+        })
+    };
+    spec.ports.iter().map(settings).collect()
+}
+
+/// By default, nodes are checked by the Service's own health check, or by connecting to the node port.
+fn health_check(
+    spec: &LoadBalancerSpec,
+    port: &LoadBalancerPort,
+) -> ProviderResult<Vec<(&'static str, String)>> {
+    let (default_protocol, default_port) = match (spec.health_check_port, port.protocol.as_str()) {
+        (Some(check), _) => ("HTTP", check.to_string()),
+        (None, "UDP") => ("TCP", KUBELET_PORT.to_owned()),
+        (None, _) => ("TCP", "traffic-port".to_owned()),
+    };
+    let protocol = choice(spec, "healthcheck-protocol", &["tcp", "http", "https"])?;
+    let protocol = protocol.as_deref().unwrap_or(default_protocol).to_ascii_uppercase();
+    let check_port = match annotation(spec, "healthcheck-port") {
+        None => default_port,
+        Some("traffic-port") => "traffic-port".to_owned(),
+        Some(_) => number(spec, "healthcheck-port", (1, u16::MAX), 0)?.to_string(),
+    };
+    let interval = number(spec, "healthcheck-interval", (5, 300), 30)?;
+    let timeout = number(spec, "healthcheck-timeout", (2, 120), (interval - 1).min(10))?;
+    let threshold = |suffix, default| number(spec, suffix, (2, 10), default).map(|count| count.to_string());
+    let mut check = vec![
+        ("HealthCheckPort", check_port),
+        ("HealthCheckIntervalSeconds", interval.to_string()),
+        ("HealthCheckTimeoutSeconds", timeout.to_string()),
+        ("HealthyThresholdCount", threshold("healthcheck-healthy-threshold", 5)?),
+        ("UnhealthyThresholdCount", threshold("healthcheck-unhealthy-threshold", 2)?),
+    ];
+    let (path, codes) = (annotation(spec, "healthcheck-path"), annotation(spec, "healthcheck-success-codes"));
+    if protocol != "TCP" {
+        let default_path = if spec.health_check_port.is_some() { "/healthz" } else { "/" };
+        check.push(("HealthCheckPath", path.unwrap_or(default_path).to_owned()));
+        check.push(("Matcher.HttpCode", codes.unwrap_or("200-399").to_owned()));
+    }
+    check.push(("HealthCheckProtocol", protocol));
+    Ok(check)
+}
+
+/// Describes the annotations that have no effect without another one.
+pub(super) fn incomplete(spec: &LoadBalancerSpec) -> Vec<String> {
+    let is_set = |suffix: &&str| annotation(spec, suffix).is_some();
+    let checks_http = annotation(spec, "healthcheck-protocol")
+        .map_or(spec.health_check_port.is_some(), |protocol| !protocol.eq_ignore_ascii_case("tcp"));
+    let requirements = [
+        (["ssl-ports", "ssl-negotiation-policy"], is_set(&"ssl-cert"), "ssl-cert"),
+        (
+            ["healthcheck-path", "healthcheck-success-codes"],
+            checks_http,
+            "healthcheck-protocol http or https",
+        ),
+    ];
+    let mut warnings = Vec::new();
+    for (suffixes, _, needed) in requirements.into_iter().filter(|(_, is_met, _)| !is_met) {
+        let unused = suffixes.into_iter().filter(is_set);
+        warnings
+            .extend(unused.map(|suffix| format!("{PREFIX}{suffix} has no effect without {PREFIX}{needed}")));
+    }
+    warnings
+}
+
+/// Switches that have an annotation of their own are off without it. Other attributes keep their last value.
+fn attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
+    let mut attributes = pairs(spec, "attributes")?;
+    for (suffix, key) in [
+        ("cross-zone-load-balancing-enabled", "load_balancing.cross_zone.enabled"),
+        ("access-log-enabled", "access_logs.s3.enabled"),
+    ] {
+        let value = choice(spec, suffix, &["true", "false"])?.or(attributes.remove(key));
+        attributes.insert(key.to_owned(), value.unwrap_or_else(|| "false".to_owned()));
+    }
+    for (suffix, key) in [
+        ("access-log-s3-bucket-name", "access_logs.s3.bucket"),
+        ("access-log-s3-bucket-prefix", "access_logs.s3.prefix"),
+    ] {
+        attributes.extend(annotation(spec, suffix).map(|value| (key.to_owned(), value.to_owned())));
+    }
+    Ok(attributes)
+}
+
+fn target_group_attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
+    let mut attributes = pairs(spec, "target-group-attributes")?;
+    let proxies = choice(spec, "proxy-protocol", &["*"])?.is_some();
+    for (key, is_on) in [("proxy_protocol_v2.enabled", proxies), ("stickiness.enabled", spec.client_affinity)]
+    {
+        if is_on || !attributes.contains_key(key) {
+            attributes.insert(key.to_owned(), is_on.to_string());
+        }
+    }
+    if spec.client_affinity {
+        attributes.insert("stickiness.type".to_owned(), "source_ip".to_owned());
+    }
+    Ok(attributes)
+}

@@ -1,0 +1,136 @@
+//! The subnets of a load balancer, and its fixed addresses in them.
+
+use std::collections::BTreeMap;
+
+use roxmltree::Node;
+
+use super::Aws;
+use super::annotations::{Settings, invalid};
+use super::client::Parameters;
+use super::exposure::INTERNAL;
+use super::xml::{items, tag, text};
+use crate::provider::{ProviderError, ProviderResult};
+
+/// A load balancer's subnets, each with its allocation IDs and private addresses.
+pub(super) type Placement = BTreeMap<String, Vec<String>>;
+
+pub(super) fn read_placement(balancer: Node<'_, '_>) -> Placement {
+    let mut placement = Placement::new();
+    for zone in items(balancer, &["AvailabilityZones"]) {
+        let values = placement.entry(text(zone, &["SubnetId"]).to_owned()).or_default();
+        for address in items(zone, &["LoadBalancerAddresses"]) {
+            values.extend(
+                ["AllocationId", "PrivateIPv4Address"].map(|field| text(address, &[field]).to_owned()),
+            );
+        }
+    }
+    placement
+}
+
+/// Adds the subnets to a request, with the Service's addresses if it has any.
+pub(super) fn with_subnets(
+    mut parameters: Parameters,
+    subnets: &[String],
+    settings: &Settings,
+) -> ProviderResult<Parameters> {
+    if settings.addresses.as_ref().is_some_and(|(_, addresses)| addresses.len() != subnets.len()) {
+        let what =
+            format!("or private-ipv4-addresses needs one entry for each subnet: {}", subnets.join(", "));
+        return Err(invalid("eip-allocations", &what));
+    }
+    for (index, subnet) in subnets.iter().enumerate() {
+        let number = index + 1;
+        parameters = match &settings.addresses {
+            None => parameters.with(format!("Subnets.member.{number}"), subnet),
+            Some((field, addresses)) => parameters
+                .with(format!("SubnetMappings.member.{number}.SubnetId"), subnet)
+                .with(format!("SubnetMappings.member.{number}.{field}"), &addresses[index]),
+        };
+    }
+    Ok(parameters)
+}
+
+struct Subnet {
+    id: String,
+    zone: String,
+    name: String,
+}
+
+impl Aws {
+    async fn describe_subnets(&self, filter: &str, values: &[&str]) -> ProviderResult<Vec<Subnet>> {
+        let parameters =
+            Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, filter, values);
+        let token = ("NextToken", &["nextToken"][..]);
+        let found = self.client.pages(&self.ec2, "DescribeSubnets", parameters, token, |page| {
+            let read = |subnet| Subnet {
+                id: text(subnet, &["subnetId"]).to_owned(),
+                zone: text(subnet, &["availabilityZone"]).to_owned(),
+                name: tag(subnet, "Name").unwrap_or_default().to_owned(),
+            };
+            items(page, &["subnetSet"]).into_iter().map(read).collect()
+        });
+        Ok(found.await?)
+    }
+
+    /// Those of the annotation or of the configuration, in their order, or else a tagged one for each zone.
+    pub(super) async fn subnets(&self, scheme: &str, settings: &Settings) -> ProviderResult<Vec<String>> {
+        if !settings.subnets.is_empty() {
+            return self.named_subnets(&settings.subnets).await;
+        }
+        if !self.config.subnets.is_empty() {
+            return Ok(self.config.subnets.clone());
+        }
+        let role = format!("kubernetes.io/role/{}", if scheme == INTERNAL { "internal-elb" } else { "elb" });
+        let mut by_zone: BTreeMap<String, String> = BTreeMap::new();
+        for Subnet { id, zone, .. } in self.describe_subnets("tag-key", &[&role]).await? {
+            let chosen = by_zone.entry(zone).or_insert_with(|| id.clone());
+            *chosen = id.min(chosen.clone());
+        }
+        if by_zone.is_empty() {
+            return Err(ProviderError::Permanent(format!(
+                "no subnet of {} is tagged {role}",
+                self.config.vpc
+            )));
+        }
+        Ok(by_zone.into_values().collect())
+    }
+
+    async fn named_subnets(&self, entries: &[String]) -> ProviderResult<Vec<String>> {
+        let is_id = |entry: &str| entry.starts_with("subnet-");
+        let names: Vec<&str> = entries.iter().map(String::as_str).filter(|entry| !is_id(entry)).collect();
+        let found =
+            if names.is_empty() { Vec::new() } else { self.describe_subnets("tag:Name", &names).await? };
+        let resolve = |entry: &String| {
+            let named: Vec<&Subnet> = found.iter().filter(|subnet| subnet.name == *entry).collect();
+            match named[..] {
+                _ if is_id(entry) => Ok(entry.clone()),
+                [only] => Ok(only.id.clone()),
+                _ => Err(invalid("subnets", &format!("has {entry:?}, the name of {} subnets", named.len()))),
+            }
+        };
+        entries.iter().map(resolve).collect()
+    }
+
+    /// Applies changed annotations to an existing load balancer. Without them, it keeps its subnets.
+    pub(super) async fn ensure_subnets(
+        &self,
+        (arn, scheme): (&str, &str),
+        current: &Placement,
+        settings: &Settings,
+    ) -> ProviderResult<()> {
+        if settings.subnets.is_empty() && settings.addresses.is_none() {
+            return Ok(());
+        }
+        let subnets = self.subnets(scheme, settings).await?;
+        let parameters =
+            with_subnets(Parameters::default().with("LoadBalancerArn", arn), &subnets, settings)?;
+        let is_placed = |(index, subnet): (usize, &String)| {
+            let address = settings.addresses.as_ref().map(|(_, addresses)| &addresses[index]);
+            current.get(subnet).is_some_and(|held| address.is_none_or(|address| held.contains(address)))
+        };
+        if current.len() != subnets.len() || !subnets.iter().enumerate().all(is_placed) {
+            self.client.call(&self.elb, "SetSubnets", &parameters).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,210 @@
+//! Managed disks. A handle is the disk's resource ID, and the node finds the device by its LUN.
+
+use async_trait::async_trait;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::resource_manager::{has_failed, is_busy};
+use super::{Azure, PROVISIONER};
+use crate::environment::SettingError;
+use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
+use crate::rest::client::missing;
+use crate::rest::json::{Fields, without_nulls};
+use crate::rest::settings::Settings;
+use crate::rest::{is_name, last_segment};
+
+const SKUS: [&str; 7] =
+    ["StandardSSD_LRS", "Standard_LRS", "Premium_LRS", "PremiumV2_LRS", "UltraSSD_LRS", "StandardSSD_ZRS", "Premium_ZRS"];
+/// The tag that keeps a StorageClass's `cachingMode` until the disk is attached.
+const CACHING_TAG: &str = "skiff-caching-mode";
+const DATA_DISKS: &str = "/properties/storageProfile/dataDisks";
+const LUNS: std::ops::Range<i64> = 0..64;
+
+fn check_handle(handle: &str) -> ProviderResult<&str> {
+    let lower = handle.to_ascii_lowercase();
+    match lower.split('/').collect::<Vec<_>>()[..] {
+        ["", "subscriptions", subscription, "resourcegroups", group, "providers", "microsoft.compute", "disks", name]
+            if [subscription, group, name].into_iter().all(is_name) =>
+        {
+            Ok(handle)
+        }
+        _ => Err(ProviderError::Permanent(format!("{handle:?} is not the resource ID of a managed disk"))),
+    }
+}
+
+/// The index of the disk among a VM's data disks.
+fn position(data_disks: &[Value], handle: &str) -> Option<usize> {
+    data_disks.iter().position(|disk| disk.text("/managedDisk/id").eq_ignore_ascii_case(handle))
+}
+
+/// Fails while a VM has the disk.
+fn check_unused(disk: &Value) -> ProviderResult<()> {
+    match last_segment(disk.text("/managedBy")) {
+        "" => Ok(()),
+        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.text("/name")))),
+    }
+}
+
+impl Azure {
+    fn disk_id(&self, name: &str) -> ProviderResult<String> {
+        let id = format!("{}/providers/Microsoft.Compute/disks/{name}", self.layout.group);
+        check_handle(&id)?;
+        Ok(id)
+    }
+
+    /// The request for a disk without its zone, with the parameters of Azure's CSI driver.
+    fn new_disk(&self, spec: &VolumeSpec, parameters: &mut Settings) -> Result<Value, SettingError> {
+        let sku = parameters.choice("skuName", &SKUS)?.or(parameters.choice("storageAccountType", &SKUS)?);
+        parameters.choice("kind", &["managed"])?;
+        let mut tags = self.tags(&format!("PersistentVolumeClaim {}", spec.claim));
+        for (key, value) in parameters.pairs("tags")? {
+            if key.to_ascii_lowercase().starts_with("skiff-") {
+                return Err(SettingError::new("tags", "names that begin with skiff- are reserved"));
+            }
+            tags[key] = value;
+        }
+        tags[CACHING_TAG] = parameters.choice("cachingMode", &["None", "ReadOnly", "ReadWrite"])?.into();
+        let encryption = parameters.text("diskEncryptionSetID");
+        let encryption = encryption.map(|id| json!({"diskEncryptionSetId": id, "type": "EncryptionAtRestWithCustomerKey"}));
+        Ok(without_nulls(json!({
+            "location": self.layout.location, "sku": {"name": sku.unwrap_or(SKUS[0])}, "tags": tags,
+            "properties": {
+                "creationData": {"createOption": "Empty"}, "diskSizeGB": spec.gibibytes, "encryption": encryption,
+                "diskIOPSReadWrite": parameters.number("DiskIOPSReadWrite", "")?,
+                "diskMBpsReadWrite": parameters.number("DiskMBpsReadWrite", "")?,
+                "networkAccessPolicy": parameters.choice("networkAccessPolicy", &["AllowAll", "DenyAll"])?,
+                "publicNetworkAccess": parameters.choice("publicNetworkAccess", &["Enabled", "Disabled"])?,
+            },
+        })))
+    }
+
+    /// The availability zone for a disk: that of its pod, or else that of the first VM that has one.
+    async fn disk_zone(&self, spec: &VolumeSpec) -> ProviderResult<Option<String>> {
+        Ok(match &spec.zone {
+            // The label of a node outside zones is its fault domain, a bare number.
+            Some(label) => label.rsplit_once('-').map(|(_, zone)| zone.to_owned()),
+            None => self.machines().await?.iter().find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)),
+        })
+    }
+
+    async fn own_disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.get_own(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    }
+
+    async fn delete_disk(&self, id: &str, disk: &Value) -> ProviderResult<()> {
+        check_unused(disk)?;
+        self.write(Method::DELETE, id, None, None).await.map(drop)
+    }
+
+    /// Replaces a VM's data disks. Returns `false` if the VM has changed since it was read.
+    async fn set_data_disks(&self, machine: &Value, data_disks: Vec<Value>) -> ProviderResult<bool> {
+        let mut body = json!({"properties": {"storageProfile": {"dataDisks": data_disks}}});
+        // The members of Uniform scale sets have no PATCH, and their PUT keeps what is left out.
+        let method = if machine["instanceId"].is_null() { Method::PATCH } else { Method::PUT };
+        if method == Method::PUT {
+            body["location"] = machine["location"].clone();
+        }
+        let precondition = machine["etag"].as_str().map(|etag| ("If-Match", etag));
+        self.write(method, machine.text("/id"), Some(&body), precondition).await
+    }
+}
+
+#[async_trait]
+impl Volumes for Azure {
+    fn provisioner(&self) -> &'static str {
+        PROVISIONER
+    }
+
+    async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
+        let id = self.disk_id(&spec.name)?;
+        let mut wanted = Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, parameters))?;
+        if self.get_own(&id).await?.is_none() {
+            if wanted.text("/sku/name").ends_with("_LRS")
+                && let Some(zone) = self.disk_zone(spec).await?
+            {
+                wanted["zones"] = json!([zone]);
+            }
+            self.write(Method::PUT, &id, Some(&wanted), None).await?;
+        }
+        let disk = self.own_disk(&id).await?;
+        if is_busy(&disk) {
+            return Ok(Progress::Pending);
+        }
+        if has_failed(&disk) {
+            self.delete_disk(&id, &disk).await?;
+            return Err(ProviderError::Transient(format!("the creation of disk {} failed", spec.name)));
+        }
+        let zone = disk["zones"][0].as_str().map(|zone| format!("{}-{zone}", self.layout.location));
+        let gibibytes = disk.number("/properties/diskSizeGB");
+        Ok(Progress::Done(Volume { handle: id, gibibytes, zone: zone.unwrap_or_default() }))
+    }
+
+    async fn delete(&self, handle: &str) -> ProviderResult<()> {
+        match self.get_own(check_handle(handle)?).await? {
+            Some(disk) => self.delete_disk(handle, &disk).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn delete_by_name(&self, name: &str) -> ProviderResult<()> {
+        let id = self.disk_id(name)?;
+        match self.get(&id).await? {
+            Some(disk) if self.owns(&disk) => self.delete_disk(&id, &disk).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
+        let disk = self.own_disk(handle).await?;
+        let machine = self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        if is_busy(&machine) {
+            return Ok(Progress::Pending);
+        }
+        let mut data_disks = machine.items(DATA_DISKS).to_vec();
+        let (lun, is_attached) = match position(&data_disks, handle).map(|index| &mut data_disks[index]) {
+            Some(entry) => {
+                let is_attached = !entry.is_true("/toBeDetached") && !has_failed(&machine);
+                entry["toBeDetached"] = false.into();
+                (entry.number("/lun"), is_attached)
+            }
+            None => {
+                check_unused(&disk)?;
+                let free = LUNS.into_iter().find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
+                let lun = free.ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
+                data_disks.push(json!({
+                    "lun": lun, "name": disk["name"], "createOption": "Attach", "managedDisk": {"id": handle},
+                    "caching": disk["tags"][CACHING_TAG].as_str().unwrap_or("None"),
+                }));
+                (lun, false)
+            }
+        };
+        if !is_attached && !self.set_data_disks(&machine, data_disks).await? {
+            return Ok(Progress::Pending);
+        }
+        Ok(Progress::Done(format!("/dev/disk/azure/scsi1/lun{lun}")))
+    }
+
+    async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
+        let machine = self.machine(node).await?.unwrap_or_default();
+        let mut data_disks = machine.items(DATA_DISKS).to_vec();
+        let Some(index) = position(&data_disks, handle) else { return Ok(Progress::Done(())) };
+        // Fails for a disk that is not the cluster's.
+        self.get_own(check_handle(handle)?).await?;
+        data_disks[index]["toBeDetached"] = true.into();
+        let is_done = !is_busy(&machine) && self.set_data_disks(&machine, data_disks).await?;
+        Ok(if is_done { Progress::Done(()) } else { Progress::Pending })
+    }
+
+    async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
+        let disk = self.own_disk(handle).await?;
+        if is_busy(&disk) {
+            return Ok(Progress::Pending);
+        }
+        let current = disk.number("/properties/diskSizeGB");
+        let size = current.max(gibibytes);
+        if current < size || has_failed(&disk) {
+            self.write(Method::PATCH, handle, Some(&json!({"properties": {"diskSizeGB": size}})), None).await?;
+        }
+        Ok(Progress::Done(size))
+    }
+}

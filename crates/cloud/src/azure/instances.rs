@@ -1,0 +1,184 @@
+//! Finds the virtual machines of nodes, standalone or in scale sets, and their addresses.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use serde_json::Value;
+
+use super::Azure;
+use super::resource_manager::versioned;
+use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+use crate::rest::client::missing;
+use crate::rest::is_name;
+use crate::rest::json::Fields;
+
+/// The VM's resource ID, for a provider ID.
+pub(super) fn machine_id(provider_id: &str) -> ProviderResult<&str> {
+    let id = provider_id.strip_prefix("azure://").unwrap_or_default();
+    let lower = id.to_ascii_lowercase();
+    let is_machine = match lower.split('/').collect::<Vec<_>>()[..] {
+        ["", "subscriptions", _, "resourcegroups", _, "providers", "microsoft.compute", ref rest @ ..] => {
+            matches!(rest, ["virtualmachines", _] | ["virtualmachinescalesets", _, "virtualmachines", _])
+        }
+        _ => false,
+    };
+    if !is_machine || !id.split('/').skip(1).all(is_name) {
+        return Err(ProviderError::Permanent(format!("provider ID {provider_id:?} is not azure:// and a VM's resource ID")));
+    }
+    Ok(id)
+}
+
+/// The provider ID for a VM's resource ID. Azure reports the resource group in varying case.
+pub(super) fn provider_id(id: &str) -> String {
+    let segment = |(index, text): (usize, &str)| if index == 4 { text.to_lowercase() } else { text.to_owned() };
+    format!("azure://{}", id.split('/').enumerate().map(segment).collect::<Vec<_>>().join("/"))
+}
+
+/// The primary one of a VM's interfaces or of an interface's IP configurations. A single one need not say so.
+fn primary(items: &[Value]) -> &Value {
+    let marked = items.iter().find(|item| item.is_true("/properties/primary"));
+    marked.or(items.first()).unwrap_or(&Value::Null)
+}
+
+fn primary_configuration(interface: &Value) -> &Value {
+    &primary(interface.items("/properties/ipConfigurations"))["properties"]
+}
+
+impl Azure {
+    fn compute_collection(&self, kind: &str) -> String {
+        format!("{}/providers/Microsoft.Compute/{kind}", self.layout.group)
+    }
+
+    /// Lists `kind` in the resource group and in its Uniform scale sets. The members of Flexible ones are ordinary resources.
+    async fn list_with_scale_sets(&self, collection: &str, kind: &str) -> ProviderResult<Vec<Value>> {
+        let mut found = self.list_all(collection).await?;
+        if self.layout.has_scale_sets {
+            for set in self.list_all(&self.compute_collection("virtualMachineScaleSets")).await? {
+                if set["properties"]["orchestrationMode"] != "Flexible" {
+                    found.extend(self.list_all(&format!("{}/{kind}", set.text("/id"))).await?);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// The VMs of the cluster's resource group.
+    pub(super) async fn machines(&self) -> ProviderResult<Vec<Value>> {
+        self.list_with_scale_sets(&self.compute_collection("virtualMachines"), "virtualMachines").await
+    }
+
+    /// A node's VM, with its instance view: by provider ID, or else by name or host name.
+    pub(super) async fn machine(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
+        let id = match &node.provider_id {
+            Some(provider_id) => machine_id(provider_id)?.to_owned(),
+            None => {
+                let names = [node.name.as_str(), node.name.split('.').next().unwrap_or_default()];
+                let is_named = |machine: &Value, field| names.iter().any(|name| name.eq_ignore_ascii_case(machine.text(field)));
+                let mut found = self.machines().await?;
+                found.retain(|machine| is_named(machine, "/name") || is_named(machine, "/properties/osProfile/computerName"));
+                match &found[..] {
+                    [] => return Ok(None),
+                    [machine] => machine.text("/id").to_owned(),
+                    _ => return Err(ProviderError::Permanent(format!("several VMs are named {}: set --provider-id", node.name))),
+                }
+            }
+        };
+        self.client.get(&format!("{}&$expand=instanceView", versioned(&id))).await
+    }
+
+    pub(super) async fn primary_interface(&self, machine: &Value) -> ProviderResult<Value> {
+        let id = primary(machine.items("/properties/networkProfile/networkInterfaces")).text("/id");
+        let interface = if id.is_empty() { None } else { self.get(id).await? };
+        interface.ok_or_else(|| missing(&format!("the network interface of {}", machine.text("/name"))))
+    }
+
+    /// An interface's primary address, if it is in the cluster's virtual network.
+    pub(super) fn private_address<'a>(&self, interface: &'a Value) -> Option<&'a str> {
+        let configuration = primary_configuration(interface);
+        let (network, _) = configuration.text("/subnet/id").rsplit_once("/subnets/")?;
+        configuration["privateIPAddress"].as_str().filter(|_| network.eq_ignore_ascii_case(&self.layout.network))
+    }
+
+    /// The provider IDs of the resource group's VMs, by primary address. It costs no request per VM.
+    pub(super) async fn machines_by_address(&self) -> ProviderResult<BTreeMap<String, String>> {
+        let collection = format!("{}/providers/Microsoft.Network/networkInterfaces", self.layout.group);
+        let mut machines = BTreeMap::new();
+        for interface in self.list_with_scale_sets(&collection, "networkInterfaces").await? {
+            let machine = interface.text("/properties/virtualMachine/id");
+            let is_primary = !machine.is_empty() && interface["properties"]["primary"] != false;
+            if let Some(address) = self.private_address(&interface).filter(|_| is_primary) {
+                machines.insert(address.to_owned(), provider_id(machine));
+            }
+        }
+        Ok(machines)
+    }
+
+    /// The primary addresses of nodes. Those without a VM in the cluster's virtual network are left out.
+    pub(super) async fn node_addresses(&self, nodes: &[NodeRef]) -> ProviderResult<Vec<String>> {
+        let mut known = BTreeMap::new();
+        for (address, provider_id) in self.machines_by_address().await? {
+            known.insert(provider_id.to_lowercase(), address);
+        }
+        let mut addresses = Vec::new();
+        for node in nodes.iter().filter(|node| node.provider_id.as_deref().is_none_or(|id| machine_id(id).is_ok())) {
+            if let Some(address) = node.provider_id.as_ref().and_then(|id| known.get(&id.to_lowercase())) {
+                addresses.push(address.clone());
+            } else if let Some(machine) = self.machine(node).await? {
+                match self.primary_interface(&machine).await {
+                    // The VM is being deleted.
+                    Err(ProviderError::NotFound(_)) => {}
+                    interface => addresses.extend(self.private_address(&interface?).map(str::to_owned)),
+                }
+            }
+        }
+        addresses.sort();
+        addresses.dedup();
+        Ok(addresses)
+    }
+}
+
+#[async_trait]
+impl Instances for Azure {
+    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
+        Ok(self.machine(node).await?.is_some())
+    }
+
+    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
+        let machine = self.machine(node).await?.unwrap_or_default();
+        let is_off = |status: &Value| {
+            matches!(status.text("/code"), "PowerState/stopped" | "PowerState/deallocating" | "PowerState/deallocated")
+        };
+        Ok(machine.items("/properties/instanceView/statuses").iter().any(is_off))
+    }
+
+    async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
+        let machine = self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        let interface = self.primary_interface(&machine).await?;
+        let mut configurations: Vec<&Value> = interface.items("/properties/ipConfigurations").iter().collect();
+        let first = primary_configuration(&interface);
+        // Further IPv4 addresses usually belong to pods.
+        configurations.retain(|one| one["properties"]["privateIPAddressVersion"] == "IPv6");
+        let mut addresses = vec![("InternalIP".to_owned(), first.text("/privateIPAddress").to_owned())];
+        for configuration in configurations {
+            addresses.push(("InternalIP".to_owned(), configuration.text("/properties/privateIPAddress").to_owned()));
+        }
+        if let Some(id) = first["publicIPAddress"]["id"].as_str() {
+            let public = self.get(id).await?.unwrap_or_default();
+            addresses.push(("ExternalIP".to_owned(), public.text("/properties/ipAddress").to_owned()));
+        }
+        addresses.retain(|(_, address)| !address.is_empty());
+        let region = machine.text("/location").to_ascii_lowercase();
+        let zone = match machine.text("/zones/0") {
+            "" => machine.number("/properties/instanceView/platformFaultDomain").to_string(),
+            zone => format!("{region}-{zone}"),
+        };
+        let size = machine["sku"]["name"].as_str().unwrap_or(machine.text("/properties/hardwareProfile/vmSize"));
+        Ok(InstanceMetadata {
+            provider_id: provider_id(machine.text("/id")),
+            addresses,
+            instance_type: size.to_owned(),
+            zone,
+            region,
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! A Service's parts of a shared load balancer: a frontend, a probe and a rule for each port. Pure.
+
+use serde_json::{Value, json};
+
+use super::exposure::Exposure;
+use crate::provider::LoadBalancerSpec;
+use crate::rest::json::{Fields, satisfies};
+use crate::rest::service::{HEALTH_PATH, health_port};
+
+pub(super) const FRONTENDS: &str = "frontendIPConfigurations";
+pub(super) const POOLS: &str = "backendAddressPools";
+const PROBES: &str = "probes";
+const RULES: &str = "loadBalancingRules";
+/// The lists whose entries refer to a backend pool.
+const POOL_USERS: [&str; 3] = [RULES, "outboundRules", "inboundNatRules"];
+
+/// Where a Service's parts go.
+pub(super) struct Target<'a> {
+    /// The load balancer's resource ID.
+    pub(super) id: String,
+    /// How the names of the Service's parts begin.
+    pub(super) prefix: &'a str,
+    /// The name of the backend pool, which the cluster's Services share.
+    pub(super) pool: String,
+}
+
+/// The default is none, for a Service that leaves the load balancer.
+#[derive(Default)]
+pub(super) struct Parts {
+    frontends: Vec<Value>,
+    probes: Vec<Value>,
+    rules: Vec<Value>,
+}
+
+impl Target<'_> {
+    pub(super) fn part_id(&self, list: &str, name: &str) -> String {
+        format!("{}/{list}/{name}", self.id)
+    }
+
+    /// With floating IP, packets keep the frontend's address and port, which kube-proxy serves.
+    pub(super) fn parts(&self, spec: &LoadBalancerSpec, exposure: &Exposure<'_>, frontend: Value, disable_snat: bool) -> Parts {
+        let probe = json!({"name": self.prefix, "properties": {
+            "protocol": "Http", "port": health_port(spec), "requestPath": HEALTH_PATH,
+            "intervalInSeconds": 5, "probeThreshold": 2,
+        }});
+        let mut rules = Vec::new();
+        for port in &spec.ports {
+            let is_tcp = port.protocol == "TCP";
+            let mut properties = json!({
+                "frontendIPConfiguration": {"id": self.part_id(FRONTENDS, frontend.text("/name"))},
+                "backendAddressPool": {"id": self.part_id(POOLS, &self.pool)},
+                "probe": {"id": self.part_id(PROBES, self.prefix)},
+                "protocol": if is_tcp { "Tcp" } else { "Udp" },
+                "frontendPort": port.port, "backendPort": port.port, "enableFloatingIP": true,
+                "loadDistribution": if spec.client_affinity { "SourceIP" } else { "Default" },
+            });
+            if !exposure.is_internal {
+                properties["disableOutboundSnat"] = disable_snat.into();
+            }
+            if is_tcp {
+                properties["enableTcpReset"] = exposure.tcp_reset.into();
+                properties["idleTimeoutInMinutes"] = exposure.idle_timeout.into();
+            }
+            rules.push(json!({"name": format!("{}-{}-{}", self.prefix, port.protocol, port.port), "properties": properties}));
+        }
+        Parts { frontends: vec![frontend], probes: vec![probe], rules }
+    }
+
+    /// Replaces the Service's parts, and adds or removes the pool. Returns whether anything changed.
+    pub(super) fn set_parts(&self, balancer: &mut Value, parts: &Parts) -> bool {
+        let properties = &mut balancer["properties"];
+        let mut is_changed = false;
+        for (list, wanted) in [(FRONTENDS, &parts.frontends), (PROBES, &parts.probes), (RULES, &parts.rules)] {
+            is_changed |= replace(&mut properties[list], self.prefix, wanted);
+        }
+        let is_used = POOL_USERS.iter().any(|list| properties[*list].to_string().contains(&self.pool));
+        let pool = Vec::from_iter(is_used.then(|| json!({"name": self.pool})));
+        replace(&mut properties[POOLS], &self.pool, &pool) || is_changed
+    }
+}
+
+/// Whether a load balancer has nothing left of anyone's.
+pub(super) fn is_empty(balancer: &Value) -> bool {
+    [FRONTENDS, POOLS, PROBES].iter().all(|list| balancer["properties"][*list].items("").is_empty())
+}
+
+/// Makes `wanted` the entries whose names begin with `prefix`. Those that are already right stay as they are.
+fn replace(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
+    let mut entries = list.items("").to_vec();
+    entries.retain(|entry| !entry.text("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one)));
+    let is_missing = |one: &&Value| !entries.iter().any(|entry| satisfies(entry, one));
+    let missing: Vec<Value> = wanted.iter().filter(is_missing).cloned().collect();
+    let is_changed = entries.len() < list.items("").len() || !missing.is_empty();
+    entries.extend(missing);
+    *list = entries.into();
+    is_changed
+}

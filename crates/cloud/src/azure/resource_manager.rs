@@ -1,0 +1,172 @@
+//! Azure Resource Manager's conventions: API versions, lists, long-running operations, ETags and tags.
+
+use http::{HeaderMap, Method, Response, StatusCode};
+use serde_json::Value;
+
+use super::Azure;
+use crate::provider::{ProviderError, ProviderResult};
+use crate::request::RequestError;
+use crate::rest::client::{Call, MAX_PAGES, foreign, too_many_pages};
+use crate::rest::errors::failure;
+use crate::rest::json::{Fields, satisfies};
+
+/// The tag whose value is the name of the cluster that created a resource.
+const CLUSTER_TAG: &str = "skiff-cluster";
+/// How often a change is tried while others change the same resource.
+const MAX_CONFLICTS: usize = 5;
+/// The segments of `/subscriptions/S/resourceGroups/G/providers/P/KIND/NAME`, the empty first one included.
+const TOP_LEVEL_SEGMENTS: usize = 9;
+
+/// What to do with a resource.
+pub(super) enum Edit {
+    Keep,
+    Put(Value),
+    Delete,
+}
+
+/// Decides on an edit, given the resource if it exists.
+pub(super) type Editor<'a> = &'a (dyn Fn(Option<&Value>) -> ProviderResult<Edit> + Sync);
+
+/// Appends the API version of a resource's type.
+pub(super) fn versioned(id: &str) -> String {
+    let lower = id.to_ascii_lowercase();
+    let kind: Vec<&str> = lower.split('/').skip(6).collect();
+    let version = match kind[..] {
+        ["microsoft.network", ..] => "2024-07-01",
+        [_, "disks", ..] => "2025-01-02",
+        // The network resources of scale sets have no later version.
+        [_, _, _, "networkinterfaces"] | [_, _, _, _, _, "networkinterfaces", ..] => "2018-10-01",
+        _ => "2024-11-01",
+    };
+    format!("{id}?api-version={version}")
+}
+
+/// The path and query of a link in a response. Its host is dropped: requests go only to the configured endpoint.
+fn path_of(link: &str) -> ProviderResult<&str> {
+    let start = link.to_ascii_lowercase().find("/subscriptions/");
+    let invalid = || ProviderError::Transient("a link in a response does not lead to a subscription".to_owned());
+    start.map(|start| &link[start..]).ok_or_else(invalid)
+}
+
+fn state(resource: &Value) -> &str {
+    resource.text("/properties/provisioningState")
+}
+
+/// Whether an operation on the resource is in progress. It already reads as that will leave it.
+pub(super) fn is_busy(resource: &Value) -> bool {
+    matches!(state(resource), "Creating" | "Updating" | "Deleting" | "Migrating")
+}
+
+/// Whether the last operation failed. The resource then reads as requested, but has to be written again.
+pub(super) fn has_failed(resource: &Value) -> bool {
+    matches!(state(resource), "Failed" | "Canceled")
+}
+
+impl Azure {
+    /// The tags of a new resource, which is created for `purpose`.
+    pub(super) fn tags(&self, purpose: &str) -> Value {
+        let mut tags = Value::Object(self.layout.tags.clone());
+        tags[CLUSTER_TAG] = self.cluster.as_str().into();
+        tags["skiff-created-for"] = purpose.chars().take(256).collect::<String>().into();
+        tags
+    }
+
+    pub(super) fn owns(&self, resource: &Value) -> bool {
+        resource["tags"][CLUSTER_TAG] == self.cluster.as_str()
+    }
+
+    pub(super) async fn get(&self, id: &str) -> ProviderResult<Option<Value>> {
+        self.client.get(&versioned(id)).await
+    }
+
+    /// Reads a resource that the cluster is about to change.
+    pub(super) async fn get_own(&self, id: &str) -> ProviderResult<Option<Value>> {
+        match self.get(id).await? {
+            Some(resource) if !self.owns(&resource) => Err(foreign(id)),
+            resource => Ok(resource),
+        }
+    }
+
+    pub(super) async fn list_all(&self, collection: &str) -> ProviderResult<Vec<Value>> {
+        let (mut items, mut path) = (Vec::new(), versioned(collection));
+        for _ in 0..MAX_PAGES {
+            let page = self.client.send(&Call::new(Method::GET, &path, None)).await?.into_body();
+            if !page["value"].is_array() {
+                return Err(ProviderError::Transient(format!("{collection}: the response is not a list")));
+            }
+            items.extend_from_slice(page.items("/value"));
+            path = match page.text("/nextLink") {
+                "" => return Ok(items),
+                link => path_of(link)?.to_owned(),
+            };
+        }
+        Err(too_many_pages(collection))
+    }
+
+    /// Sends a write, and waits for its operation. Returns `false`, having changed nothing, if the precondition failed.
+    pub(super) async fn write(
+        &self,
+        method: Method,
+        id: &str,
+        body: Option<&Value>,
+        precondition: Option<(&str, &str)>,
+    ) -> ProviderResult<bool> {
+        let path = versioned(id);
+        let call = Call { method, path: &path, body, precondition };
+        let response = match self.client.send(&call).await {
+            Err(RequestError { status: 412, .. }) if precondition.is_some() => return Ok(false),
+            result => result?,
+        };
+        let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+        if let Some(link) = header("azure-asyncoperation") {
+            let is_done = |response: &Response<Value>| {
+                matches!(response.body().text("/status"), "Succeeded" | "Failed" | "Canceled")
+            };
+            let operation = self.client.wait(path_of(link)?, is_done).await?;
+            if operation["status"] != "Succeeded" {
+                // An operation's error has no HTTP status; this one leads to a retry.
+                return Err(failure(&call.describe(), StatusCode::CONFLICT, &HeaderMap::new(), &operation).error);
+            }
+        } else if let Some(link) = header("location").filter(|_| response.status() == StatusCode::ACCEPTED) {
+            self.client.wait(path_of(link)?, |response| response.status() != StatusCode::ACCEPTED).await?;
+        }
+        Ok(true)
+    }
+
+    /// Reads a network resource, and writes the edit unless someone else has changed the resource meanwhile, in which case it
+    /// starts over. Returns the resource as it is afterwards, or null.
+    pub(super) async fn modify(&self, id: &str, editor: Editor<'_>) -> ProviderResult<Value> {
+        for _ in 0..MAX_CONFLICTS {
+            let current = self.get(id).await?;
+            if current.as_ref().is_some_and(is_busy) {
+                return Err(ProviderError::Transient(format!("{id}: another operation is in progress")));
+            }
+            let precondition = match &current {
+                Some(current) => current["etag"].as_str().map(|etag| ("If-Match", etag)),
+                // A part's ETag is that of its parent, which exists.
+                None => (id.split('/').count() == TOP_LEVEL_SEGMENTS).then_some(("If-None-Match", "*")),
+            };
+            let (method, body) = match editor(current.as_ref())? {
+                Edit::Put(body) => (Method::PUT, Some(body)),
+                Edit::Delete if current.is_some() => (Method::DELETE, None),
+                Edit::Keep | Edit::Delete => return Ok(current.unwrap_or_default()),
+            };
+            if self.write(method, id, body.as_ref(), precondition).await? {
+                return Ok(if body.is_some() { self.get(id).await?.unwrap_or_default() } else { Value::Null });
+            }
+        }
+        Err(ProviderError::Transient(format!("{id}: others keep changing it")))
+    }
+
+    /// Creates, replaces or, without `wanted`, deletes a part of a shared resource. Its name must show that it is the cluster's.
+    pub(super) async fn set_part(&self, id: &str, wanted: Option<&Value>) -> ProviderResult<()> {
+        let editor = |current: Option<&Value>| {
+            Ok(match (current, wanted) {
+                (_, None) => Edit::Delete,
+                (Some(current), Some(wanted)) if satisfies(current, wanted) && !has_failed(current) => Edit::Keep,
+                (_, Some(wanted)) => Edit::Put(wanted.clone()),
+            })
+        };
+        self.modify(id, &editor).await.map(drop)
+    }
+}

@@ -1,0 +1,76 @@
+//! Routes to the nodes' pod CIDRs in the user's route table. Each is written on its own, so the rest of the table stays.
+
+use async_trait::async_trait;
+use serde_json::{Value, json};
+
+use super::Azure;
+use super::resource_manager::has_failed;
+use crate::provider::{NodeRef, ProviderError, ProviderResult, Route, Routes};
+use crate::rest::client::missing;
+use crate::rest::digest;
+use crate::rest::json::{Fields, satisfies};
+
+impl Azure {
+    fn route_table(&self) -> ProviderResult<&str> {
+        self.layout.route_table.as_deref().ok_or_else(|| ProviderError::Permanent("routeTableName is not set".to_owned()))
+    }
+
+    fn route_name(&self, cidr: &str) -> String {
+        format!("skiff-{}-{}", digest(&[&self.cluster], 12), cidr.replace(|letter: char| !letter.is_ascii_digit(), "-"))
+    }
+
+    async fn table_routes(&self) -> ProviderResult<Vec<Value>> {
+        self.list_all(&format!("{}/routes", self.route_table()?)).await
+    }
+
+    async fn edit_route(&self, cidr: &str, wanted: Option<&Value>) -> ProviderResult<()> {
+        let id = format!("{}/routes/{}", self.route_table()?, self.route_name(cidr));
+        let _turn = self.route_table_lock.lock().await;
+        self.set_part(&id, wanted).await
+    }
+}
+
+#[async_trait]
+impl Routes for Azure {
+    async fn list(&self) -> ProviderResult<Vec<Route>> {
+        let (routes, machines) = (self.table_routes().await?, self.machines_by_address().await?);
+        let describe = |route: &Value| {
+            let machine = machines.get(route.text("/properties/nextHopIpAddress"));
+            Route {
+                provider_id: machine.cloned().unwrap_or_default(),
+                cidr: route.text("/properties/addressPrefix").to_owned(),
+                blackhole: machine.is_none() || has_failed(route),
+            }
+        };
+        Ok(routes.iter().filter(|route| route["properties"]["nextHopType"] == "VirtualAppliance").map(describe).collect())
+    }
+
+    async fn create(&self, route: &Route) -> ProviderResult<()> {
+        let node = NodeRef { provider_id: Some(route.provider_id.clone()), ..NodeRef::default() };
+        let machine = self.machine(&node).await?.ok_or_else(|| missing(&route.provider_id))?;
+        let interface = self.primary_interface(&machine).await?;
+        let refuse = |what: &str| ProviderError::Permanent(format!("the interface {} {what}", interface.text("/name")));
+        let address = self.private_address(&interface).ok_or_else(|| refuse("is not in the cluster's virtual network"))?;
+        if !interface.is_true("/properties/enableIPForwarding") {
+            return Err(refuse("drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false"));
+        }
+        let wanted = json!({"properties": {
+            "addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": address,
+        }});
+        let (routes, name) = (self.table_routes().await?, self.route_name(&route.cidr));
+        let is_other = |found: &&Value| found.text("/properties/addressPrefix") == route.cidr && found.text("/name") != name;
+        match routes.iter().find(is_other) {
+            None => self.edit_route(&route.cidr, Some(&wanted)).await,
+            Some(other) if satisfies(other, &wanted) => Ok(()),
+            Some(other) => Err(ProviderError::Permanent(format!(
+                "the route {} already leads {} elsewhere",
+                other.text("/name"),
+                route.cidr
+            ))),
+        }
+    }
+
+    async fn delete(&self, route: &Route) -> ProviderResult<()> {
+        self.edit_route(&route.cidr, None).await
+    }
+}

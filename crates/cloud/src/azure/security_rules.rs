@@ -1,0 +1,81 @@
+//! A Service's rules in the user's network security group. They match only the load balancer's address and ports, and
+//! each is written on its own, so the rest of the group stays.
+
+use serde_json::{Value, json};
+
+use super::Azure;
+use super::exposure::{Clients, is_internal};
+use crate::provider::{LoadBalancerSpec, ProviderError, ProviderResult};
+use crate::rest::digest;
+use crate::rest::json::Fields;
+use crate::rest::service::{PROTOCOLS, port_ranges, ports};
+
+/// Allow rules take priorities from the start, and deny rules from the end. The user's rules can precede and follow both.
+const PRIORITIES: std::ops::Range<i64> = 500..4096;
+
+/// The rules without their priorities, deny rules first.
+pub(super) fn wanted_rules(spec: &LoadBalancerSpec, prefix: &str, address: &str) -> Vec<Value> {
+    let clients = Clients::of(spec);
+    let mut sources: Vec<(&str, &str, Value)> = Vec::new();
+    if !clients.is_restricted {
+        sources.push(("Allow", "sourceAddressPrefix", if is_internal(spec) { "VirtualNetwork" } else { "Internet" }.into()));
+    } else if clients.ranges == ["0.0.0.0/0"] {
+        sources.push(("Allow", "sourceAddressPrefix", "*".into()));
+    } else {
+        // Azure's default rules admit the whole virtual network.
+        sources.push(("Deny", "sourceAddressPrefix", "*".into()));
+        sources.extend(clients.service_tags.iter().map(|tag| ("Allow", "sourceAddressPrefix", tag.as_str().into())));
+        if !clients.ranges.is_empty() {
+            sources.push(("Allow", "sourceAddressPrefixes", json!(clients.ranges)));
+        }
+    }
+    let mut rules = Vec::new();
+    for (access, field, source) in &sources {
+        for (protocol, spelling) in PROTOCOLS.into_iter().zip(["Tcp", "Udp"]) {
+            let ranges = port_ranges(&ports(spec, protocol));
+            if ranges.is_empty() {
+                continue;
+            }
+            let mut rule = json!({
+                "name": format!("{prefix}-{protocol}-{}", digest(&[access, source.text("")], 8)),
+                "properties": {
+                    "access": access, "direction": "Inbound", "protocol": spelling, "sourcePortRange": "*",
+                    "destinationAddressPrefix": address, "destinationPortRanges": ranges,
+                    "description": format!("Service {}", spec.service.key),
+                },
+            });
+            rule["properties"][*field] = source.clone();
+            rules.push(rule);
+        }
+    }
+    rules
+}
+
+impl Azure {
+    /// Makes `wanted` the only rules whose names begin with `prefix`.
+    pub(super) async fn set_security_rules(&self, prefix: &str, wanted: Vec<Value>) -> ProviderResult<()> {
+        let Some(group) = &self.layout.security_group else { return Ok(()) };
+        let collection = format!("{group}/securityRules");
+        let _turn = self.security_group_lock.lock().await;
+        let mut rules = match self.list_all(&collection).await {
+            Err(ProviderError::NotFound(_)) if wanted.is_empty() => return Ok(()),
+            rules => rules?,
+        };
+        for name in rules.iter().map(|rule| rule.text("/name")).filter(|name| name.starts_with(prefix)) {
+            if !wanted.iter().any(|rule| rule["name"] == name) {
+                self.set_part(&format!("{collection}/{name}"), None).await?;
+            }
+        }
+        let priority = |rule: &Value| rule.number("/properties/priority");
+        for mut rule in wanted {
+            let existing = rules.iter().find(|existing| existing["name"] == rule["name"]).map(priority);
+            let mut free = PRIORITIES.filter(|number| rules.iter().all(|rule| priority(rule) != *number));
+            let free = if rule["properties"]["access"] == "Deny" { free.next_back() } else { free.next() };
+            let full = || ProviderError::QuotaExceeded(format!("{group} has no free priority"));
+            rule["properties"]["priority"] = existing.or(free).ok_or_else(full)?.into();
+            self.set_part(&format!("{collection}/{}", rule.text("/name")), Some(&rule)).await?;
+            rules.push(rule);
+        }
+        Ok(())
+    }
+}

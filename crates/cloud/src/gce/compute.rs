@@ -1,0 +1,143 @@
+//! Compute Engine's conventions: lists, operations, and the resources that the cluster owns.
+
+use http::{HeaderMap, Method, StatusCode};
+use serde_json::Value;
+
+use super::Gce;
+use crate::provider::{ProviderError, ProviderResult};
+use crate::request::form;
+use crate::rest::client::{Call, MAX_PAGES, foreign, too_many_pages};
+use crate::rest::errors::failure;
+use crate::rest::json::{Fields, satisfies};
+use crate::rest::last_segment;
+
+/// The path of a resource's URL, from `projects/` on.
+pub(super) fn path_of(link: &str) -> &str {
+    link.find("/projects/").map_or(link, |index| &link[index + 1..])
+}
+
+/// A list filter. The expression must match the whole field.
+pub(super) fn matching(field: &str, expression: &str) -> String {
+    format!("{field} eq \"{expression}\"")
+}
+
+impl Gce {
+    /// The description of a resource that the cluster creates for `purpose`.
+    pub(super) fn mark(&self, purpose: &str) -> String {
+        format!("Skiff cluster {:?}: {purpose}", self.cluster)
+    }
+
+    pub(super) fn owns(&self, resource: &Value) -> bool {
+        resource.text("/description").starts_with(&self.mark(""))
+    }
+
+    /// All items of a list, which may be aggregated over zones. `filter` may be empty.
+    pub(super) async fn list_all(&self, path: &str, filter: &str) -> ProviderResult<Vec<Value>> {
+        let kind = last_segment(path);
+        let method = if kind == "listNetworkEndpoints" { Method::POST } else { Method::GET };
+        let (mut items, mut token) = (Vec::new(), String::new());
+        for _ in 0..MAX_PAGES {
+            let mut query = vec![("maxResults", "500"), ("filter", filter), ("pageToken", token.as_str())];
+            query.retain(|(_, value)| !value.is_empty());
+            let url = format!("{path}?{}", form(&query));
+            let page = self.client.send(&Call::new(method.clone(), &url, None)).await?.into_body();
+            let is_in_region = |scope: &Value| scope.text("").contains(&self.location.region);
+            if page.is_null() || page.items("/unreachables").iter().any(is_in_region) {
+                return Err(ProviderError::Transient(format!("{path}: the list is incomplete")));
+            }
+            items.extend_from_slice(page.items("/items"));
+            for scope in page["items"].as_object().into_iter().flat_map(|scopes| scopes.values()) {
+                items.extend_from_slice(scope[kind].items(""));
+            }
+            token = page.text("/nextPageToken").to_owned();
+            if token.is_empty() {
+                return Ok(items);
+            }
+        }
+        Err(too_many_pages(path))
+    }
+
+    /// The cluster's resources in a list whose names begin with `prefix`.
+    pub(super) async fn list_own(&self, path: &str, prefix: &str) -> ProviderResult<Vec<Value>> {
+        let mut found = self.list_all(path, &matching("name", &format!("{prefix}.*"))).await?;
+        found.retain(|resource| resource.text("/name").starts_with(prefix) && self.owns(resource));
+        Ok(found)
+    }
+
+    /// Sends a write, and waits for its operation.
+    pub(super) async fn write(&self, method: Method, path: &str, body: Option<&Value>) -> ProviderResult<()> {
+        let call = Call::new(method, path, body);
+        let mut operation = self.client.send(&call).await?.into_body();
+        if operation["status"] != "DONE" {
+            operation = self.finish(&operation).await?;
+        }
+        if operation["error"].is_null() {
+            return Ok(());
+        }
+        let status = u16::try_from(operation.number("/httpErrorStatusCode")).ok();
+        let status = status.and_then(|status| StatusCode::from_u16(status).ok());
+        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Err(failure(&call.describe(), status, &HeaderMap::new(), &operation).error)
+    }
+
+    async fn finish(&self, operation: &Value) -> ProviderResult<Value> {
+        let path = path_of(operation.text("/selfLink"));
+        if !path.starts_with("projects/") {
+            return Err(ProviderError::Transient("the response to a write is not an operation".to_owned()));
+        }
+        self.client.wait(path, |response| response.body()["status"] == "DONE").await
+    }
+
+    /// Waits for the operations in `project` on resources whose names begin with `prefix`. A resource that was requested
+    /// before a crash may not be visible until then.
+    pub(super) async fn finish_operations(&self, project: &str, prefix: &str) -> ProviderResult<()> {
+        for operation in self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await? {
+            if last_segment(operation.text("/targetLink")).starts_with(prefix) {
+                self.finish(&operation).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a resource that the cluster is about to change.
+    pub(super) async fn get_own(&self, path: &str) -> ProviderResult<Option<Value>> {
+        match self.client.get(path).await? {
+            Some(resource) if !self.owns(&resource) => Err(foreign(path)),
+            resource => Ok(resource),
+        }
+    }
+
+    /// Creates a resource, or patches it if it differs. Fields that others have set are kept.
+    pub(super) async fn apply(&self, collection: &str, mut wanted: Value) -> ProviderResult<()> {
+        let path = format!("{collection}/{}", wanted.text("/name"));
+        match self.get_own(&path).await? {
+            None => self.write(Method::POST, collection, Some(&wanted)).await,
+            Some(resource) if satisfies(&resource, &wanted) => Ok(()),
+            Some(resource) => {
+                if let Some(fingerprint) = resource.get("fingerprint") {
+                    wanted["fingerprint"] = fingerprint.clone();
+                }
+                self.write(Method::PATCH, &path, Some(&wanted)).await
+            }
+        }
+    }
+
+    /// Deletes the resource at `path`, if there is one and the cluster owns it.
+    pub(super) async fn remove(&self, path: &str) -> ProviderResult<()> {
+        match self.client.get(path).await? {
+            Some(resource) => self.remove_found(&resource).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes a resource if the cluster owns it. Every deletion goes through here.
+    pub(super) async fn remove_found(&self, resource: &Value) -> ProviderResult<()> {
+        if !self.owns(resource) {
+            return Ok(());
+        }
+        match self.write(Method::DELETE, path_of(resource.text("/selfLink")), None).await {
+            Err(ProviderError::NotFound(_)) => Ok(()),
+            result => result,
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Zonal persistent disks and Hyperdisks. A handle is the disk's path, and its name is also its device name.
+
+use async_trait::async_trait;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::compute::path_of;
+use super::{Gce, PROVISIONER};
+use crate::environment::SettingError;
+use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
+use crate::request::form;
+use crate::rest::client::missing;
+use crate::rest::json::{Fields, without_nulls};
+use crate::rest::settings::Settings;
+use crate::rest::{is_name, last_segment};
+
+fn check_handle(handle: &str) -> ProviderResult<&str> {
+    match handle.split('/').collect::<Vec<_>>()[..] {
+        ["projects", project, "zones", zone, "disks", name] if [project, zone, name].into_iter().all(is_name) => Ok(handle),
+        _ => Err(ProviderError::Permanent(format!("{handle:?} is not projects/PROJECT/zones/ZONE/disks/NAME"))),
+    }
+}
+
+/// The disk's device name on the instance, if it is attached.
+fn device_name<'a>(instance: &'a Value, handle: &str) -> Option<&'a str> {
+    let attached = instance.items("/disks").iter().find(|disk| path_of(disk.text("/source")) == handle);
+    attached.map(|disk| disk.text("/deviceName"))
+}
+
+/// Fails while an instance has the disk.
+fn check_unused(disk: &Value) -> ProviderResult<()> {
+    match last_segment(disk.text("/users/0")) {
+        "" => Ok(()),
+        user => Err(ProviderError::Transient(format!("disk {} is attached to {user}", disk.text("/name")))),
+    }
+}
+
+impl Gce {
+    /// The request for a disk, with the parameters of Google's CSI driver.
+    fn new_disk(&self, spec: &VolumeSpec, zone: &str, parameters: &mut Settings) -> Result<Value, SettingError> {
+        let kind = parameters.name("type")?.unwrap_or_else(|| "pd-balanced".to_owned());
+        parameters.choice("replication-type", &["none"])?;
+        let int64 = |number: Option<u32>| number.map(|number| number.to_string());
+        Ok(without_nulls(json!({
+            "name": spec.name, "description": self.mark(&format!("PersistentVolumeClaim {}", spec.claim)),
+            "type": format!("projects/{}/zones/{zone}/diskTypes/{kind}", self.location.project),
+            "sizeGb": spec.gibibytes.to_string(), "labels": parameters.pairs("labels")?,
+            "provisionedIops": int64(parameters.number("provisioned-iops-on-create", "")?),
+            "provisionedThroughput": int64(parameters.number("provisioned-throughput-on-create", "Mi")?),
+            "diskEncryptionKey": parameters.text("disk-encryption-kms-key").map(|key| json!({"kmsKeyName": key})),
+        })))
+    }
+
+    /// The disks of this name in every zone, since an earlier attempt may have had another.
+    async fn disks_named(&self, name: &str) -> ProviderResult<Vec<Value>> {
+        self.finish_operations(&self.location.project, name).await?;
+        let mut disks = self.list_own(&self.location.aggregated("disks"), name).await?;
+        disks.retain(|disk| disk["name"] == name);
+        Ok(disks)
+    }
+
+    async fn own_disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.get_own(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    }
+}
+
+#[async_trait]
+impl Volumes for Gce {
+    fn provisioner(&self) -> &'static str {
+        PROVISIONER
+    }
+
+    async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
+        let zone = spec.zone.as_deref().unwrap_or(&self.location.zone);
+        let collection = format!("projects/{}/zones/{zone}/disks", self.location.project);
+        let handle = format!("{collection}/{}", spec.name);
+        check_handle(&handle)?;
+        let wanted = Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, zone, parameters))?;
+        let disk = match self.disks_named(&spec.name).await?.pop() {
+            Some(disk) => disk,
+            None => {
+                if self.get_own(&handle).await?.is_none() {
+                    self.write(Method::POST, &collection, Some(&wanted)).await?;
+                }
+                self.own_disk(&handle).await?
+            }
+        };
+        match disk.text("/status") {
+            "READY" => Ok(Progress::Done(Volume {
+                handle: path_of(disk.text("/selfLink")).to_owned(),
+                gibibytes: disk.number("/sizeGb"),
+                zone: last_segment(disk.text("/zone")).to_owned(),
+            })),
+            "FAILED" => {
+                self.remove_found(&disk).await?;
+                Err(ProviderError::Transient(format!("the creation of disk {} failed", spec.name)))
+            }
+            _ => Ok(Progress::Pending),
+        }
+    }
+
+    async fn delete(&self, handle: &str) -> ProviderResult<()> {
+        let Some(disk) = self.get_own(check_handle(handle)?).await? else { return Ok(()) };
+        check_unused(&disk)?;
+        self.remove_found(&disk).await
+    }
+
+    async fn delete_by_name(&self, name: &str) -> ProviderResult<()> {
+        for disk in self.disks_named(name).await? {
+            self.remove_found(&disk).await?;
+        }
+        Ok(())
+    }
+
+    async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
+        let disk = self.own_disk(handle).await?;
+        let instance = self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
+        let attached = device_name(&instance, handle);
+        if attached.is_none() {
+            check_unused(&disk)?;
+            let body = json!({
+                "source": handle, "deviceName": disk["name"], "type": "PERSISTENT", "mode": "READ_WRITE", "autoDelete": false,
+            });
+            let path = format!("{}/attachDisk", path_of(instance.text("/selfLink")));
+            self.write(Method::POST, &path, Some(&body)).await?;
+        }
+        Ok(Progress::Done(format!("/dev/disk/by-id/google-{}", attached.unwrap_or(disk.text("/name")))))
+    }
+
+    async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
+        let Some(mut instance) = self.instance(node).await? else { return Ok(Progress::Done(())) };
+        if device_name(&instance, handle).is_none() {
+            // An attachment that was requested before a crash may still be in progress.
+            self.finish_operations(&self.location.project, instance.text("/name")).await?;
+            instance = self.instance(node).await?.unwrap_or_default();
+        }
+        if let Some(device) = device_name(&instance, handle) {
+            // Fails for a disk that is not the cluster's.
+            self.get_own(check_handle(handle)?).await?;
+            let path = format!("{}/detachDisk?{}", path_of(instance.text("/selfLink")), form(&[("deviceName", device)]));
+            self.write(Method::POST, &path, None).await?;
+        }
+        Ok(Progress::Done(()))
+    }
+
+    async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
+        let size = self.own_disk(handle).await?.number("/sizeGb");
+        if size < gibibytes {
+            let body = json!({"sizeGb": gibibytes.to_string()});
+            self.write(Method::POST, &format!("{handle}/resize"), Some(&body)).await?;
+        }
+        Ok(Progress::Done(size.max(gibibytes)))
+    }
+}

@@ -1,0 +1,152 @@
+//! Google's application default credentials: a service account key or workload identity federation from a file, or else
+//! the instance's service account from the metadata server.
+
+use api_machinery::clock::Clock;
+use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::pem::PemObject;
+use serde_json::{Value, json};
+
+use crate::environment::{SettingError, endpoint};
+use crate::provider::{ProviderError, ProviderResult};
+use crate::refresh::Expiring;
+use crate::request::HttpClient;
+use crate::rest::json::Fields;
+use crate::rest::token::{self, Identity, fetch, grant, read_secret};
+
+const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
+/// The lifetime of a signed assertion, in seconds.
+const ASSERTION_LIFETIME: i64 = 3600;
+
+pub(super) enum GoogleIdentity {
+    /// The path of a credentials file.
+    File(String),
+    /// The endpoint of the metadata server.
+    Metadata(String),
+}
+
+/// A validated credentials file.
+enum Credentials {
+    ServiceAccount(Value, Box<RsaKeyPair>),
+    ExternalAccount(Value),
+}
+
+impl GoogleIdentity {
+    pub(super) fn new(file: Option<String>, metadata: &str) -> Result<Self, SettingError> {
+        let Some(path) = file else { return Ok(Self::Metadata(metadata.to_owned())) };
+        Credentials::read(&path).map_err(|error| SettingError::new("credentials-file", error))?;
+        Ok(Self::File(path))
+    }
+}
+
+#[async_trait]
+impl Identity for GoogleIdentity {
+    async fn token(&self, http: &HttpClient, clock: &Clock) -> ProviderResult<Expiring<String>> {
+        match self {
+            Self::Metadata(server) => {
+                token::parse(&read_metadata(http, server, "instance/service-accounts/default/token").await?, clock)
+            }
+            Self::File(path) => match Credentials::read(path)? {
+                Credentials::ServiceAccount(file, key) => {
+                    let assertion = assertion(&file, &key, clock.now().as_second())?;
+                    let fields = [("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"), ("assertion", &assertion)];
+                    grant(http, clock, file.text("/token_uri"), &fields).await
+                }
+                Credentials::ExternalAccount(file) => federate(http, clock, &file).await,
+            },
+        }
+    }
+}
+
+pub(super) async fn read_metadata(http: &HttpClient, server: &str, path: &str) -> ProviderResult<String> {
+    fetch(http, &format!("{server}/computeMetadata/v1/{path}"), &[("Metadata-Flavor", "Google")], None).await
+}
+
+impl Credentials {
+    fn read(path: &str) -> ProviderResult<Self> {
+        let invalid = |what: &str| ProviderError::Unauthenticated(format!("{path}: {what}"));
+        let file: Value = serde_json::from_str(&read_secret(path)?).map_err(|_| invalid("it is not JSON"))?;
+        let check_url = |field: &str| {
+            endpoint(field, file[field].as_str(), "").map_err(|error| invalid(&error.to_string()))
+        };
+        match file.text("/type") {
+            "service_account" => {
+                check_url("token_uri")?;
+                let der = PrivatePkcs8KeyDer::from_pem_slice(file.text("/private_key").as_bytes()).ok();
+                let key = der.and_then(|der| RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok());
+                let key = key.ok_or_else(|| invalid("private_key is not an RSA key in PKCS #8"))?;
+                Ok(Self::ServiceAccount(file, Box::new(key)))
+            }
+            "external_account" => {
+                check_url("token_url")?;
+                let source = &file["credential_source"];
+                if !source["environment_id"].is_null() || source["file"].is_null() && source["url"].is_null() {
+                    return Err(invalid("credential_source must be a file or a URL"));
+                }
+                Ok(Self::ExternalAccount(file))
+            }
+            _ => Err(invalid("type must be service_account or external_account")),
+        }
+    }
+}
+
+/// The signed JWT that a service account exchanges for a token.
+fn assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String> {
+    let header = json!({"alg": "RS256", "typ": "JWT", "kid": file.text("/private_key_id")});
+    let claims = json!({
+        "iss": file.text("/client_email"), "aud": file.text("/token_uri"), "scope": SCOPE,
+        "iat": now, "exp": now + ASSERTION_LIFETIME,
+    });
+    let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let mut signature = vec![0; key.public().modulus_len()];
+    // PKCS #1 padding draws no random numbers.
+    key.sign(&RSA_PKCS1_SHA256, &ring::rand::SystemRandom::new(), signed.as_bytes(), &mut signature)
+        .map_err(|_| ProviderError::Unauthenticated("failed to sign with the service account key".to_owned()))?;
+    Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+}
+
+/// Exchanges another identity provider's token, and then impersonates a service account if the file names one.
+async fn federate(http: &HttpClient, clock: &Clock, file: &Value) -> ProviderResult<Expiring<String>> {
+    let subject = subject_token(http, &file["credential_source"]).await?;
+    let fields = [
+        ("grant_type", "urn:ietf:params:oauth:grant-type:token-exchange"),
+        ("audience", file.text("/audience")),
+        ("scope", SCOPE),
+        ("requested_token_type", "urn:ietf:params:oauth:token-type:access_token"),
+        ("subject_token_type", file.text("/subject_token_type")),
+        ("subject_token", &subject),
+    ];
+    let federated = grant(http, clock, file.text("/token_url"), &fields).await?;
+    let url = file.text("/service_account_impersonation_url");
+    if url.is_empty() {
+        return Ok(federated);
+    }
+    let mut body = json!({"scope": [SCOPE]});
+    if let seconds @ 1.. = file.number("/service_account_impersonation/token_lifetime_seconds") {
+        body["lifetime"] = format!("{seconds}s").into();
+    }
+    let bearer = format!("Bearer {}", federated.value);
+    let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
+    token::parse(&fetch(http, url, &headers, Some(body.to_string())).await?, clock)
+}
+
+async fn subject_token(http: &HttpClient, source: &Value) -> ProviderResult<String> {
+    let text = match source.text("/file") {
+        "" => {
+            let headers = source["headers"].as_object().into_iter().flatten();
+            let headers: Vec<(&str, &str)> = headers.map(|(name, value)| (name.as_str(), value.text(""))).collect();
+            fetch(http, source.text("/url"), &headers, None).await?
+        }
+        path => read_secret(path)?,
+    };
+    if source.text("/format/type") != "json" {
+        return Ok(text.trim().to_owned());
+    }
+    let field = source.text("/format/subject_token_field_name");
+    let body: Value = serde_json::from_str(&text).unwrap_or_default();
+    let missing = || ProviderError::Unauthenticated(format!("credential_source has no field {field:?}"));
+    body[field].as_str().map(str::to_owned).ok_or_else(missing)
+}

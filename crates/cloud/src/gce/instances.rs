@@ -1,0 +1,117 @@
+//! Finds the instances of nodes, by provider ID or else by name.
+
+use async_trait::async_trait;
+use serde_json::Value;
+
+use super::Gce;
+use super::compute::{matching, path_of};
+use super::config::region_of;
+use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
+use crate::rest::client::missing;
+use crate::rest::json::Fields;
+use crate::rest::{is_name, last_segment};
+
+/// How many instances one request looks up. Each can have 512 kB of metadata.
+const NAMES_PER_REQUEST: usize = 15;
+
+/// The instance's path, for `gce://PROJECT/ZONE/NAME`.
+pub(super) fn instance_path(provider_id: &str) -> ProviderResult<String> {
+    let parts: Vec<&str> = provider_id.strip_prefix("gce://").unwrap_or_default().split('/').collect();
+    match parts[..] {
+        [project, zone, name] if parts.iter().all(|part| is_name(part)) => {
+            Ok(format!("projects/{project}/zones/{zone}/instances/{}", first_label(name)))
+        }
+        _ => Err(ProviderError::Permanent(format!("provider ID {provider_id:?} is not gce://PROJECT/ZONE/NAME"))),
+    }
+}
+
+/// The provider ID for an instance's URL.
+pub(super) fn provider_id(link: &str) -> String {
+    let parts: Vec<&str> = path_of(link).split('/').skip(1).step_by(2).collect();
+    format!("gce://{}", parts.join("/"))
+}
+
+/// Host names on GCP are the instance's name and an internal domain.
+fn first_label(name: &str) -> &str {
+    name.split('.').next().unwrap_or(name)
+}
+
+fn instance_name(node: &NodeRef) -> &str {
+    first_label(node.provider_id.as_deref().map_or(node.name.as_str(), last_segment))
+}
+
+impl Gce {
+    /// The instance's interface in the cluster's network.
+    pub(super) fn interface<'a>(&self, instance: &'a Value) -> Option<&'a Value> {
+        let network = self.location.network();
+        instance.items("/networkInterfaces").iter().find(|interface| path_of(interface.text("/network")) == network)
+    }
+
+    pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
+        if let Some(id) = &node.provider_id {
+            return self.client.get(&instance_path(id)?).await;
+        }
+        let mut found = self.instances_of(&[node]).await?;
+        if found.len() > 1 {
+            let name = instance_name(node);
+            return Err(ProviderError::Permanent(format!("several zones have an instance {name}: set --provider-id")));
+        }
+        Ok(found.pop())
+    }
+
+    /// The instances of these nodes in the cluster's project. Without a provider ID, a node's instance must be in the
+    /// cluster's network.
+    pub(super) async fn instances_of(&self, nodes: &[&NodeRef]) -> ProviderResult<Vec<Value>> {
+        let mut instances = Vec::new();
+        for nodes in nodes.chunks(NAMES_PER_REQUEST) {
+            let mut names: Vec<&str> = nodes.iter().map(|node| instance_name(node)).collect();
+            names.retain(|name| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
+            if names.is_empty() {
+                continue;
+            }
+            let filter = matching("name", &names.join("|"));
+            for instance in self.list_all(&self.location.aggregated("instances"), &filter).await? {
+                let is_of = |node: &&NodeRef| match &node.provider_id {
+                    Some(id) => instance_path(id).is_ok_and(|path| path == path_of(instance.text("/selfLink"))),
+                    None => instance.text("/name") == instance_name(node) && self.interface(&instance).is_some(),
+                };
+                if nodes.iter().any(is_of) {
+                    instances.push(instance);
+                }
+            }
+        }
+        Ok(instances)
+    }
+}
+
+#[async_trait]
+impl Instances for Gce {
+    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
+        Ok(self.instance(node).await?.is_some())
+    }
+
+    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
+        let instance = self.instance(node).await?.unwrap_or_default();
+        Ok(matches!(instance.text("/status"), "STOPPED" | "SUSPENDED" | "TERMINATED"))
+    }
+
+    async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
+        let instance = self.instance(node).await?;
+        let instance = instance.ok_or_else(|| missing(&format!("instance {}", instance_name(node))))?;
+        let mut addresses = Vec::new();
+        for interface in instance.items("/networkInterfaces") {
+            let external = interface.items("/accessConfigs").iter().map(|access| ("ExternalIP", access.text("/natIP")));
+            let all = [("InternalIP", interface.text("/networkIP")), ("InternalIP", interface.text("/ipv6Address"))];
+            let all = all.into_iter().chain(external).filter(|(_, address)| !address.is_empty());
+            addresses.extend(all.map(|(kind, address)| (kind.to_owned(), address.to_owned())));
+        }
+        let zone = last_segment(instance.text("/zone"));
+        Ok(InstanceMetadata {
+            provider_id: provider_id(instance.text("/selfLink")),
+            addresses,
+            instance_type: last_segment(instance.text("/machineType")).to_owned(),
+            zone: zone.to_owned(),
+            region: region_of(zone).to_owned(),
+        })
+    }
+}

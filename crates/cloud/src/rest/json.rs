@@ -1,0 +1,88 @@
+//! Reads and compares the JSON resources of a cloud.
+
+use serde_json::Value;
+
+/// Reads fields by JSON pointer. An absent field is empty or zero, as in the clouds' APIs.
+pub(crate) trait Fields {
+    fn text(&self, pointer: &str) -> &str;
+    fn items(&self, pointer: &str) -> &[Value];
+    /// Google writes 64-bit numbers as strings.
+    fn number(&self, pointer: &str) -> i64;
+    fn is_true(&self, pointer: &str) -> bool;
+}
+
+impl Fields for Value {
+    fn text(&self, pointer: &str) -> &str {
+        self.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    fn items(&self, pointer: &str) -> &[Value] {
+        self.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
+    fn number(&self, pointer: &str) -> i64 {
+        let value = self.pointer(pointer);
+        value.and_then(|value| value.as_i64().or_else(|| value.as_str()?.parse().ok())).unwrap_or_default()
+    }
+
+    fn is_true(&self, pointer: &str) -> bool {
+        self.pointer(pointer) == Some(&Value::Bool(true))
+    }
+}
+
+/// Whether a resource has everything in `wanted`, allowing for what clouds do to it: they add fields, omit empty ones,
+/// reorder lists, change the case of names, and turn paths into URLs.
+pub(crate) fn satisfies(actual: &Value, wanted: &Value) -> bool {
+    match wanted {
+        Value::Object(fields) => fields.iter().all(|(name, wanted)| satisfies(&actual[name], wanted)),
+        Value::Array(wanted) => {
+            let actual = actual.items("");
+            actual.len() == wanted.len()
+                && wanted.iter().all(|wanted| actual.iter().any(|actual| satisfies(actual, wanted)))
+        }
+        Value::String(wanted) => {
+            let actual = actual.text("");
+            actual.eq_ignore_ascii_case(wanted)
+                || wanted.contains('/') && actual.strip_suffix(wanted.as_str()).is_some_and(|base| base.ends_with('/'))
+        }
+        Value::Bool(wanted) => actual.is_true("") == *wanted,
+        Value::Null | Value::Number(_) => actual == wanted,
+    }
+}
+
+/// Removes the null fields of an object and of the objects in it, so that a request has only what is set.
+pub(crate) fn without_nulls(mut value: Value) -> Value {
+    if let Value::Object(fields) = &mut value {
+        fields.retain(|_, field| !field.is_null());
+        fields.values_mut().for_each(|field| *field = without_nulls(field.take()));
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_real_differences_count() {
+        let actual = json!({
+            "link": "https://host/v1/projects/p/x", "protocol": "Tcp", "ports": ["443", "80"], "range": "110.0.0.0/8",
+            "added": 1,
+        });
+        for (wanted, expected) in [
+            (json!({"link": "projects/p/x", "protocol": "TCP", "ports": ["80", "443"]}), true),
+            (json!({"flag": false, "list": [], "text": "", "object": {"text": ""}}), true),
+            (json!({"ports": ["80"]}), false),
+            (json!({"ports": []}), false),
+            (json!({"range": "10.0.0.0/8"}), false),
+            (json!({"link": "x"}), false),
+            (json!({"flag": true}), false),
+            (json!({"added": 2}), false),
+            (json!({"added": null}), false),
+        ] {
+            assert_eq!(satisfies(&actual, &wanted), expected, "{wanted}");
+        }
+    }
+}

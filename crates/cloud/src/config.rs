@@ -1,4 +1,5 @@
-//! Settings of the cloud controllers, and the `--cloud-config` file: YAML with a section for the provider.
+//! Settings of the cloud controllers, and the `--cloud-config` file: YAML with a section for the provider, or for
+//! Azure and GCP the vendor's own format.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +8,10 @@ use api_machinery::decode::yaml;
 use serde::Deserialize;
 
 use crate::aws::{Aws, AwsConfig};
+use crate::azure::Azure;
 use crate::bare_metal::{BareMetal, BareMetalConfig, PoolError};
 use crate::environment::{Environment, SettingError};
+use crate::gce::Gce;
 use crate::provider::Provider;
 
 /// Settings of the cloud controllers.
@@ -88,6 +91,14 @@ pub async fn provider(
             let config = file()?.aws.unwrap_or_default();
             let aws = Aws::new(config, cluster_name, environment).await;
             Ok(Arc::new(aws.map_err(|error| ConfigError::Setting("aws", error))?))
+        }
+        "azure" => {
+            let azure = Azure::new(text, cluster_name, environment).await;
+            Ok(Arc::new(azure.map_err(|error| ConfigError::Setting("azure", error))?))
+        }
+        "gce" => {
+            let gce = Gce::new(text, cluster_name, environment).await;
+            Ok(Arc::new(gce.map_err(|error| ConfigError::Setting("gce", error))?))
         }
         other => Err(ConfigError::Unknown(other.to_owned())),
     }

@@ -1,12 +1,14 @@
 //! The cloud controller manager: the node, node lifecycle, service, route and volume controllers.
 //!
-//! Controllers use only the traits in [`provider`]. The providers are bare metal and AWS. A controller runs only if the
-//! provider has its service. The caller of [`run`] does leader election.
+//! Controllers use only the traits in [`provider`]. The providers are bare metal, AWS, Azure and GCP. A controller runs
+//! only if the provider has its service. The caller of [`run`] does leader election.
 
 pub mod aws;
+pub mod azure;
 pub mod bare_metal;
 pub mod config;
 pub mod environment;
+pub mod gce;
 mod informers;
 mod node;
 mod node_lifecycle;
@@ -15,6 +17,7 @@ pub mod provider;
 mod reconcile;
 pub mod refresh;
 pub mod request;
+mod rest;
 mod route;
 mod selection;
 mod service;

@@ -142,7 +142,7 @@ fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
     let invalid = |what: &dyn std::fmt::Display| SettingError::new("azure.json", what);
     let (mut settings, mut tags) = (Settings::default(), Map::new());
     // JSON may be indented with tabs, which YAML forbids.
-    let fields = match serde_json::from_str(file).or_else(|_| yaml::from_str(file)).map_err(|error| invalid(&error))? {
+    let fields = match serde_json::from_str::<Value>(file).or_else(|_| yaml::from_str(file)).map_err(|error| invalid(&error))? {
         Value::Object(fields) => fields,
         Value::Null => Map::new(),
         _ => return Err(invalid(&"must be an object")),
@@ -162,7 +162,7 @@ fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
 async fn read_instance(http: &HttpClient, metadata: &str, key: &str) -> Result<Value, SettingError> {
     let url = format!("{metadata}/metadata/instance/compute?api-version=2021-02-01");
     let text = fetch(http, &url, &[METADATA_HEADER], None).await.map_err(|error| error.to_string());
-    text.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())).map_err(|cause| {
+    text.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string())).map_err(|cause| {
         SettingError::new(key, format!("is not set, and the instance metadata service does not provide it: {cause}"))
     })
 }

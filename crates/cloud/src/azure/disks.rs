@@ -18,7 +18,7 @@ const SKUS: [&str; 7] =
 /// The tag that keeps a StorageClass's `cachingMode` until the disk is attached.
 const CACHING_TAG: &str = "skiff-caching-mode";
 const DATA_DISKS: &str = "/properties/storageProfile/dataDisks";
-const LUNS: std::ops::Range<i64> = 0..64;
+const MAX_LUNS: i64 = 64;
 
 fn check_handle(handle: &str) -> ProviderResult<&str> {
     let lower = handle.to_ascii_lowercase();
@@ -169,7 +169,7 @@ impl Volumes for Azure {
             }
             None => {
                 check_unused(&disk)?;
-                let free = LUNS.into_iter().find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
+                let free = (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
                 let lun = free.ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
                 data_disks.push(json!({
                     "lun": lun, "name": disk["name"], "createOption": "Attach", "managedDisk": {"id": handle},

@@ -37,7 +37,7 @@ pub(super) fn wanted_rules(spec: &LoadBalancerSpec, prefix: &str, address: &str)
                 continue;
             }
             let mut rule = json!({
-                "name": format!("{prefix}-{protocol}-{}", digest(&[access, source.text("")], 8)),
+                "name": format!("{prefix}-{protocol}-{}", digest(&[*access, source.text("")], 8)),
                 "properties": {
                     "access": access, "direction": "Inbound", "protocol": spelling, "sourcePortRange": "*",
                     "destinationAddressPrefix": address, "destinationPortRanges": ranges,

@@ -65,7 +65,7 @@ impl Gce {
                 stale.push(endpoint.clone());
             }
         }
-        let missing = missing.iter().map(|instance| json!({"instance": instance})).collect();
+        let missing: Vec<Value> = missing.iter().map(|instance| json!({"instance": instance})).collect();
         // Detaching first keeps a full backend service within its limit.
         for (action, endpoints) in [("detach", stale), ("attach", missing)] {
             if !endpoints.is_empty() {

@@ -79,7 +79,7 @@ pub(crate) fn health_port(spec: &LoadBalancerSpec) -> u16 {
 
 /// The valid IPv4 ranges among `ranges`, without overlaps.
 pub(crate) fn valid_ranges(ranges: &[String]) -> Vec<String> {
-    let valid = ranges.iter().filter_map(|range| range.parse::<Ipv4Net>().ok()).collect();
+    let valid: Vec<Ipv4Net> = ranges.iter().filter_map(|range| range.parse::<Ipv4Net>().ok()).collect();
     Ipv4Net::aggregate(&valid).iter().map(Ipv4Net::to_string).collect()
 }
 

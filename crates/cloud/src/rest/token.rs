@@ -5,7 +5,7 @@ use std::path::Path;
 use api_machinery::clock::Clock;
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::{Request, header};
+use http::Request;
 use jiff::SignedDuration;
 use serde_json::Value;
 
@@ -67,7 +67,7 @@ pub(crate) async fn grant(
     url: &str,
     fields: &[(&str, &str)],
 ) -> ProviderResult<Expiring<String>> {
-    let headers = [(header::CONTENT_TYPE.as_str(), "application/x-www-form-urlencoded")];
+    let headers = [("Content-Type", "application/x-www-form-urlencoded")];
     parse(&fetch(http, url, &headers, Some(form(fields))).await?, clock)
 }
 

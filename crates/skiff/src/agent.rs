@@ -99,7 +99,11 @@ async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
-    node.kube_proxy.settings()?.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
+    let mut settings = node.kube_proxy.settings()?;
+    if node.cloud.cloud_provider.as_deref() == Some("external") {
+        settings.expose_health_check();
+    }
+    settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
     kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
 }
 

@@ -71,18 +71,28 @@ pub(super) fn group_id(subscription: &str, group: &str) -> String {
 }
 
 impl Config {
-    pub(super) async fn read(file: &str, cluster: &str, environment: &Environment) -> Result<Self, SettingError> {
+    pub(super) async fn read(
+        file: &str,
+        cluster: &str,
+        environment: &Environment,
+    ) -> Result<Self, SettingError> {
         let (mut settings, tags) = parse(file)?;
         let http = HttpClient::new(settings.text("caBundle").map(PathBuf::from).as_deref())?;
         let cloud = settings.choice("cloud", &CLOUDS.map(|(name, ..)| name))?;
-        let (_, audience, authority) = CLOUDS.into_iter().find(|(name, ..)| Some(*name) == cloud).unwrap_or(CLOUDS[0]);
+        let (_, audience, authority) =
+            CLOUDS.into_iter().find(|(name, ..)| Some(*name) == cloud).unwrap_or(CLOUDS[0]);
         let mut url = |key, default| endpoint(key, settings.text(key).as_deref(), default);
         let api = url("resourceManagerEndpoint", audience)?;
-        let authority = url("activeDirectoryEndpoint", environment.var("AZURE_AUTHORITY_HOST").unwrap_or(authority))?;
+        let authority =
+            url("activeDirectoryEndpoint", environment.var("AZURE_AUTHORITY_HOST").unwrap_or(authority))?;
         let metadata = url("instanceMetadataEndpoint", "http://169.254.169.254")?;
         let identity = AzureIdentity::read(&mut settings, environment, [audience, &authority, &metadata])?;
         let mut instance = Value::Null;
-        for (key, field) in [("subscriptionId", "/subscriptionId"), ("resourceGroup", "/resourceGroupName"), ("location", "/location")] {
+        for (key, field) in [
+            ("subscriptionId", "/subscriptionId"),
+            ("resourceGroup", "/resourceGroupName"),
+            ("location", "/location"),
+        ] {
             let configured = settings.text(key);
             if configured.is_none() && instance.is_null() {
                 instance = read_instance(&http, &metadata, key).await?;
@@ -96,14 +106,23 @@ impl Config {
 }
 
 impl Layout {
-    fn read(settings: &mut Settings, cluster: &str, mut tags: Map<String, Value>) -> Result<Self, SettingError> {
-        let (subscription, group) = (settings.required_name("subscriptionId")?, settings.required_name("resourceGroup")?);
-        let location = settings.text("location").ok_or_else(|| SettingError::new("location", "is required"))?;
+    fn read(
+        settings: &mut Settings,
+        cluster: &str,
+        mut tags: Map<String, Value>,
+    ) -> Result<Self, SettingError> {
+        let (subscription, group) =
+            (settings.required_name("subscriptionId")?, settings.required_name("resourceGroup")?);
+        let location =
+            settings.text("location").ok_or_else(|| SettingError::new("location", "is required"))?;
         let named = settings.name("loadBalancerName")?;
         let name = named.clone().unwrap_or_else(|| format!("skiff-{cluster}"));
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if name.len() > MAX_LOAD_BALANCER_NAME || !name.bytes().all(is_allowed) {
-            return Err(SettingError::new("loadBalancerName", format!("{name:?} is not valid: set it, or --cluster-name")));
+            return Err(SettingError::new(
+                "loadBalancerName",
+                format!("{name:?} is not valid: set it, or --cluster-name"),
+            ));
         }
         settings.add("loadBalancerName", &name);
         let mut resource = |key: &str, kind: &str| -> Result<Option<String>, SettingError> {
@@ -112,7 +131,8 @@ impl Layout {
             let name = settings.name(&format!("{key}Name"))?;
             Ok(name.map(|name| format!("{group}/providers/Microsoft.Network/{kind}/{name}")))
         };
-        let network = resource("vnet", "virtualNetworks")?.ok_or_else(|| SettingError::new("vnetName", "is required"))?;
+        let network = resource("vnet", "virtualNetworks")?
+            .ok_or_else(|| SettingError::new("vnetName", "is required"))?;
         let security_group = resource("securityGroup", "networkSecurityGroups")?;
         let route_table = resource("routeTable", "routeTables")?;
         let load_balancer = resource("loadBalancer", "loadBalancers")?.unwrap_or_default();
@@ -142,7 +162,10 @@ fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
     let invalid = |what: &dyn std::fmt::Display| SettingError::new("azure.json", what);
     let (mut settings, mut tags) = (Settings::default(), Map::new());
     // JSON may be indented with tabs, which YAML forbids.
-    let fields = match serde_json::from_str::<Value>(file).or_else(|_| yaml::from_str(file)).map_err(|error| invalid(&error))? {
+    let fields = match serde_json::from_str::<Value>(file)
+        .or_else(|_| yaml::from_str(file))
+        .map_err(|error| invalid(&error))?
+    {
         Value::Object(fields) => fields,
         Value::Null => Map::new(),
         _ => return Err(invalid(&"must be an object")),
@@ -162,7 +185,12 @@ fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
 async fn read_instance(http: &HttpClient, metadata: &str, key: &str) -> Result<Value, SettingError> {
     let url = format!("{metadata}/metadata/instance/compute?api-version=2021-02-01");
     let text = fetch(http, &url, &[METADATA_HEADER], None).await.map_err(|error| error.to_string());
-    text.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string())).map_err(|cause| {
-        SettingError::new(key, format!("is not set, and the instance metadata service does not provide it: {cause}"))
-    })
+    text.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string())).map_err(
+        |cause| {
+            SettingError::new(
+                key,
+                format!("is not set, and the instance metadata service does not provide it: {cause}"),
+            )
+        },
+    )
 }

@@ -13,8 +13,15 @@ use crate::rest::json::{Fields, without_nulls};
 use crate::rest::settings::Settings;
 use crate::rest::{is_name, last_segment};
 
-const SKUS: [&str; 7] =
-    ["StandardSSD_LRS", "Standard_LRS", "Premium_LRS", "PremiumV2_LRS", "UltraSSD_LRS", "StandardSSD_ZRS", "Premium_ZRS"];
+const SKUS: [&str; 7] = [
+    "StandardSSD_LRS",
+    "Standard_LRS",
+    "Premium_LRS",
+    "PremiumV2_LRS",
+    "UltraSSD_LRS",
+    "StandardSSD_ZRS",
+    "Premium_ZRS",
+];
 /// The tag that keeps a StorageClass's `cachingMode` until the disk is attached.
 const CACHING_TAG: &str = "skiff-caching-mode";
 const DATA_DISKS: &str = "/properties/storageProfile/dataDisks";
@@ -23,11 +30,17 @@ const MAX_LUNS: i64 = 64;
 fn check_handle(handle: &str) -> ProviderResult<&str> {
     let lower = handle.to_ascii_lowercase();
     match lower.split('/').collect::<Vec<_>>()[..] {
-        ["", "subscriptions", subscription, "resourcegroups", group, "providers", "microsoft.compute", "disks", name]
-            if [subscription, group, name].into_iter().all(is_name) =>
-        {
-            Ok(handle)
-        }
+        [
+            "",
+            "subscriptions",
+            subscription,
+            "resourcegroups",
+            group,
+            "providers",
+            "microsoft.compute",
+            "disks",
+            name,
+        ] if [subscription, group, name].into_iter().all(is_name) => Ok(handle),
         _ => Err(ProviderError::Permanent(format!("{handle:?} is not the resource ID of a managed disk"))),
     }
 }
@@ -65,7 +78,8 @@ impl Azure {
         }
         tags[CACHING_TAG] = parameters.choice("cachingMode", &["None", "ReadOnly", "ReadWrite"])?.into();
         let encryption = parameters.text("diskEncryptionSetID");
-        let encryption = encryption.map(|id| json!({"diskEncryptionSetId": id, "type": "EncryptionAtRestWithCustomerKey"}));
+        let encryption = encryption
+            .map(|id| json!({"diskEncryptionSetId": id, "type": "EncryptionAtRestWithCustomerKey"}));
         Ok(without_nulls(json!({
             "location": self.layout.location, "sku": {"name": sku.unwrap_or(SKUS[0])}, "tags": tags,
             "properties": {
@@ -83,7 +97,11 @@ impl Azure {
         Ok(match &spec.zone {
             // The label of a node outside zones is its fault domain, a bare number.
             Some(label) => label.rsplit_once('-').map(|(_, zone)| zone.to_owned()),
-            None => self.machines().await?.iter().find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)),
+            None => self
+                .machines()
+                .await?
+                .iter()
+                .find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)),
         })
     }
 
@@ -117,7 +135,8 @@ impl Volumes for Azure {
 
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
         let id = self.disk_id(&spec.name)?;
-        let mut wanted = Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, parameters))?;
+        let mut wanted =
+            Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, parameters))?;
         if self.get_own(&id).await?.is_none() {
             if wanted.text("/sku/name").ends_with("_LRS")
                 && let Some(zone) = self.disk_zone(spec).await?
@@ -156,7 +175,8 @@ impl Volumes for Azure {
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
         let disk = self.own_disk(handle).await?;
-        let machine = self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        let machine =
+            self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
         if is_busy(&machine) {
             return Ok(Progress::Pending);
         }
@@ -169,8 +189,10 @@ impl Volumes for Azure {
             }
             None => {
                 check_unused(&disk)?;
-                let free = (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
-                let lun = free.ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
+                let free =
+                    (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.number("/lun") != *lun));
+                let lun = free
+                    .ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
                 data_disks.push(json!({
                     "lun": lun, "name": disk["name"], "createOption": "Attach", "managedDisk": {"id": handle},
                     "caching": disk["tags"][CACHING_TAG].as_str().unwrap_or("None"),
@@ -203,7 +225,8 @@ impl Volumes for Azure {
         let current = disk.number("/properties/diskSizeGB");
         let size = current.max(gibibytes);
         if current < size || has_failed(&disk) {
-            self.write(Method::PATCH, handle, Some(&json!({"properties": {"diskSizeGB": size}})), None).await?;
+            self.write(Method::PATCH, handle, Some(&json!({"properties": {"diskSizeGB": size}})), None)
+                .await?;
         }
         Ok(Progress::Done(size))
     }

@@ -49,7 +49,11 @@ pub(super) fn is_internal(spec: &LoadBalancerSpec) -> bool {
 }
 
 fn list(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
-    annotation(spec, name).iter().flat_map(|text| text.split(',')).map(|entry| entry.trim().to_owned()).collect()
+    annotation(spec, name)
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(|entry| entry.trim().to_owned())
+        .collect()
 }
 
 fn ranges(spec: &LoadBalancerSpec) -> Vec<String> {
@@ -98,7 +102,8 @@ impl<'a> Exposure<'a> {
 }
 
 pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
-    let mut supported = vec![INTERNAL, ADDRESS, IDLE_TIMEOUT, DISABLE_RESET, ALLOWED_RANGES, ALLOWED_TAGS, DENY_OTHERS];
+    let mut supported =
+        vec![INTERNAL, ADDRESS, IDLE_TIMEOUT, DISABLE_RESET, ALLOWED_RANGES, ALLOWED_TAGS, DENY_OTHERS];
     supported.extend_from_slice(match (is_internal(spec), has_own_address(spec)) {
         (true, _) => &[SUBNET],
         (false, true) => &[DNS_LABEL],
@@ -110,7 +115,9 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
         warnings.push(format!("{INTERNAL} is not true or false: the load balancer is internal"));
     }
     if Clients::of(spec).service_tags.len() < list(spec, ALLOWED_TAGS).len() {
-        warnings.push(format!("{ALLOWED_TAGS}: invalid tags, and those after the first {MAX_SERVICE_TAGS}, admit no client"));
+        warnings.push(format!(
+            "{ALLOWED_TAGS}: invalid tags, and those after the first {MAX_SERVICE_TAGS}, admit no client"
+        ));
     }
     let has_more = annotation(spec, ALLOWED_TAGS).or(annotation(spec, ALLOWED_RANGES)).is_some();
     if has_more && !spec.source_ranges.is_empty() {

@@ -16,7 +16,12 @@ pub(super) const METADATA_HEADER: (&str, &str) = ("Metadata", "true");
 pub(super) enum AzureIdentity {
     /// The instance metadata service's URL for the token.
     Managed(String),
-    Application { url: String, client_id: String, scope: String, proof: Proof },
+    Application {
+        url: String,
+        client_id: String,
+        scope: String,
+        proof: Proof,
+    },
 }
 
 /// How an application proves its identity.
@@ -40,16 +45,24 @@ impl AzureIdentity {
         let mut setting = |key, variable| {
             let in_file = settings.text(key);
             environment.var(variable).map(str::to_owned).or(in_file).ok_or_else(|| {
-                SettingError::new(key, format!("is required, unless {variable} or useManagedIdentityExtension is set"))
+                SettingError::new(
+                    key,
+                    format!("is required, unless {variable} or useManagedIdentityExtension is set"),
+                )
             })
         };
-        let (tenant, client_id) = (setting("tenantId", "AZURE_TENANT_ID"), setting("aadClientId", "AZURE_CLIENT_ID"));
+        let (tenant, client_id) =
+            (setting("tenantId", "AZURE_TENANT_ID"), setting("aadClientId", "AZURE_CLIENT_ID"));
         let secret = setting("aadClientSecret", "AZURE_CLIENT_SECRET");
         let token_file = setting("aadFederatedTokenFile", "AZURE_FEDERATED_TOKEN_FILE");
         if is_managed && !is_federated {
             let resource = format!("{audience}/");
             let mut query = vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
-            query.extend(assigned.as_deref().map(|id| (if id.starts_with('/') { "msi_res_id" } else { "client_id" }, id)));
+            query.extend(
+                assigned
+                    .as_deref()
+                    .map(|id| (if id.starts_with('/') { "msi_res_id" } else { "client_id" }, id)),
+            );
             return Ok(Self::Managed(format!("{metadata}/metadata/identity/oauth2/token?{}", form(&query))));
         }
         Ok(Self::Application {
@@ -65,16 +78,24 @@ impl AzureIdentity {
 impl Identity for AzureIdentity {
     async fn token(&self, http: &HttpClient, clock: &Clock) -> ProviderResult<Expiring<String>> {
         let (url, client_id, scope, proof) = match self {
-            Self::Managed(url) => return token::parse(&fetch(http, url, &[METADATA_HEADER], None).await?, clock),
-            Self::Application { url, client_id, scope, proof } => (url, client_id.as_str(), scope.as_str(), proof),
+            Self::Managed(url) => {
+                return token::parse(&fetch(http, url, &[METADATA_HEADER], None).await?, clock);
+            }
+            Self::Application { url, client_id, scope, proof } => {
+                (url, client_id.as_str(), scope.as_str(), proof)
+            }
         };
-        let mut fields = vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", scope)];
+        let mut fields =
+            vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", scope)];
         let assertion;
         match proof {
             Proof::Secret(secret) => fields.push(("client_secret", secret)),
             Proof::FederatedToken(path) => {
                 assertion = read_secret(path)?;
-                fields.push(("client_assertion_type", "urn:ietf:params:oauth:client-assertion-type:jwt-bearer"));
+                fields.push((
+                    "client_assertion_type",
+                    "urn:ietf:params:oauth:client-assertion-type:jwt-bearer",
+                ));
                 fields.push(("client_assertion", &assertion));
             }
         }

@@ -23,14 +23,17 @@ pub(super) fn machine_id(provider_id: &str) -> ProviderResult<&str> {
         _ => false,
     };
     if !is_machine || !id.split('/').skip(1).all(is_name) {
-        return Err(ProviderError::Permanent(format!("provider ID {provider_id:?} is not azure:// and a VM's resource ID")));
+        return Err(ProviderError::Permanent(format!(
+            "provider ID {provider_id:?} is not azure:// and a VM's resource ID"
+        )));
     }
     Ok(id)
 }
 
 /// The provider ID for a VM's resource ID. Azure reports the resource group in varying case.
 pub(super) fn provider_id(id: &str) -> String {
-    let segment = |(index, text): (usize, &str)| if index == 4 { text.to_lowercase() } else { text.to_owned() };
+    let segment =
+        |(index, text): (usize, &str)| if index == 4 { text.to_lowercase() } else { text.to_owned() };
     format!("azure://{}", id.split('/').enumerate().map(segment).collect::<Vec<_>>().join("/"))
 }
 
@@ -73,13 +76,22 @@ impl Azure {
             Some(provider_id) => machine_id(provider_id)?.to_owned(),
             None => {
                 let names = [node.name.as_str(), node.name.split('.').next().unwrap_or_default()];
-                let is_named = |machine: &Value, field| names.iter().any(|name| name.eq_ignore_ascii_case(machine.text(field)));
+                let is_named = |machine: &Value, field| {
+                    names.iter().any(|name| name.eq_ignore_ascii_case(machine.text(field)))
+                };
                 let mut found = self.machines().await?;
-                found.retain(|machine| is_named(machine, "/name") || is_named(machine, "/properties/osProfile/computerName"));
+                found.retain(|machine| {
+                    is_named(machine, "/name") || is_named(machine, "/properties/osProfile/computerName")
+                });
                 match &found[..] {
                     [] => return Ok(None),
                     [machine] => machine.text("/id").to_owned(),
-                    _ => return Err(ProviderError::Permanent(format!("several VMs are named {}: set --provider-id", node.name))),
+                    _ => {
+                        return Err(ProviderError::Permanent(format!(
+                            "several VMs are named {}: set --provider-id",
+                            node.name
+                        )));
+                    }
                 }
             }
         };
@@ -96,7 +108,9 @@ impl Azure {
     pub(super) fn private_address<'a>(&self, interface: &'a Value) -> Option<&'a str> {
         let configuration = primary_configuration(interface);
         let (network, _) = configuration.text("/subnet/id").rsplit_once("/subnets/")?;
-        configuration["privateIPAddress"].as_str().filter(|_| network.eq_ignore_ascii_case(&self.layout.network))
+        configuration["privateIPAddress"]
+            .as_str()
+            .filter(|_| network.eq_ignore_ascii_case(&self.layout.network))
     }
 
     /// The provider IDs of the resource group's VMs, by primary address. It costs no request per VM.
@@ -120,7 +134,9 @@ impl Azure {
             known.insert(provider_id.to_lowercase(), address);
         }
         let mut addresses = Vec::new();
-        for node in nodes.iter().filter(|node| node.provider_id.as_deref().is_none_or(|id| machine_id(id).is_ok())) {
+        for node in
+            nodes.iter().filter(|node| node.provider_id.as_deref().is_none_or(|id| machine_id(id).is_ok()))
+        {
             if let Some(address) = node.provider_id.as_ref().and_then(|id| known.get(&id.to_lowercase())) {
                 addresses.push(address.clone());
             } else if let Some(machine) = self.machine(node).await? {
@@ -146,21 +162,29 @@ impl Instances for Azure {
     async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
         let machine = self.machine(node).await?.unwrap_or_default();
         let is_off = |status: &Value| {
-            matches!(status.text("/code"), "PowerState/stopped" | "PowerState/deallocating" | "PowerState/deallocated")
+            matches!(
+                status.text("/code"),
+                "PowerState/stopped" | "PowerState/deallocating" | "PowerState/deallocated"
+            )
         };
         Ok(machine.items("/properties/instanceView/statuses").iter().any(is_off))
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let machine = self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
+        let machine =
+            self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
         let interface = self.primary_interface(&machine).await?;
-        let mut configurations: Vec<&Value> = interface.items("/properties/ipConfigurations").iter().collect();
+        let mut configurations: Vec<&Value> =
+            interface.items("/properties/ipConfigurations").iter().collect();
         let first = primary_configuration(&interface);
         // Further IPv4 addresses usually belong to pods.
         configurations.retain(|one| one["properties"]["privateIPAddressVersion"] == "IPv6");
         let mut addresses = vec![("InternalIP".to_owned(), first.text("/privateIPAddress").to_owned())];
         for configuration in configurations {
-            addresses.push(("InternalIP".to_owned(), configuration.text("/properties/privateIPAddress").to_owned()));
+            addresses.push((
+                "InternalIP".to_owned(),
+                configuration.text("/properties/privateIPAddress").to_owned(),
+            ));
         }
         if let Some(id) = first["publicIPAddress"]["id"].as_str() {
             let public = self.get(id).await?.unwrap_or_default();
@@ -172,7 +196,8 @@ impl Instances for Azure {
             "" => machine.number("/properties/instanceView/platformFaultDomain").to_string(),
             zone => format!("{region}-{zone}"),
         };
-        let size = machine["sku"]["name"].as_str().unwrap_or(machine.text("/properties/hardwareProfile/vmSize"));
+        let size =
+            machine["sku"]["name"].as_str().unwrap_or(machine.text("/properties/hardwareProfile/vmSize"));
         Ok(InstanceMetadata {
             provider_id: provider_id(machine.text("/id")),
             addresses,

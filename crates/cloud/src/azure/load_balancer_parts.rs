@@ -38,7 +38,13 @@ impl Target<'_> {
     }
 
     /// With floating IP, packets keep the frontend's address and port, which kube-proxy serves.
-    pub(super) fn parts(&self, spec: &LoadBalancerSpec, exposure: &Exposure<'_>, frontend: Value, disable_snat: bool) -> Parts {
+    pub(super) fn parts(
+        &self,
+        spec: &LoadBalancerSpec,
+        exposure: &Exposure<'_>,
+        frontend: Value,
+        disable_snat: bool,
+    ) -> Parts {
         let probe = json!({"name": self.prefix, "properties": {
             "protocol": "Http", "port": health_port(spec), "requestPath": HEALTH_PATH,
             "intervalInSeconds": 5, "probeThreshold": 2,
@@ -70,7 +76,8 @@ impl Target<'_> {
     pub(super) fn set_parts(&self, balancer: &mut Value, parts: &Parts) -> bool {
         let properties = &mut balancer["properties"];
         let mut is_changed = false;
-        for (list, wanted) in [(FRONTENDS, &parts.frontends), (PROBES, &parts.probes), (RULES, &parts.rules)] {
+        for (list, wanted) in [(FRONTENDS, &parts.frontends), (PROBES, &parts.probes), (RULES, &parts.rules)]
+        {
             is_changed |= replace(&mut properties[list], self.prefix, wanted);
         }
         let is_used = POOL_USERS.iter().any(|list| properties[*list].to_string().contains(&self.pool));
@@ -87,7 +94,9 @@ pub(super) fn is_empty(balancer: &Value) -> bool {
 /// Makes `wanted` the entries whose names begin with `prefix`. Those that are already right stay as they are.
 fn replace(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
     let mut entries = list.items("").to_vec();
-    entries.retain(|entry| !entry.text("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one)));
+    entries.retain(|entry| {
+        !entry.text("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one))
+    });
     let is_missing = |one: &&Value| !entries.iter().any(|entry| satisfies(entry, one));
     let missing: Vec<Value> = wanted.iter().filter(is_missing).cloned().collect();
     let is_changed = entries.len() < list.items("").len() || !missing.is_empty();

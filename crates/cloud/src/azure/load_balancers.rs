@@ -51,12 +51,16 @@ impl Azure {
     fn internal_frontend(&self, prefix: &str, exposure: &Exposure<'_>) -> ProviderResult<Value> {
         let named = exposure.subnet.map(|name| format!("{}/subnets/{name}", self.layout.network));
         let Some(subnet) = named.as_ref().or(self.layout.subnet.as_ref()) else {
-            return Err(ProviderError::Permanent(format!("an internal load balancer needs subnetName or {SUBNET}")));
+            return Err(ProviderError::Permanent(format!(
+                "an internal load balancer needs subnetName or {SUBNET}"
+            )));
         };
-        Ok(without_nulls(json!({"name": format!("{prefix}-{}", digest(&[&subnet.to_lowercase()], 8)), "properties": {
-            "subnet": {"id": subnet}, "privateIPAddress": exposure.address,
-            "privateIPAllocationMethod": if exposure.address.is_some() { "Static" } else { "Dynamic" },
-        }})))
+        Ok(without_nulls(
+            json!({"name": format!("{prefix}-{}", digest(&[&subnet.to_lowercase()], 8)), "properties": {
+                "subnet": {"id": subnet}, "privateIPAddress": exposure.address,
+                "privateIPAllocationMethod": if exposure.address.is_some() { "Static" } else { "Dynamic" },
+            }}),
+        ))
     }
 
     /// Writes the Service's parts and the pool's addresses, and returns the frontend as Azure has completed it.
@@ -80,7 +84,11 @@ impl Azure {
         // Addresses can be set only through the pool's own resource.
         self.set_part(&target.part_id(POOLS, &target.pool), Some(&pool)).await?;
         let frontends = balancer["properties"][FRONTENDS].items("");
-        Ok(frontends.iter().find(|frontend| frontend.text("/name").starts_with(prefix)).cloned().unwrap_or_default())
+        Ok(frontends
+            .iter()
+            .find(|frontend| frontend.text("/name").starts_with(prefix))
+            .cloned()
+            .unwrap_or_default())
     }
 }
 
@@ -91,7 +99,10 @@ impl LoadBalancers for Azure {
     fn warnings(&self, spec: &LoadBalancerSpec) -> Vec<String> {
         let mut warnings = exposure::warnings(spec);
         if self.layout.security_group.is_none() && !is_internal(spec) {
-            warnings.push("securityGroupName is not set: clients are admitted only by your own security rules".to_owned());
+            warnings.push(
+                "securityGroupName is not set: clients are admitted only by your own security rules"
+                    .to_owned(),
+            );
         }
         warnings
     }
@@ -112,7 +123,9 @@ impl LoadBalancers for Azure {
             (json!({"name": prefix, "properties": {"publicIPAddress": {"id": public["id"]}}}), public)
         };
         let frontend = self.join_load_balancer(spec, &prefix, &exposure, frontend).await?;
-        let address = public["properties"]["ipAddress"].as_str().unwrap_or(frontend.text("/properties/privateIPAddress"));
+        let address = public["properties"]["ipAddress"]
+            .as_str()
+            .unwrap_or(frontend.text("/properties/privateIPAddress"));
         let status = ingress(address)?;
         // Nodes serve a new address only once it is in the status, so it is never open without these rules.
         self.set_security_rules(&prefix, wanted_rules(spec, &prefix, address)).await?;

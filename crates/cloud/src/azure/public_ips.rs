@@ -16,7 +16,12 @@ fn collection(group: &str) -> String {
 
 impl Azure {
     /// Finds or creates the address. `name` is that of the Service's own.
-    pub(super) async fn ensure_public_ip(&self, service: &ServiceId, name: &str, exposure: &Exposure<'_>) -> ProviderResult<Value> {
+    pub(super) async fn ensure_public_ip(
+        &self,
+        service: &ServiceId,
+        name: &str,
+        exposure: &Exposure<'_>,
+    ) -> ProviderResult<Value> {
         if exposure.address.or(exposure.address_name).is_some() {
             return self.find_public_ip(name, exposure).await;
         }
@@ -56,7 +61,9 @@ impl Azure {
             Some(name) => Vec::from_iter(self.get(&format!("{collection}/{name}")).await?),
             None => self.list_all(&collection).await?,
         };
-        candidates.retain(|found| exposure.address.is_none_or(|address| found["properties"]["ipAddress"] == address));
+        candidates.retain(|found| {
+            exposure.address.is_none_or(|address| found["properties"]["ipAddress"] == address)
+        });
         let wanted = exposure.address.or(exposure.address_name).unwrap_or_default();
         let found = candidates.pop().ok_or_else(|| missing(&format!("{wanted} in {collection}")))?;
         if self.owns(&found) && found.text("/name") != own_name {

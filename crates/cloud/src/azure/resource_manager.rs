@@ -44,7 +44,8 @@ pub(super) fn versioned(id: &str) -> String {
 /// The path and query of a link in a response. Its host is dropped: requests go only to the configured endpoint.
 fn path_of(link: &str) -> ProviderResult<&str> {
     let start = link.to_ascii_lowercase().find("/subscriptions/");
-    let invalid = || ProviderError::Transient("a link in a response does not lead to a subscription".to_owned());
+    let invalid =
+        || ProviderError::Transient("a link in a response does not lead to a subscription".to_owned());
     start.map(|start| &link[start..]).ok_or_else(invalid)
 }
 
@@ -125,7 +126,9 @@ impl Azure {
             let operation = self.client.wait(path_of(link)?, is_done).await?;
             if operation["status"] != "Succeeded" {
                 // An operation's error has no HTTP status; this one leads to a retry.
-                return Err(failure(&call.describe(), StatusCode::CONFLICT, &HeaderMap::new(), &operation).error);
+                return Err(
+                    failure(&call.describe(), StatusCode::CONFLICT, &HeaderMap::new(), &operation).error
+                );
             }
         } else if let Some(link) = header("location").filter(|_| response.status() == StatusCode::ACCEPTED) {
             self.client.wait(path_of(link)?, |response| response.status() != StatusCode::ACCEPTED).await?;
@@ -152,7 +155,11 @@ impl Azure {
                 Edit::Keep | Edit::Delete => return Ok(current.unwrap_or_default()),
             };
             if self.write(method, id, body.as_ref(), precondition).await? {
-                return Ok(if body.is_some() { self.get(id).await?.unwrap_or_default() } else { Value::Null });
+                return Ok(if body.is_some() {
+                    self.get(id).await?.unwrap_or_default()
+                } else {
+                    Value::Null
+                });
             }
         }
         Err(ProviderError::Transient(format!("{id}: others keep changing it")))
@@ -163,7 +170,9 @@ impl Azure {
         let editor = |current: Option<&Value>| {
             Ok(match (current, wanted) {
                 (_, None) => Edit::Delete,
-                (Some(current), Some(wanted)) if satisfies(current, wanted) && !has_failed(current) => Edit::Keep,
+                (Some(current), Some(wanted)) if satisfies(current, wanted) && !has_failed(current) => {
+                    Edit::Keep
+                }
                 (_, Some(wanted)) => Edit::Put(wanted.clone()),
             })
         };

@@ -12,11 +12,18 @@ use crate::rest::json::{Fields, satisfies};
 
 impl Azure {
     fn route_table(&self) -> ProviderResult<&str> {
-        self.layout.route_table.as_deref().ok_or_else(|| ProviderError::Permanent("routeTableName is not set".to_owned()))
+        self.layout
+            .route_table
+            .as_deref()
+            .ok_or_else(|| ProviderError::Permanent("routeTableName is not set".to_owned()))
     }
 
     fn route_name(&self, cidr: &str) -> String {
-        format!("skiff-{}-{}", digest(&[&self.cluster], 12), cidr.replace(|letter: char| !letter.is_ascii_digit(), "-"))
+        format!(
+            "skiff-{}-{}",
+            digest(&[&self.cluster], 12),
+            cidr.replace(|letter: char| !letter.is_ascii_digit(), "-")
+        )
     }
 
     async fn table_routes(&self) -> ProviderResult<Vec<Value>> {
@@ -42,23 +49,35 @@ impl Routes for Azure {
                 blackhole: machine.is_none() || has_failed(route),
             }
         };
-        Ok(routes.iter().filter(|route| route["properties"]["nextHopType"] == "VirtualAppliance").map(describe).collect())
+        Ok(routes
+            .iter()
+            .filter(|route| route["properties"]["nextHopType"] == "VirtualAppliance")
+            .map(describe)
+            .collect())
     }
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
         let node = NodeRef { provider_id: Some(route.provider_id.clone()), ..NodeRef::default() };
         let machine = self.machine(&node).await?.ok_or_else(|| missing(&route.provider_id))?;
         let interface = self.primary_interface(&machine).await?;
-        let refuse = |what: &str| ProviderError::Permanent(format!("the interface {} {what}", interface.text("/name")));
-        let address = self.private_address(&interface).ok_or_else(|| refuse("is not in the cluster's virtual network"))?;
+        let refuse = |what: &str| {
+            ProviderError::Permanent(format!("the interface {} {what}", interface.text("/name")))
+        };
+        let address = self
+            .private_address(&interface)
+            .ok_or_else(|| refuse("is not in the cluster's virtual network"))?;
         if !interface.is_true("/properties/enableIPForwarding") {
-            return Err(refuse("drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false"));
+            return Err(refuse(
+                "drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false",
+            ));
         }
         let wanted = json!({"properties": {
             "addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": address,
         }});
         let (routes, name) = (self.table_routes().await?, self.route_name(&route.cidr));
-        let is_other = |found: &&Value| found.text("/properties/addressPrefix") == route.cidr && found.text("/name") != name;
+        let is_other = |found: &&Value| {
+            found.text("/properties/addressPrefix") == route.cidr && found.text("/name") != name
+        };
         match routes.iter().find(is_other) {
             None => self.edit_route(&route.cidr, Some(&wanted)).await,
             Some(other) if satisfies(other, &wanted) => Ok(()),

@@ -18,13 +18,19 @@ pub(super) fn wanted_rules(spec: &LoadBalancerSpec, prefix: &str, address: &str)
     let clients = Clients::of(spec);
     let mut sources: Vec<(&str, &str, Value)> = Vec::new();
     if !clients.is_restricted {
-        sources.push(("Allow", "sourceAddressPrefix", if is_internal(spec) { "VirtualNetwork" } else { "Internet" }.into()));
+        sources.push((
+            "Allow",
+            "sourceAddressPrefix",
+            if is_internal(spec) { "VirtualNetwork" } else { "Internet" }.into(),
+        ));
     } else if clients.ranges == ["0.0.0.0/0"] {
         sources.push(("Allow", "sourceAddressPrefix", "*".into()));
     } else {
         // Azure's default rules admit the whole virtual network.
         sources.push(("Deny", "sourceAddressPrefix", "*".into()));
-        sources.extend(clients.service_tags.iter().map(|tag| ("Allow", "sourceAddressPrefix", tag.as_str().into())));
+        sources.extend(
+            clients.service_tags.iter().map(|tag| ("Allow", "sourceAddressPrefix", tag.as_str().into())),
+        );
         if !clients.ranges.is_empty() {
             sources.push(("Allow", "sourceAddressPrefixes", json!(clients.ranges)));
         }

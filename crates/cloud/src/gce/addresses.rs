@@ -46,9 +46,12 @@ impl Gce {
             "purpose": exposure.is_internal.then_some("SHARED_LOADBALANCER_VIP"),
         }));
         let is_in_place = |address: &Value| {
-            !exposure.is_internal || subnetworks.is_empty() || subnetworks.contains(&path_of(address.text("/subnetwork")))
+            !exposure.is_internal
+                || subnetworks.is_empty()
+                || subnetworks.contains(&path_of(address.text("/subnetwork")))
         };
-        if let Some(address) = own.iter().find(|address| satisfies(address, &wanted) && is_in_place(address)) {
+        if let Some(address) = own.iter().find(|address| satisfies(address, &wanted) && is_in_place(address))
+        {
             return Ok(address.clone());
         }
         if let Some(requested) = exposure.address {
@@ -64,7 +67,8 @@ impl Gce {
             let none = || ProviderError::Transient("there is no node to take the subnet from".to_owned());
             wanted["subnetwork"] = (*subnetworks.first().ok_or_else(none)?).into();
         }
-        let settings = ["/addressType", "/address", "/networkTier", "/subnetwork"].map(|field| wanted.text(field));
+        let settings =
+            ["/addressType", "/address", "/networkTier", "/subnetwork"].map(|field| wanted.text(field));
         let name = format!("{prefix}-{}", digest(&settings, 8));
         let path = format!("{collection}/{name}");
         wanted["name"] = name.into();
@@ -77,7 +81,8 @@ impl Gce {
     /// Checks an address that the Service names.
     fn check_reserved(&self, address: Value, exposure: &Exposure<'_>) -> ProviderResult<Value> {
         let subnetwork = exposure.subnet.map(|name| self.location.subnetwork(name));
-        let wanted = json!({"address": exposure.address, "networkTier": exposure.tier, "subnetwork": subnetwork});
+        let wanted =
+            json!({"address": exposure.address, "networkTier": exposure.tier, "subnetwork": subnetwork});
         let what = if self.owns(&address) {
             "is released with the Service that it was reserved for: reserve an address yourself"
         } else if (address["addressType"] == "INTERNAL") != exposure.is_internal {

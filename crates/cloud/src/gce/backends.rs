@@ -27,7 +27,9 @@ impl Gce {
         let mut backends = Backends::new();
         for instance in self.instances_of(&nodes).await? {
             let zone = last_segment(instance.text("/zone"));
-            if let Some(interface) = self.interface(&instance).filter(|_| region_of(zone) == self.location.region) {
+            if let Some(interface) =
+                self.interface(&instance).filter(|_| region_of(zone) == self.location.region)
+            {
                 let place = (zone.to_owned(), path_of(interface.text("/subnetwork")).to_owned());
                 backends.entry(place).or_default().push(instance.text("/name").to_owned());
             }
@@ -36,7 +38,11 @@ impl Gce {
     }
 
     /// Creates and fills the groups, and returns their paths.
-    pub(super) async fn ensure_groups(&self, (prefix, mark): (&str, &str), backends: &Backends) -> ProviderResult<Vec<String>> {
+    pub(super) async fn ensure_groups(
+        &self,
+        (prefix, mark): (&str, &str),
+        backends: &Backends,
+    ) -> ProviderResult<Vec<String>> {
         let mut paths = Vec::new();
         for ((zone, subnetwork), instances) in backends {
             let collection = format!("projects/{}/zones/{zone}/networkEndpointGroups", self.location.project);

@@ -91,7 +91,9 @@ impl Gce {
     /// Waits for the operations in `project` on resources whose names begin with `prefix`. A resource that was requested
     /// before a crash may not be visible until then.
     pub(super) async fn finish_operations(&self, project: &str, prefix: &str) -> ProviderResult<()> {
-        for operation in self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await? {
+        for operation in
+            self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await?
+        {
             if last_segment(operation.text("/targetLink")).starts_with(prefix) {
                 self.finish(&operation).await?;
             }

@@ -92,7 +92,8 @@ impl Config {
         let project = or_discover(project, "project-id", &http, &metadata, "project/project-id").await?;
         let zone = or_discover(zone, "local-zone", &http, &metadata, "instance/zone").await?;
         let network_name =
-            or_discover(network, "network-name", &http, &metadata, "instance/network-interfaces/0/network").await?;
+            or_discover(network, "network-name", &http, &metadata, "instance/network-interfaces/0/network")
+                .await?;
         let network_project = network_project.unwrap_or_else(|| project.clone());
         for (key, id) in [("project-id", &project), ("network-project-id", &network_project)] {
             // Responses name projects by ID, so resources would never look as requested.
@@ -104,13 +105,18 @@ impl Config {
         if !region.contains('-') {
             return Err(SettingError::new("local-zone", "must be a zone, such as europe-west1-b"));
         }
-        let location = Location { project, network_project, network_name, subnetwork_name, region, zone, node_tags };
+        let location =
+            Location { project, network_project, network_name, subnetwork_name, region, zone, node_tags };
         Ok(Self { http, endpoint: api, identity, location })
     }
 }
 
 /// The name in a setting that may be a URL. A URL also gives the project.
-fn name_or_url(settings: &mut Settings, key: &str, project: &mut Option<String>) -> Result<Option<String>, SettingError> {
+fn name_or_url(
+    settings: &mut Settings,
+    key: &str,
+    project: &mut Option<String>,
+) -> Result<Option<String>, SettingError> {
     let Some(value) = settings.text(key) else { return Ok(None) };
     let in_url = value.split('/').skip_while(|segment| *segment != "projects").nth(1);
     if !is_name(last_segment(&value)) || !in_url.is_none_or(is_name) {

@@ -16,8 +16,14 @@ use crate::rest::{is_name, last_segment};
 
 fn check_handle(handle: &str) -> ProviderResult<&str> {
     match handle.split('/').collect::<Vec<_>>()[..] {
-        ["projects", project, "zones", zone, "disks", name] if [project, zone, name].into_iter().all(is_name) => Ok(handle),
-        _ => Err(ProviderError::Permanent(format!("{handle:?} is not projects/PROJECT/zones/ZONE/disks/NAME"))),
+        ["projects", project, "zones", zone, "disks", name]
+            if [project, zone, name].into_iter().all(is_name) =>
+        {
+            Ok(handle)
+        }
+        _ => {
+            Err(ProviderError::Permanent(format!("{handle:?} is not projects/PROJECT/zones/ZONE/disks/NAME")))
+        }
     }
 }
 
@@ -37,7 +43,12 @@ fn check_unused(disk: &Value) -> ProviderResult<()> {
 
 impl Gce {
     /// The request for a disk, with the parameters of Google's CSI driver.
-    fn new_disk(&self, spec: &VolumeSpec, zone: &str, parameters: &mut Settings) -> Result<Value, SettingError> {
+    fn new_disk(
+        &self,
+        spec: &VolumeSpec,
+        zone: &str,
+        parameters: &mut Settings,
+    ) -> Result<Value, SettingError> {
         let kind = parameters.name("type")?.unwrap_or_else(|| "pd-balanced".to_owned());
         parameters.choice("replication-type", &["none"])?;
         let int64 = |number: Option<u32>| number.map(|number| number.to_string());
@@ -75,7 +86,8 @@ impl Volumes for Gce {
         let collection = format!("projects/{}/zones/{zone}/disks", self.location.project);
         let handle = format!("{collection}/{}", spec.name);
         check_handle(&handle)?;
-        let wanted = Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, zone, parameters))?;
+        let wanted =
+            Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, zone, parameters))?;
         let disk = match self.disks_named(&spec.name).await?.pop() {
             Some(disk) => disk,
             None => {
@@ -114,7 +126,8 @@ impl Volumes for Gce {
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
         let disk = self.own_disk(handle).await?;
-        let instance = self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
+        let instance =
+            self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
         let attached = device_name(&instance, handle);
         if attached.is_none() {
             check_unused(&disk)?;
@@ -137,7 +150,11 @@ impl Volumes for Gce {
         if let Some(device) = device_name(&instance, handle) {
             // Fails for a disk that is not the cluster's.
             self.get_own(check_handle(handle)?).await?;
-            let path = format!("{}/detachDisk?{}", path_of(instance.text("/selfLink")), form(&[("deviceName", device)]));
+            let path = format!(
+                "{}/detachDisk?{}",
+                path_of(instance.text("/selfLink")),
+                form(&[("deviceName", device)])
+            );
             self.write(Method::POST, &path, None).await?;
         }
         Ok(Progress::Done(()))

@@ -1,7 +1,9 @@
 //! The annotations of Google's own controllers that shape a load balancer. Pure.
 
 use crate::provider::{LoadBalancerSpec, ProviderResult};
-use crate::rest::service::{self, annotation, check_protocols, flag_annotation, invalid, ipv4, name_annotation};
+use crate::rest::service::{
+    self, annotation, check_protocols, flag_annotation, invalid, ipv4, name_annotation,
+};
 
 const TYPES: [&str; 2] = ["networking.gke.io/load-balancer-type", "cloud.google.com/load-balancer-type"];
 const SUBNET: &str = "networking.gke.io/internal-load-balancer-subnet";
@@ -55,7 +57,8 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
     let prefixes = ["networking.gke.io/", "cloud.google.com/"];
     let mut warnings = service::warnings(spec, &spec.source_ranges, &prefixes, &supported);
     for name in TYPES {
-        if is_internal && annotation(spec, name).is_some_and(|value| !value.eq_ignore_ascii_case("Internal")) {
+        if is_internal && annotation(spec, name).is_some_and(|value| !value.eq_ignore_ascii_case("Internal"))
+        {
             warnings.push(format!("{name} is invalid or contradicted: the load balancer is internal"));
         }
     }

@@ -46,13 +46,17 @@ impl GoogleIdentity {
 impl Identity for GoogleIdentity {
     async fn token(&self, http: &HttpClient, clock: &Clock) -> ProviderResult<Expiring<String>> {
         match self {
-            Self::Metadata(server) => {
-                token::parse(&read_metadata(http, server, "instance/service-accounts/default/token").await?, clock)
-            }
+            Self::Metadata(server) => token::parse(
+                &read_metadata(http, server, "instance/service-accounts/default/token").await?,
+                clock,
+            ),
             Self::File(path) => match Credentials::read(path)? {
                 Credentials::ServiceAccount(file, key) => {
                     let assertion = assertion(&file, &key, clock.now().as_second())?;
-                    let fields = [("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"), ("assertion", &assertion)];
+                    let fields = [
+                        ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
+                        ("assertion", &assertion),
+                    ];
                     grant(http, clock, file.text("/token_uri"), &fields).await
                 }
                 Credentials::ExternalAccount(file) => federate(http, clock, &file).await,
@@ -83,7 +87,8 @@ impl Credentials {
             "external_account" => {
                 check_url("token_url")?;
                 let source = &file["credential_source"];
-                if !source["environment_id"].is_null() || source["file"].is_null() && source["url"].is_null() {
+                if !source["environment_id"].is_null() || source["file"].is_null() && source["url"].is_null()
+                {
                     return Err(invalid("credential_source must be a file or a URL"));
                 }
                 Ok(Self::ExternalAccount(file))
@@ -104,7 +109,9 @@ fn assertion(file: &Value, key: &RsaKeyPair, now: i64) -> ProviderResult<String>
     let mut signature = vec![0; key.public().modulus_len()];
     // PKCS #1 padding draws no random numbers.
     key.sign(&RSA_PKCS1_SHA256, &ring::rand::SystemRandom::new(), signed.as_bytes(), &mut signature)
-        .map_err(|_| ProviderError::Unauthenticated("failed to sign with the service account key".to_owned()))?;
+        .map_err(|_| {
+            ProviderError::Unauthenticated("failed to sign with the service account key".to_owned())
+        })?;
     Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
 
@@ -137,7 +144,8 @@ async fn subject_token(http: &HttpClient, source: &Value) -> ProviderResult<Stri
     let text = match source.text("/file") {
         "" => {
             let headers = source["headers"].as_object().into_iter().flatten();
-            let headers: Vec<(&str, &str)> = headers.map(|(name, value)| (name.as_str(), value.text(""))).collect();
+            let headers: Vec<(&str, &str)> =
+                headers.map(|(name, value)| (name.as_str(), value.text(""))).collect();
             fetch(http, source.text("/url"), &headers, None).await?
         }
         path => read_secret(path)?,

@@ -21,7 +21,9 @@ pub(super) fn instance_path(provider_id: &str) -> ProviderResult<String> {
         [project, zone, name] if parts.iter().all(|part| is_name(part)) => {
             Ok(format!("projects/{project}/zones/{zone}/instances/{}", first_label(name)))
         }
-        _ => Err(ProviderError::Permanent(format!("provider ID {provider_id:?} is not gce://PROJECT/ZONE/NAME"))),
+        _ => Err(ProviderError::Permanent(format!(
+            "provider ID {provider_id:?} is not gce://PROJECT/ZONE/NAME"
+        ))),
     }
 }
 
@@ -44,7 +46,10 @@ impl Gce {
     /// The instance's interface in the cluster's network.
     pub(super) fn interface<'a>(&self, instance: &'a Value) -> Option<&'a Value> {
         let network = self.location.network();
-        instance.items("/networkInterfaces").iter().find(|interface| path_of(interface.text("/network")) == network)
+        instance
+            .items("/networkInterfaces")
+            .iter()
+            .find(|interface| path_of(interface.text("/network")) == network)
     }
 
     pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
@@ -54,7 +59,9 @@ impl Gce {
         let mut found = self.instances_of(&[node]).await?;
         if found.len() > 1 {
             let name = instance_name(node);
-            return Err(ProviderError::Permanent(format!("several zones have an instance {name}: set --provider-id")));
+            return Err(ProviderError::Permanent(format!(
+                "several zones have an instance {name}: set --provider-id"
+            )));
         }
         Ok(found.pop())
     }
@@ -65,15 +72,21 @@ impl Gce {
         let mut instances = Vec::new();
         for nodes in nodes.chunks(NAMES_PER_REQUEST) {
             let mut names: Vec<&str> = nodes.iter().map(|node| instance_name(node)).collect();
-            names.retain(|name| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
+            names.retain(|name| {
+                !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            });
             if names.is_empty() {
                 continue;
             }
             let filter = matching("name", &names.join("|"));
             for instance in self.list_all(&self.location.aggregated("instances"), &filter).await? {
                 let is_of = |node: &&NodeRef| match &node.provider_id {
-                    Some(id) => instance_path(id).is_ok_and(|path| path == path_of(instance.text("/selfLink"))),
-                    None => instance.text("/name") == instance_name(node) && self.interface(&instance).is_some(),
+                    Some(id) => {
+                        instance_path(id).is_ok_and(|path| path == path_of(instance.text("/selfLink")))
+                    }
+                    None => {
+                        instance.text("/name") == instance_name(node) && self.interface(&instance).is_some()
+                    }
                 };
                 if nodes.iter().any(is_of) {
                     instances.push(instance);
@@ -100,8 +113,12 @@ impl Instances for Gce {
         let instance = instance.ok_or_else(|| missing(&format!("instance {}", instance_name(node))))?;
         let mut addresses = Vec::new();
         for interface in instance.items("/networkInterfaces") {
-            let external = interface.items("/accessConfigs").iter().map(|access| ("ExternalIP", access.text("/natIP")));
-            let all = [("InternalIP", interface.text("/networkIP")), ("InternalIP", interface.text("/ipv6Address"))];
+            let external =
+                interface.items("/accessConfigs").iter().map(|access| ("ExternalIP", access.text("/natIP")));
+            let all = [
+                ("InternalIP", interface.text("/networkIP")),
+                ("InternalIP", interface.text("/ipv6Address")),
+            ];
             let all = all.into_iter().chain(external).filter(|(_, address)| !address.is_empty());
             addresses.extend(all.map(|(kind, address)| (kind.to_owned(), address.to_owned())));
         }

@@ -17,7 +17,8 @@ use crate::rest::service::{
 };
 
 /// Where Google's health checks come from.
-const HEALTH_CHECK_SOURCES: [&str; 4] = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"];
+const HEALTH_CHECK_SOURCES: [&str; 4] =
+    ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"];
 /// The most ports that a forwarding rule can list.
 const MAX_LISTED_PORTS: usize = 5;
 
@@ -94,7 +95,9 @@ impl<'a> Balancer<'a> {
             ranges => json!(valid_ranges(ranges)),
         };
         let probes = vec![json!({"IPProtocol": "tcp", "ports": [health_port(spec).to_string()]})];
-        for (suffix, sources, allowed) in [("clients", clients, allowed), ("health", json!(HEALTH_CHECK_SOURCES), probes)] {
+        for (suffix, sources, allowed) in
+            [("clients", clients, allowed), ("health", json!(HEALTH_CHECK_SOURCES), probes)]
+        {
             // A rule without sources would admit every client.
             if sources.items("").is_empty() {
                 self.gce.remove(&self.firewall(suffix)).await?;
@@ -111,8 +114,14 @@ impl<'a> Balancer<'a> {
         Ok(())
     }
 
-    async fn ensure_backend_service(&self, spec: &LoadBalancerSpec, protocol: &str, groups: &[String]) -> ProviderResult<()> {
-        let backends: Vec<Value> = groups.iter().map(|group| json!({"group": group, "balancingMode": "CONNECTION"})).collect();
+    async fn ensure_backend_service(
+        &self,
+        spec: &LoadBalancerSpec,
+        protocol: &str,
+        groups: &[String],
+    ) -> ProviderResult<()> {
+        let backends: Vec<Value> =
+            groups.iter().map(|group| json!({"group": group, "balancingMode": "CONNECTION"})).collect();
         let service = json!({
             "name": self.name(protocol), "description": self.mark, "protocol": protocol,
             "loadBalancingScheme": scheme(spec), "healthChecks": [self.regional("healthChecks", "health")],
@@ -176,7 +185,9 @@ impl<'a> Balancer<'a> {
             self.remove_protocol(protocol).await?;
         }
         gce.remove_groups(&self.prefix, &[]).await?;
-        for path in [self.regional("healthChecks", "health"), self.firewall("clients"), self.firewall("health")] {
+        for path in
+            [self.regional("healthChecks", "health"), self.firewall("clients"), self.firewall("health")]
+        {
             gce.remove(&path).await?;
         }
         for address in gce.own_addresses(&self.prefix).await? {

@@ -65,7 +65,9 @@ impl Routes for Gce {
                 self.remove_found(&found).await?;
             } else if found.number("/priority") <= PRIORITY && !is_blackhole(&found) {
                 let (name, cidr) = (found.text("/name"), &route.cidr);
-                return Err(ProviderError::Permanent(format!("the route {name} already leads {cidr} elsewhere")));
+                return Err(ProviderError::Permanent(format!(
+                    "the route {name} already leads {cidr} elsewhere"
+                )));
             }
         }
         if exists {
@@ -79,6 +81,7 @@ impl Routes for Gce {
     }
 
     async fn delete(&self, route: &Route) -> ProviderResult<()> {
-        self.remove(&self.location.in_network_project(&format!("routes/{}", self.route_name(&route.cidr)))).await
+        self.remove(&self.location.in_network_project(&format!("routes/{}", self.route_name(&route.cidr))))
+            .await
     }
 }

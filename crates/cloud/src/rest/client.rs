@@ -73,7 +73,10 @@ impl RestClient {
     /// Sends a request. A write whose response is lost is not repeated: its caller reads the resource first.
     ///
     /// The future is boxed to keep those of its many callers small.
-    pub(crate) fn send<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<Response<Value>, RequestError>> {
+    pub(crate) fn send<'a>(
+        &'a self,
+        call: &'a Call<'a>,
+    ) -> BoxFuture<'a, Result<Response<Value>, RequestError>> {
         Box::pin(async move {
             let mut is_renewed = false;
             loop {
@@ -97,7 +100,11 @@ impl RestClient {
     }
 
     /// Polls an operation until `is_done`, and returns the last response. `Retry-After` sets the pace.
-    pub(crate) async fn wait(&self, path: &str, is_done: fn(&Response<Value>) -> bool) -> ProviderResult<Value> {
+    pub(crate) async fn wait(
+        &self,
+        path: &str,
+        is_done: fn(&Response<Value>) -> bool,
+    ) -> ProviderResult<Value> {
         let (call, deadline) = (Call::new(Method::GET, path, None), Instant::now() + OPERATION_TIMEOUT);
         let mut polls = 0;
         loop {
@@ -144,7 +151,9 @@ impl RestClient {
             return Err(failure(&operation, head.status, &head.headers, &body.unwrap_or_default()));
         }
         if body.is_none() && !matches!(bytes.trim_ascii(), b"" | b"null") {
-            return Err(ProviderError::Transient(format!("{operation}: the response is not a JSON object")).into());
+            return Err(
+                ProviderError::Transient(format!("{operation}: the response is not a JSON object")).into()
+            );
         }
         Ok(Response::from_parts(head, body.unwrap_or_default()))
     }

@@ -18,7 +18,12 @@ const TRANSIENT_CODES: [&str; 6] = [
 ];
 
 /// The error in `body`, which is a failed response or a failed operation.
-pub(crate) fn failure(operation: &str, status: StatusCode, headers: &HeaderMap, body: &Value) -> RequestError {
+pub(crate) fn failure(
+    operation: &str,
+    status: StatusCode,
+    headers: &HeaderMap,
+    body: &Value,
+) -> RequestError {
     let first = |pointers: &[&str]| {
         pointers.iter().map(|pointer| body.text(pointer)).find(|text| !text.is_empty()).unwrap_or_default()
     };
@@ -54,7 +59,8 @@ pub(crate) fn failure(operation: &str, status: StatusCode, headers: &HeaderMap, 
 
 /// A wrong endpoint, project or subscription is a 404 too, and must not make every instance look deleted.
 fn is_missing_resource(kind: &str, cause: &str) -> bool {
-    let names_project = cause.split('\'').any(|part| part.strip_prefix("projects/").is_some_and(|id| !id.contains('/')));
+    let names_project =
+        cause.split('\'').any(|part| part.strip_prefix("projects/").is_some_and(|id| !id.contains('/')));
     kind.ends_with("notfound") && kind != "subscriptionnotfound" && !names_project
 }
 

@@ -43,7 +43,8 @@ pub(crate) fn satisfies(actual: &Value, wanted: &Value) -> bool {
         Value::String(wanted) => {
             let actual = actual.text("");
             actual.eq_ignore_ascii_case(wanted)
-                || wanted.contains('/') && actual.strip_suffix(wanted.as_str()).is_some_and(|base| base.ends_with('/'))
+                || wanted.contains('/')
+                    && actual.strip_suffix(wanted.as_str()).is_some_and(|base| base.ends_with('/'))
         }
         Value::Bool(wanted) => actual.is_true("") == *wanted,
         Value::Null | Value::Number(_) => actual == wanted,

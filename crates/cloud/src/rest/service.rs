@@ -58,7 +58,8 @@ pub(crate) fn check_protocols(spec: &LoadBalancerSpec) -> ProviderResult<()> {
 
 /// The ports of one protocol, in order.
 pub(crate) fn ports(spec: &LoadBalancerSpec, protocol: &str) -> Vec<u16> {
-    let mut ports: Vec<u16> = spec.ports.iter().filter(|port| port.protocol == protocol).map(|port| port.port).collect();
+    let mut ports: Vec<u16> =
+        spec.ports.iter().filter(|port| port.protocol == protocol).map(|port| port.port).collect();
     ports.sort_unstable();
     ports
 }
@@ -84,23 +85,32 @@ pub(crate) fn valid_ranges(ranges: &[String]) -> Vec<String> {
 }
 
 /// Warns of invalid `ranges`, and of annotations under `prefixes` that are not `supported`.
-pub(crate) fn warnings(spec: &LoadBalancerSpec, ranges: &[String], prefixes: &[&str], supported: &[&str]) -> Vec<String> {
+pub(crate) fn warnings(
+    spec: &LoadBalancerSpec,
+    ranges: &[String],
+    prefixes: &[&str],
+    supported: &[&str],
+) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(range) = ranges.iter().find(|range| range.parse::<Ipv4Net>().is_err()) {
         let range: String = range.chars().take(64).collect();
         warnings.push(format!("Source range {range:?} is not an IPv4 CIDR and admits no client"));
     }
-    let is_ignored = |name: &&str| prefixes.iter().any(|prefix| name.starts_with(prefix)) && !supported.contains(name);
+    let is_ignored =
+        |name: &&str| prefixes.iter().any(|prefix| name.starts_with(prefix)) && !supported.contains(name);
     let ignored: Vec<&str> = spec.annotations.keys().map(String::as_str).filter(is_ignored).collect();
     // Several names share a message, because the recorder combines many similar events into one.
-    let describe = |names: &[&str]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));
+    let describe =
+        |names: &[&str]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));
     warnings.extend(ignored.chunks(8).map(describe));
     warnings
 }
 
 /// The status for the address that the cloud reported.
 pub(crate) fn ingress(address: &str) -> ProviderResult<Vec<Ingress>> {
-    let ip = address.parse().map_err(|_| ProviderError::Transient("the load balancer has no address yet".to_owned()))?;
+    let ip = address
+        .parse()
+        .map_err(|_| ProviderError::Transient("the load balancer has no address yet".to_owned()))?;
     Ok(vec![Ingress { ip: Some(ip), hostname: None }])
 }
 
@@ -111,7 +121,8 @@ mod tests {
     #[test]
     fn ports_and_ranges_are_merged() {
         assert_eq!(port_ranges(&[80, 443, 444, 445, 65535]), ["80", "443-445", "65535"]);
-        let ranges = ["10.1.2.3/16", "10.1.4.0/24", "2001:db8::/32", "nonsense", "192.0.2.1/32"].map(str::to_owned);
+        let ranges =
+            ["10.1.2.3/16", "10.1.4.0/24", "2001:db8::/32", "nonsense", "192.0.2.1/32"].map(str::to_owned);
         assert_eq!(valid_ranges(&ranges), ["10.1.0.0/16", "192.0.2.1/32"]);
     }
 }

@@ -20,7 +20,8 @@ impl Settings {
         let mut settings = Self::default();
         parameters.iter().for_each(|(name, value)| settings.add(name, value));
         let result = read(&mut settings).and_then(|result| settings.finish(&[]).map(|()| result));
-        result.map_err(|error| ProviderError::Permanent(printable(&format!("StorageClass parameter {error}"))))
+        result
+            .map_err(|error| ProviderError::Permanent(printable(&format!("StorageClass parameter {error}"))))
     }
 
     /// An empty value counts as unset.
@@ -42,7 +43,9 @@ impl Settings {
     /// The name of a resource.
     pub(crate) fn name(&mut self, name: &str) -> Result<Option<String>, SettingError> {
         match self.text(name) {
-            Some(value) if !is_name(&value) => Err(SettingError::new(name, format!("{value:?} is not a valid name"))),
+            Some(value) if !is_name(&value) => {
+                Err(SettingError::new(name, format!("{value:?} is not a valid name")))
+            }
             value => Ok(value),
         }
     }
@@ -60,7 +63,10 @@ impl Settings {
         let Some(value) = self.text(name) else { return Ok(None) };
         match choices.iter().find(|choice| choice.eq_ignore_ascii_case(&value)) {
             Some(choice) => Ok(Some(choice)),
-            None => Err(SettingError::new(name, format!("{value:?} is not supported: use {}", choices.join(", ")))),
+            None => Err(SettingError::new(
+                name,
+                format!("{value:?} is not supported: use {}", choices.join(", ")),
+            )),
         }
     }
 
@@ -78,7 +84,10 @@ impl Settings {
     }
 
     /// `key=value,key=value`, as a JSON object.
-    pub(crate) fn pairs(&mut self, name: &str) -> Result<serde_json::Map<String, serde_json::Value>, SettingError> {
+    pub(crate) fn pairs(
+        &mut self,
+        name: &str,
+    ) -> Result<serde_json::Map<String, serde_json::Value>, SettingError> {
         let mut pairs = serde_json::Map::new();
         for pair in self.text(name).iter().flat_map(|text| text.split(',')) {
             let Some((key, value)) = pair.split_once('=').filter(|(key, _)| !key.trim().is_empty()) else {

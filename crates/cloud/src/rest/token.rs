@@ -53,9 +53,9 @@ pub(crate) async fn fetch(
         }
     }
     Err(match classify(status, response.headers(), message) {
-        ProviderError::Permanent(message) | ProviderError::NotFound(message) | ProviderError::Forbidden(message) => {
-            ProviderError::Unauthenticated(message)
-        }
+        ProviderError::Permanent(message)
+        | ProviderError::NotFound(message)
+        | ProviderError::Forbidden(message) => ProviderError::Unauthenticated(message),
         error => error,
     })
 }
@@ -75,7 +75,9 @@ pub(crate) async fn grant(
 pub(crate) fn parse(response: &str, clock: &Clock) -> ProviderResult<Expiring<String>> {
     let (body, now) = (serde_json::from_str::<Value>(response).unwrap_or_default(), clock.now());
     let Some(token) = body["access_token"].as_str().or(body["accessToken"].as_str()) else {
-        return Err(ProviderError::Unauthenticated("the token endpoint's response has no access token".to_owned()));
+        return Err(ProviderError::Unauthenticated(
+            "the token endpoint's response has no access token".to_owned(),
+        ));
     };
     let expires = match body.number("/expires_in") {
         seconds @ 1.. => now.checked_add(SignedDuration::from_secs(seconds.min(MAX_LIFETIME))).ok(),
@@ -86,6 +88,7 @@ pub(crate) fn parse(response: &str, clock: &Clock) -> ProviderResult<Expiring<St
 
 /// Reads a file with a key or a token.
 pub(crate) fn read_secret(path: &str) -> ProviderResult<String> {
-    let text = read_file(Path::new(path)).map_err(|error| ProviderError::Unauthenticated(error.to_string()))?;
+    let text =
+        read_file(Path::new(path)).map_err(|error| ProviderError::Unauthenticated(error.to_string()))?;
     Ok(text.trim().to_owned())
 }

@@ -1,6 +1,6 @@
 //! The flags of `skiff kube-proxy` and of `--kube-proxy-arg`, and how a configuration file overrides them.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -67,9 +67,7 @@ impl KubeProxyFlags {
             bail!("--oom-score-adj, oomScoreAdj: must be between -1000 and 1000");
         }
         let mut settings = ProxySettings { oom_score_adj, ..self.shared.settings(&file)? };
-        if settings.healthz == Listen::Loopback {
-            settings.healthz = Listen::On(SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT)));
-        }
+        settings.expose_health_check();
         Ok(settings)
     }
 }

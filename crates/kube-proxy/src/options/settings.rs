@@ -41,6 +41,13 @@ pub struct ProxySettings {
 }
 
 impl ProxySettings {
+    /// Serves `/healthz` on all addresses unless one is configured, for the health checks of a cloud's load balancers.
+    pub fn expose_health_check(&mut self) {
+        if self.healthz == Listen::Loopback {
+            self.healthz = Listen::On(SocketAddr::from((Ipv4Addr::UNSPECIFIED, status::HEALTHZ_PORT)));
+        }
+    }
+
     /// Completes `config`, and starts the HTTP servers. If `node_ips` is empty and node ports are restricted to the primary
     /// addresses, it waits until the Node has some.
     pub async fn start(self, config: &mut Config, node_ips: &[IpAddr], context: &Context) -> Result<()> {

@@ -54,6 +54,29 @@ async fn a_load_balancers_address_leads_to_pods_and_refuses_without_any(mut worl
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{refused}");
 }
 
+/// GCP's guest agent makes the address local, and health checks come to it from outside the source ranges. In IPVS mode
+/// they are refused.
+#[test]
+fn a_local_address_serves_its_ports_and_leaves_health_checks_to_the_node() {
+    for mode in [ProxyMode::Nftables, ProxyMode::Iptables] {
+        crate::isolated_in(mode, async |mut world: World| {
+            let site = routed().await;
+            ip(&["route", "add", "local", &BALANCER.to_string(), "dev", "uplink"]).await;
+            let _health = tokio::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 10256)).await.unwrap();
+            let mut port = balancer([1]);
+            world.apply(&plan([port.clone()])).await;
+            assert_eq!(site.outside.run(ask(at(BALANCER, 80))).await.unwrap().0, 1);
+            port.frontends.values_mut().next().unwrap().sources =
+                vec![Network::parse("203.0.113.0/24").unwrap()];
+            world.apply(&plan([port])).await;
+            assert!(silent(&site.outside, BALANCER).await);
+            let probe =
+                async { timeout(SILENCE * 10, tokio::net::TcpStream::connect(at(BALANCER, 10256))).await };
+            site.outside.run(probe).await.expect("not dropped").expect("not refused");
+        });
+    }
+}
+
 every_mode!(source_ranges_say_whom_a_load_balancers_address_answers);
 async fn source_ranges_say_whom_a_load_balancers_address_answers(mut world: World) {
     let site = routed().await;

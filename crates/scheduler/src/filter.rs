@@ -56,8 +56,8 @@ pub fn feasible_nodes(
     }
     if !pending.usage.claims.is_empty() {
         chain.pass(|slot| {
-            let conflict = cache.volumes().choose(pending, cache.node(slot)?).err()?;
-            has_filter(conflict.filter()).then_some(Reject::Volumes(conflict))
+            let on_node = cache.pods_on(slot).flat_map(|(_, pod)| pod.usage.claims.iter());
+            cache.volumes().conflict(pending, cache.node(slot)?, on_node).map(Reject::Volumes)
         });
     }
     if inter_pod.has_spread() && has_filter(Plugin::PodTopologySpread) {

@@ -74,7 +74,7 @@ impl Reject {
         match self {
             Reject::Ports => true,
             Reject::Resources(shortage) => !shortage.hopeless,
-            Reject::Volumes(conflict) => *conflict == Conflict::Exclusive,
+            Reject::Volumes(conflict) => matches!(conflict, Conflict::Exclusive | Conflict::Limit),
             Reject::Pods(against) => !matches!(against, PodConflict::SpreadLabel | PodConflict::Affinity),
             Reject::Claims(_)
             | Reject::NotNamed

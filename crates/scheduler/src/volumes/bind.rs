@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use component::api::Object;
 use component::informer::{Informer, Selection};
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
 use kube::api::PostParams;
 use pod_rules::volumes::{self, annotation};
 use tokio::sync::watch;
@@ -41,15 +42,36 @@ pub(crate) enum Changed {
     Claim(ObjectKey),
     Volume(String),
     Class(String),
+    Driver(ObjectKey),
+    CsiNode(ObjectKey),
+    Attachment(ObjectKey),
+    Capacity(ObjectKey),
 }
 
-/// The informers of PVCs, PVs and StorageClasses. Cheaply cloned.
+/// Starts an informer that reports the keys of its changes.
+fn follow<K: Object<DynamicType = ()>>(
+    context: &Context,
+    mark: &(impl Fn(Changed) + Clone + Send + Sync + 'static),
+    changed: fn(ObjectKey) -> Changed,
+) -> Informer<K> {
+    let api = Api::all(context.client.clone());
+    let informer: Informer<K> = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+    let mark = mark.clone();
+    informer.on_change(move |change| mark(changed(ObjectKey::of(&**change.latest()))));
+    informer
+}
+
+/// The informers of PVCs, PVs, StorageClasses and the objects of CSI drivers. Cheaply cloned.
 #[derive(Clone)]
 pub(crate) struct Storage {
     client: kube::Client,
     pub claims: Informer<PersistentVolumeClaim>,
     pub volumes: Informer<PersistentVolume>,
     pub classes: Informer<StorageClass>,
+    drivers: Informer<CSIDriver>,
+    csi_nodes: Informer<CSINode>,
+    attachments: Informer<VolumeAttachment>,
+    capacities: Informer<CSIStorageCapacity>,
     /// Notified whenever a PVC changes.
     pvc_changed: watch::Receiver<()>,
 }
@@ -57,23 +79,20 @@ pub(crate) struct Storage {
 impl Storage {
     /// Starts the informers; `mark` is called for every change.
     pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
-        let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
-        let claims: Informer<PersistentVolumeClaim> =
-            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let volumes: Informer<PersistentVolume> =
-            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let classes: Informer<StorageClass> =
-            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let claims: Informer<PersistentVolumeClaim> = follow(context, &mark, Changed::Claim);
         let (sender, pvc_changed) = watch::channel(());
-        let tell = mark.clone();
-        claims.on_change(move |change| {
-            tell(Changed::Claim(ObjectKey::of(&**change.latest())));
-            sender.send_replace(());
-        });
-        let tell = mark.clone();
-        volumes.on_change(move |change| tell(Changed::Volume(ObjectKey::of(&**change.latest()).name)));
-        classes.on_change(move |change| mark(Changed::Class(ObjectKey::of(&**change.latest()).name)));
-        Self { client: client.clone(), claims, volumes, classes, pvc_changed }
+        claims.on_change(move |_| sender.send_replace(()));
+        Self {
+            client: context.client.clone(),
+            claims,
+            volumes: follow(context, &mark, |key| Changed::Volume(key.name)),
+            classes: follow(context, &mark, |key| Changed::Class(key.name)),
+            drivers: follow(context, &mark, Changed::Driver),
+            csi_nodes: follow(context, &mark, Changed::CsiNode),
+            attachments: follow(context, &mark, Changed::Attachment),
+            capacities: follow(context, &mark, Changed::Capacity),
+            pvc_changed,
+        }
     }
 
     /// Returns when everything has been listed.
@@ -81,6 +100,10 @@ impl Storage {
         self.claims.synced().await;
         self.volumes.synced().await;
         self.classes.synced().await;
+        self.drivers.synced().await;
+        self.csi_nodes.synced().await;
+        self.attachments.synced().await;
+        self.capacities.synced().await;
     }
 
     /// Copies the objects that changed into the scheduler's state.
@@ -94,6 +117,10 @@ impl Storage {
                 Changed::Class(name) => {
                     known.set_class(name, self.classes.get(&ObjectKey::new("", name.as_str())))
                 }
+                Changed::Driver(key) => known.set_driver(&key.name, self.drivers.get(key).as_deref()),
+                Changed::CsiNode(key) => known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref()),
+                Changed::Attachment(key) => known.set_attachment(&key.name, self.attachments.get(key).as_deref()),
+                Changed::Capacity(key) => known.set_capacity(key, self.capacities.get(key).as_deref()),
             }
         }
     }

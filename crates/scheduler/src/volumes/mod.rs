@@ -1,9 +1,11 @@
 //! The VolumeBinding and VolumeRestrictions plugins: which PVs a pod's PVCs have or could get on a node. A choice is
 //! assumed until the informer shows it, so the next cycle does not choose the same PV.
 //!
-//! Only [`bind`] talks to the API. Attach limits and storage capacity tracking are not implemented.
+//! Only [`bind`] talks to the API.
 
 pub(crate) mod bind;
+mod capacity;
+mod limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +29,10 @@ pub enum Conflict {
     Gone,
     /// No PV can be bound or provisioned there.
     NoVolume,
+    /// No CSIStorageCapacity for the node is large enough.
+    NoCapacity,
+    /// The node would have more volumes of a CSI driver than its CSINode allows.
+    Limit,
 }
 
 impl Conflict {
@@ -34,7 +40,8 @@ impl Conflict {
     pub fn filter(self) -> Plugin {
         match self {
             Self::Exclusive => Plugin::VolumeRestrictions,
-            Self::Unreachable | Self::Gone | Self::NoVolume => Plugin::VolumeBinding,
+            Self::Unreachable | Self::Gone | Self::NoVolume | Self::NoCapacity => Plugin::VolumeBinding,
+            Self::Limit => Plugin::NodeVolumeLimits,
         }
     }
 
@@ -48,6 +55,8 @@ impl Conflict {
             Self::Unreachable => "node(s) didn't match PersistentVolume's node affinity",
             Self::Gone => "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",
+            Self::NoCapacity => "node(s) did not have enough free storage",
+            Self::Limit => "node(s) exceed max volume count",
         }
     }
 }
@@ -68,7 +77,7 @@ struct Assumed {
     volume: Option<String>,
 }
 
-/// PVCs, PVs and StorageClasses, and the use of PVCs by pods.
+/// PVCs, PVs, StorageClasses and what CSI drivers publish, and the use of PVCs by pods.
 #[derive(Debug, Default)]
 pub struct Volumes {
     claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
@@ -78,6 +87,8 @@ pub struct Volumes {
     /// The number of scheduled pods that use each PVC.
     users: BTreeMap<ObjectKey, i64>,
     assumed: BTreeMap<ObjectKey, Assumed>,
+    attach: limits::AttachLimits,
+    capacities: capacity::Capacities,
     moved: bool,
 }
 
@@ -188,6 +199,23 @@ impl Volumes {
         waits && volumes::volume_name(claim).is_none()
     }
 
+    /// The first conflict on a node among those of the pod's filters, in upstream's order. `on_node` has the PVCs of the
+    /// node's pods.
+    pub fn conflict<'a>(
+        &'a self,
+        pending: &'a PendingPod,
+        node: &Node,
+        on_node: impl Iterator<Item = &'a PvcReference>,
+    ) -> Option<Conflict> {
+        let is_enabled = |conflict: &Conflict| pending.profile.has_filter(conflict.filter());
+        let conflict = self.choose(pending, node).err().filter(is_enabled);
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let limited = conflict != Some(Conflict::Exclusive)
+            && is_enabled(&Conflict::Limit)
+            && self.exceeds_limit(pending, name, on_node);
+        if limited { Some(Conflict::Limit) } else { conflict }
+    }
+
     /// The bindings to write before the pod can be bound to a node.
     pub fn choose(&self, pending: &PendingPod, node: &Node) -> Result<Vec<Choice>, Conflict> {
         let (mut choices, mut taken) = (Vec::new(), BTreeSet::new());
@@ -240,9 +268,10 @@ impl Volumes {
             }
         }
         let class = self.class(claim).filter(|class| class.provisioner != volumes::NO_PROVISIONER);
-        match class.is_some_and(|class| is_allowed(class.allowed_topologies.as_deref(), node)) {
-            true => Ok(None),
-            false => Err(Conflict::NoVolume),
+        match class.filter(|class| is_allowed(class.allowed_topologies.as_deref(), node)) {
+            Some(class) if self.capacities.suffice(claim, class, node) => Ok(None),
+            Some(_) => Err(Conflict::NoCapacity),
+            None => Err(Conflict::NoVolume),
         }
     }
 

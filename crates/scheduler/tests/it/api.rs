@@ -86,7 +86,7 @@ impl Api {
             ("GET", ["nodes"]) => self.read("nodes", query),
             ("GET", ["pods"]) => self.read("pods", query),
             ("GET", ["namespaces"]) => self.read("namespaces", query),
-            ("GET", [.., "persistentvolumes" | "persistentvolumeclaims" | "storageclasses"]) => {
+            ("GET", [.., "persistentvolumes" | "persistentvolumeclaims"] | [.., "storage.k8s.io", "v1", _]) => {
                 self.read("storage", query)
             }
             ("GET", [.., "poddisruptionbudgets"]) => self.read("poddisruptionbudgets", query),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use component::ObjectKey;
 use component::api::Decode;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
 use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide};
 use scheduler::preempt::Preemption;
@@ -148,4 +149,85 @@ fn a_claim_of_one_pod_is_no_other_pods() {
     assert_eq!(decided(&cache, &using(&["mine"])), format!("0/2 nodes are available: 2 {why}."));
     cache.remove_pod(&ObjectKey::new("default", "there"));
     assert_eq!(decided(&cache, &using(&["mine"])), "a b");
+}
+
+/// A PVC that is bound to a volume of the driver `x/y`.
+fn set_disk(cache: &mut SchedulerCache, name: &str) {
+    let bound = json!({"pv.kubernetes.io/bind-completed": "yes"});
+    set_claim(cache, name, "now", &bound, &json!({"volumeName": name}));
+    let volume = json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "x/y", "volumeHandle": name}}});
+    cache.volumes_mut().set_volume(name, Some(parsed(&volume)));
+}
+
+/// Returns whether pods are requeued.
+fn set_limit(cache: &mut SchedulerCache, node: &str, count: i32) -> bool {
+    let driver = json!({"name": "x/y", "nodeID": node, "allocatable": {"count": count}});
+    let csi_node: Arc<CSINode> = parsed(&json!({"metadata": {"name": node}, "spec": {"drivers": [driver]}}));
+    cache.volumes_mut().take_moved();
+    cache.volumes_mut().set_csi_node(node, Some(&csi_node));
+    cache.volumes_mut().take_moved()
+}
+
+#[test]
+fn volumes_count_once_against_the_limit_of_their_driver_until_they_are_detached() {
+    let mut cache = cluster();
+    ["one", "two", "three"].iter().for_each(|name| set_disk(&mut cache, name));
+    set_claim(&mut cache, "unbound", "made", &json!({}), &json!({}));
+    set_volume(&mut cache, "on-b", "local", "b");
+    set_claim(&mut cache, "local", "local", &json!({}), &json!({}));
+    assert!(set_limit(&mut cache, "a", 0) && set_limit(&mut cache, "b", 2));
+    assert!(!set_limit(&mut cache, "b", 2), "an unchanged limit requeues nothing");
+    place(&mut cache, "there", "b", &using(&["one"]));
+    let full = "0/2 nodes are available: 2 node(s) exceed max volume count.";
+    for (claims, want) in [
+        (vec!["two"], "b"),
+        (vec!["one", "two"], "b"),
+        (vec!["two", "local"], "b"),
+        (vec!["two", "three"], full),
+        (vec!["two", "unbound"], full),
+    ] {
+        assert_eq!(decided(&cache, &using(&claims)), want, "{claims:?}");
+    }
+
+    let spec = json!({"attacher": "x/y", "nodeName": "b", "source": {"persistentVolumeName": "three"}});
+    let attachment: Arc<VolumeAttachment> = parsed(&json!({"metadata": {"name": "va"}, "spec": spec}));
+    cache.volumes_mut().set_attachment("va", Some(&attachment));
+    assert_eq!(decided(&cache, &using(&["two"])), full);
+    assert_eq!(decided(&cache, &using(&["three"])), "b");
+    assert!(!cache.volumes_mut().take_moved());
+    cache.volumes_mut().set_attachment("va", None);
+    assert!(cache.volumes_mut().take_moved());
+    assert_eq!(decided(&cache, &using(&["two"])), "b");
+}
+
+#[test]
+fn a_driver_that_publishes_its_capacity_provisions_only_where_that_suffices() {
+    let mut cache = cluster();
+    set_claim(&mut cache, "c", "made", &json!({}), &json!({}));
+    let pod = using(&["c"]);
+    assert_eq!(decided(&cache, &pod), "a b");
+    let driver: Arc<CSIDriver> = parsed(&json!({"metadata": {}, "spec": {"storageCapacity": true}}));
+    cache.volumes_mut().set_driver("x/y", Some(&driver));
+    let none = "0/2 nodes are available: 2 node(s) did not have enough free storage.";
+    let on_b = json!({"matchLabels": {"kubernetes.io/hostname": "b"}});
+    let not_b = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "NotIn", "values": ["b"]}]});
+    for (class, topology, capacity, largest, want) in [
+        ("made", &on_b, "1Gi", None, "b"),
+        ("made", &not_b, "1Gi", None, "a"),
+        ("made", &json!({}), "1Gi", None, "a b"),
+        ("made", &Value::Null, "1Gi", None, none),
+        ("made", &on_b, "1023Mi", None, none),
+        ("made", &on_b, "9Gi", Some("1Mi"), none),
+        ("now", &on_b, "1Gi", None, none),
+    ] {
+        let object = json!({"metadata": {}, "storageClassName": class, "nodeTopology": topology,
+                            "capacity": capacity, "maximumVolumeSize": largest});
+        let published: Arc<CSIStorageCapacity> = parsed(&object);
+        cache.volumes_mut().take_moved();
+        cache.volumes_mut().set_capacity(&key("pool"), Some(&published));
+        assert_eq!(decided(&cache, &pod), want, "{object}");
+        assert!(want == none || cache.volumes_mut().take_moved(), "{object}");
+    }
+    cache.volumes_mut().set_driver("x/y", None);
+    assert_eq!(decided(&cache, &pod), "a b");
 }

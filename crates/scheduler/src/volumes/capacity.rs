@@ -1,0 +1,87 @@
+//! Storage capacity tracking: a driver with `storageCapacity` provisions only where a CSIStorageCapacity is large enough.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api_machinery::quantity::Quantity;
+use api_machinery::selector::LabelSelector;
+use component::ObjectKey;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass};
+use pod_rules::{labels, volumes};
+
+use super::Volumes;
+
+/// A StorageClass, and a label that nodes must have, or none. A driver of local storage has a CSIStorageCapacity per node,
+/// so a node looks only at those for its labels.
+type Segment = (String, Option<(String, String)>);
+
+#[derive(Debug, Default)]
+pub(super) struct Capacities {
+    /// The drivers that publish their capacity.
+    drivers: BTreeSet<String>,
+    pools: BTreeMap<Segment, BTreeMap<ObjectKey, Pool>>,
+    segment_of: BTreeMap<ObjectKey, Segment>,
+}
+
+#[derive(Debug)]
+struct Pool {
+    nodes: LabelSelector,
+    largest_volume: Quantity,
+}
+
+impl Pool {
+    /// `None` if nothing can be provisioned from it.
+    fn of(capacity: &CSIStorageCapacity) -> Option<(Segment, Self)> {
+        let topology = capacity.node_topology.as_ref()?;
+        let size = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref())?;
+        let pool =
+            Self { nodes: labels::compile(Some(topology)).ok()?, largest_volume: Quantity::parse(&size.0).ok()? };
+        let label = topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
+        Some(((capacity.storage_class_name.clone(), label), pool))
+    }
+}
+
+impl Capacities {
+    /// Whether a PVC's volume can be provisioned for a node.
+    pub(super) fn suffice(&self, claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> bool {
+        if !self.drivers.contains(&class.provisioner) {
+            return true;
+        }
+        let Some(size) = volumes::requested(claim) else { return true };
+        let node_labels = node.metadata.labels.as_ref();
+        let each_label = node_labels.into_iter().flatten().map(|(key, value)| Some((key.clone(), value.clone())));
+        let class = class.metadata.name.clone().unwrap_or_default();
+        let segments = each_label.chain([None]).filter_map(|label| self.pools.get(&(class.clone(), label)));
+        let mut pools = segments.flat_map(BTreeMap::values);
+        pools.any(|pool| pool.largest_volume >= size && labels::matches(&pool.nodes, node_labels))
+    }
+}
+
+impl Volumes {
+    /// Adds, updates or removes a CSIDriver.
+    pub fn set_driver(&mut self, name: &str, driver: Option<&CSIDriver>) {
+        let drivers = &mut self.capacities.drivers;
+        self.moved |= match driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
+            true => drivers.insert(name.to_owned()),
+            false => drivers.remove(name),
+        };
+    }
+
+    /// Adds, updates or removes a CSIStorageCapacity.
+    pub fn set_capacity(&mut self, key: &ObjectKey, capacity: Option<&CSIStorageCapacity>) {
+        let Capacities { pools, segment_of, .. } = &mut self.capacities;
+        if let Some(segment) = segment_of.remove(key)
+            && let Some(in_segment) = pools.get_mut(&segment)
+        {
+            in_segment.remove(key);
+            if in_segment.is_empty() {
+                pools.remove(&segment);
+            }
+        }
+        if let Some((segment, pool)) = capacity.and_then(Pool::of) {
+            self.moved = true;
+            segment_of.insert(key.clone(), segment.clone());
+            pools.entry(segment).or_default().insert(key.clone(), pool);
+        }
+    }
+}

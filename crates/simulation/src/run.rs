@@ -55,6 +55,7 @@ const KINDS: &[(&str, &str, &str, bool)] = &[
     ("rbac.authorization.k8s.io/clusterroles", "ClusterRole", "/apis/rbac.authorization.k8s.io/v1", false),
     ("policy/poddisruptionbudgets", "PodDisruptionBudget", "/apis/policy/v1", true),
     ("storage.k8s.io/storageclasses", "StorageClass", "/apis/storage.k8s.io/v1", false),
+    ("storage.k8s.io/volumeattachments", "VolumeAttachment", "/apis/storage.k8s.io/v1", false),
     ("storage.k8s.io/volumeattributesclasses", "VolumeAttributesClass", "/apis/storage.k8s.io/v1", false),
     ("scheduling.k8s.io/priorityclasses", "PriorityClass", "/apis/scheduling.k8s.io/v1", false),
 ];

@@ -20,6 +20,7 @@ macro_rules! scenarios {
 scenarios! {
     affinity,
     affinity_faults,
+    attach_detach,
     attributes_in_use,
     autoscaling,
     autoscaling_faults,

@@ -1,0 +1,60 @@
+//! Events on the pods that wait for a volume to be attached, in upstream's words.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use component::ObjectKey;
+use component::events::{EventType, reference};
+use component::informer::Change;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use pod_rules::partial::PartialPod;
+use pod_rules::status::node_name;
+
+use super::{Controller, attached};
+
+/// The event for what the attacher has just reported, if that is new.
+fn outcome(old: &VolumeAttachment, new: &VolumeAttachment) -> Option<(EventType, &'static str, String)> {
+    let state = |attachment: &VolumeAttachment| {
+        let status = attachment.status.clone().unwrap_or_default();
+        (status.attached, status.attach_error.and_then(|error| error.message))
+    };
+    let volume = attached(new).name;
+    match (state(old), state(new)) {
+        ((false, _), (true, _)) => {
+            let note = format!("AttachVolume.Attach succeeded for volume {volume:?} ");
+            Some((EventType::Normal, "SuccessfulAttachVolume", note))
+        }
+        ((_, before), (false, Some(error))) if before.as_ref() != Some(&error) => {
+            let note = format!("AttachVolume.Attach failed for volume {volume:?} : {error}");
+            Some((EventType::Warning, "FailedAttachVolume", note))
+        }
+        _ => None,
+    }
+}
+
+impl Controller {
+    pub(super) fn report_outcome(&self, change: &Change<'_, VolumeAttachment>) {
+        let Some((old, new)) = change.old.zip(change.new) else { return };
+        let Some((kind, reason, note)) = outcome(old, new) else { return };
+        let key = attached(new);
+        let Some(volume) = self.volumes.get(&key) else { return };
+        for pod in self.users(&key, &volume).iter().filter(|pod| node_name(&***pod) == new.spec.node_name) {
+            self.events.event(&reference(&**pod), kind, reason, note.clone());
+        }
+    }
+
+    /// Tells the pods on other nodes that a volume for one node is attached to one of `holders`.
+    pub(super) fn report_multi_attach(&self, volume: &ObjectKey, pods: &[Arc<PartialPod>], holders: &BTreeSet<&str>) {
+        let (using, waiting): (Vec<&PartialPod>, Vec<&PartialPod>) =
+            pods.iter().map(|pod| &**pod).partition(|pod| holders.contains(node_name(*pod)));
+        let names: Vec<&str> = using.iter().filter_map(|pod| pod.metadata.name.as_deref()).take(10).collect();
+        let detail = match names.is_empty() {
+            true => "Volume is already exclusively attached to one node and can't be attached to another".to_owned(),
+            false => format!("Volume is already used by pod(s) {}", names.join(", ")),
+        };
+        for pod in waiting {
+            let note = format!("Multi-Attach error for volume {:?} {detail}", volume.name);
+            self.events.event(&reference(pod), EventType::Warning, "FailedAttachVolume", note);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! A Node's `status.volumesAttached`, which a stock kubelet waits for before it mounts a volume.
+//!
+//! A volume leaves the list before its VolumeAttachment is deleted, so no kubelet starts to mount what is being detached.
+
+use std::collections::BTreeSet;
+
+use component::controller::Next;
+use component::{Api, ObjectKey};
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::api::{Patch, PatchParams};
+use pod_rules::attachments;
+use serde_json::json;
+
+use super::{Controller, attached, bound_to, needs, source};
+use crate::api_errors::is_not_found;
+
+pub(super) fn listed(node: &Node) -> &[AttachedVolume] {
+    node.status.as_ref().and_then(|status| status.volumes_attached.as_deref()).unwrap_or_default()
+}
+
+pub(super) fn is_listed(node: &Node, volume: &str) -> bool {
+    listed(node).iter().any(|entry| entry.name == volume)
+}
+
+/// Whether the attacher has attached it, and has not been asked to detach it.
+pub(super) fn is_usable(attachment: &VolumeAttachment) -> bool {
+    attachment.metadata.deletion_timestamp.is_none()
+        && attachment.status.as_ref().is_some_and(|status| status.attached)
+}
+
+/// The list with exactly these CSI volumes, unless it has them already. Entries of other plugins are kept.
+fn updated(listed: &[AttachedVolume], volumes: BTreeSet<String>) -> Option<Vec<AttachedVolume>> {
+    let (csi, mut kept): (Vec<_>, Vec<_>) =
+        listed.iter().cloned().partition(|entry| entry.name.starts_with("kubernetes.io/csi/"));
+    if csi.into_iter().map(|entry| entry.name).collect::<BTreeSet<_>>() == volumes {
+        return None;
+    }
+    kept.extend(volumes.into_iter().map(|name| AttachedVolume { name, device_path: String::new() }));
+    Some(kept)
+}
+
+impl Controller {
+    pub(super) async fn reconcile_node(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(node) = self.nodes.get(key) else { return Ok(Next::Done) };
+        let Some(list) = updated(listed(&node), self.attached_to(&node, &key.name)) else {
+            return Ok(Next::Done);
+        };
+        // No precondition: only this controller writes the list, and each change of it is reconciled again.
+        let patch = Patch::Merge(json!({"status": {"volumesAttached": (!list.is_empty()).then_some(list)}}));
+        match Api::<Node>::all(self.client.clone()).patch_status(&key.name, &PatchParams::default(), &patch).await {
+            Err(error) if !is_not_found(&error) => Err(error),
+            Ok(_) | Err(_) => Ok(Next::Done),
+        }
+    }
+
+    /// The attached volumes that a node's pods need, or that it has still mounted.
+    fn attached_to(&self, node: &Node, name: &str) -> BTreeSet<String> {
+        let mut attachments = self.attachments_by_node.get(name);
+        attachments.retain(|attachment| is_usable(attachment));
+        if attachments.is_empty() {
+            return BTreeSet::new();
+        }
+        let claims = self.pods_by_node.get(name).into_iter().flat_map(|pod| needs(&pod));
+        let needed: BTreeSet<_> = claims.filter_map(|claim| bound_to(&*self.claims.get(&claim)?)).collect();
+        let volume_of = |attachment: &VolumeAttachment| {
+            let key = attached(attachment);
+            let volume = self.volumes.get(&key)?;
+            let (driver, handle) = source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
+            let volume = attachments::volume(driver, handle);
+            let is_needed = needed.contains(&key) && self.requires_attachment(driver);
+            (is_needed || self.is_mounted(node, &volume)).then_some(volume)
+        };
+        attachments.iter().filter_map(|attachment| volume_of(attachment)).collect()
+    }
+}

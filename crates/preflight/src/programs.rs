@@ -27,6 +27,11 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         program("iptables", "iptables", false, "pods with a hostPort do not start"),
         program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
     ]);
+    // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
+    findings.push(Finding::passed(match find_program("mount.nfs") {
+        Some(path) => path.display().to_string(),
+        None => "mount.nfs is not in PATH; only nfs volumes need it (apt-get install nfs-common)".to_owned(),
+    }));
     if !Path::new("/proc/sys/net/bridge").exists() {
         findings.push(program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
     }

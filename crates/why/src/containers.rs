@@ -95,6 +95,21 @@ fn image(
     Cause::new(format!("its image {image} is not available: {message}")).fix(fix).because(secrets.collect())
 }
 
+/// A part of the message about a volume, and what helps. The first match applies.
+const VOLUME_FIXES: [(&str, &str); 5] = [
+    (
+        "registered CSI drivers",
+        "Check that the driver's node plugin runs on this node (kubectl get csinode -o yaml).",
+    ),
+    (
+        "waiting for external-attacher",
+        "Check the driver's attacher, or set attachRequired: false in its CSIDriver.",
+    ),
+    ("Multi-Attach", "Stop the pod that uses the volume on the other node, or run both on one node."),
+    ("rpc error", "Read the log of the CSI driver."),
+    (" not found", "Create the volume's source, or mark it as optional."),
+];
+
 /// Why a container is not created yet: its image, volumes, network or runtime.
 fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Option<Cause> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -112,7 +127,13 @@ fn preparing(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container) -> Op
         snapshot.warning(uid, |reason| reason.starts_with("Failed") || reason == "NetworkNotReady")?;
     let cause = Cause::new(format!("its setup fails: {}", event_text(event)));
     Some(match event.reason.as_deref() {
-        Some("FailedMount") => cause.fix("Create the volume's source, or mark it as optional."),
+        Some("FailedMount" | "FailedAttachVolume") => {
+            let message = event.message.as_deref().unwrap_or_default();
+            match VOLUME_FIXES.iter().find(|(text, _)| message.contains(text)) {
+                Some((_, fix)) => cause.fix(*fix),
+                None => cause,
+            }
+        }
         _ => cause,
     })
 }

@@ -44,12 +44,18 @@ impl Controller {
     }
 
     /// Tells the pods on other nodes that a volume for one node is attached to one of `holders`.
-    pub(super) fn report_multi_attach(&self, volume: &ObjectKey, pods: &[Arc<PartialPod>], holders: &BTreeSet<&str>) {
+    pub(super) fn report_multi_attach(
+        &self,
+        volume: &ObjectKey,
+        pods: &[Arc<PartialPod>],
+        holders: &BTreeSet<&str>,
+    ) {
         let (using, waiting): (Vec<&PartialPod>, Vec<&PartialPod>) =
             pods.iter().map(|pod| &**pod).partition(|pod| holders.contains(node_name(*pod)));
         let names: Vec<&str> = using.iter().filter_map(|pod| pod.metadata.name.as_deref()).take(10).collect();
         let detail = match names.is_empty() {
-            true => "Volume is already exclusively attached to one node and can't be attached to another".to_owned(),
+            true => "Volume is already exclusively attached to one node and can't be attached to another"
+                .to_owned(),
             false => format!("Volume is already used by pod(s) {}", names.join(", ")),
         };
         for pod in waiting {

@@ -118,10 +118,12 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Co
             controller.report_outcome(&change);
         }
     });
-    let (keys, nodes, by_node) = (queue.clone(), controller.node_queue.clone(), controller.attachments_by_node.clone());
+    let (keys, nodes, by_node) =
+        (queue.clone(), controller.node_queue.clone(), controller.attachments_by_node.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let says =
-            |node: &Arc<Node>| (attachments::in_use(node).to_vec(), listed(node).to_vec(), force_detach_at(node, true));
+        let says = |node: &Arc<Node>| {
+            (attachments::in_use(node).to_vec(), listed(node).to_vec(), force_detach_at(node, true))
+        };
         if change.old.map(says) != change.new.map(says) {
             let key = ObjectKey::of(&**change.latest());
             by_node.get(&key.name).iter().for_each(|attachment| keys.add(attached(attachment)));
@@ -194,9 +196,16 @@ impl Controller {
         let by_many = modes.into_iter().any(|mode| mode.ends_with("Many"));
         let wanted = attachments::wanted(&nodes, &there, &held, by_many);
         if !by_many && !there.is_empty() {
-            self.report_multi_attach(key, &pods, &there.iter().map(|one| one.spec.node_name.as_str()).collect());
+            self.report_multi_attach(
+                key,
+                &pods,
+                &there.iter().map(|one| one.spec.node_name.as_str()).collect(),
+            );
         }
-        for attachment in there.iter().filter(|one| wanted.delete.iter().any(|name| Some(name) == one.metadata.name.as_ref())) {
+        for attachment in there
+            .iter()
+            .filter(|one| wanted.delete.iter().any(|name| Some(name) == one.metadata.name.as_ref()))
+        {
             next = next.or_sooner(self.detach(attachment, &unique_name).await?);
         }
         for node in wanted.create {
@@ -234,14 +243,19 @@ impl Controller {
             return Ok(Next::After(STALE_NODE_RECHECK));
         }
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
-        match api.delete(attachment.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default()).await {
+        match api
+            .delete(attachment.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default())
+            .await
+        {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }
     }
 
     fn requires_attachment(&self, driver: &str) -> bool {
-        self.drivers.get(&ObjectKey::new("", driver)).is_none_or(|driver| driver.spec.attach_required != Some(false))
+        self.drivers
+            .get(&ObjectKey::new("", driver))
+            .is_none_or(|driver| driver.spec.attach_required != Some(false))
     }
 
     /// The pods that need the PVC that a PV is bound to.

@@ -48,7 +48,10 @@ impl Controller {
         };
         // No precondition: only this controller writes the list, and each change of it is reconciled again.
         let patch = Patch::Merge(json!({"status": {"volumesAttached": (!list.is_empty()).then_some(list)}}));
-        match Api::<Node>::all(self.client.clone()).patch_status(&key.name, &PatchParams::default(), &patch).await {
+        match Api::<Node>::all(self.client.clone())
+            .patch_status(&key.name, &PatchParams::default(), &patch)
+            .await
+        {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(_) | Err(_) => Ok(Next::Done),
         }
@@ -66,7 +69,8 @@ impl Controller {
         let volume_of = |attachment: &VolumeAttachment| {
             let key = attached(attachment);
             let volume = self.volumes.get(&key)?;
-            let (driver, handle) = source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
+            let (driver, handle) =
+                source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
             let volume = attachments::volume(driver, handle);
             let is_needed = needed.contains(&key) && self.requires_attachment(driver);
             (is_needed || self.is_mounted(node, &volume)).then_some(volume)

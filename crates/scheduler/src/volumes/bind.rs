@@ -55,7 +55,8 @@ fn follow<K: Object<DynamicType = ()>>(
     changed: fn(ObjectKey) -> Changed,
 ) -> Informer<K> {
     let api = Api::all(context.client.clone());
-    let informer: Informer<K> = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+    let informer: Informer<K> =
+        Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
     let mark = mark.clone();
     informer.on_change(move |change| mark(changed(ObjectKey::of(&**change.latest()))));
     informer
@@ -119,7 +120,9 @@ impl Storage {
                 }
                 Changed::Driver(key) => known.set_driver(&key.name, self.drivers.get(key).as_deref()),
                 Changed::CsiNode(key) => known.set_csi_node(&key.name, self.csi_nodes.get(key).as_deref()),
-                Changed::Attachment(key) => known.set_attachment(&key.name, self.attachments.get(key).as_deref()),
+                Changed::Attachment(key) => {
+                    known.set_attachment(&key.name, self.attachments.get(key).as_deref())
+                }
                 Changed::Capacity(key) => known.set_capacity(key, self.capacities.get(key).as_deref()),
             }
         }

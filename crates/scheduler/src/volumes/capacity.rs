@@ -34,9 +34,12 @@ impl Pool {
     fn of(capacity: &CSIStorageCapacity) -> Option<(Segment, Self)> {
         let topology = capacity.node_topology.as_ref()?;
         let size = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref())?;
-        let pool =
-            Self { nodes: labels::compile(Some(topology)).ok()?, largest_volume: Quantity::parse(&size.0).ok()? };
-        let label = topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
+        let pool = Self {
+            nodes: labels::compile(Some(topology)).ok()?,
+            largest_volume: Quantity::parse(&size.0).ok()?,
+        };
+        let label =
+            topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
         Some(((capacity.storage_class_name.clone(), label), pool))
     }
 }
@@ -49,7 +52,8 @@ impl Capacities {
         }
         let Some(size) = volumes::requested(claim) else { return true };
         let node_labels = node.metadata.labels.as_ref();
-        let each_label = node_labels.into_iter().flatten().map(|(key, value)| Some((key.clone(), value.clone())));
+        let each_label =
+            node_labels.into_iter().flatten().map(|(key, value)| Some((key.clone(), value.clone())));
         let class = class.metadata.name.clone().unwrap_or_default();
         let segments = each_label.chain([None]).filter_map(|label| self.pools.get(&(class.clone(), label)));
         let mut pools = segments.flat_map(BTreeMap::values);

@@ -86,9 +86,10 @@ impl Api {
             ("GET", ["nodes"]) => self.read("nodes", query),
             ("GET", ["pods"]) => self.read("pods", query),
             ("GET", ["namespaces"]) => self.read("namespaces", query),
-            ("GET", [.., "persistentvolumes" | "persistentvolumeclaims"] | [.., "storage.k8s.io", "v1", _]) => {
-                self.read("storage", query)
-            }
+            (
+                "GET",
+                [.., "persistentvolumes" | "persistentvolumeclaims"] | [.., "storage.k8s.io", "v1", _],
+            ) => self.read("storage", query),
             ("GET", [.., "poddisruptionbudgets"]) => self.read("poddisruptionbudgets", query),
             ("GET", [.., "resourceclaims"]) => self.read("resourceclaims", query),
             ("GET", [.., "resourceslices"]) => self.read("resourceslices", query),

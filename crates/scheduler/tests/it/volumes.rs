@@ -155,7 +155,8 @@ fn a_claim_of_one_pod_is_no_other_pods() {
 fn set_disk(cache: &mut SchedulerCache, name: &str) {
     let bound = json!({"pv.kubernetes.io/bind-completed": "yes"});
     set_claim(cache, name, "now", &bound, &json!({"volumeName": name}));
-    let volume = json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "x/y", "volumeHandle": name}}});
+    let volume =
+        json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "x/y", "volumeHandle": name}}});
     cache.volumes_mut().set_volume(name, Some(parsed(&volume)));
 }
 

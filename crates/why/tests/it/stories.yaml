@@ -262,6 +262,20 @@ says: |
     -> Create the volume's source, or mark it as optional.
 ---
 objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: disk, namespace: default, uid: e}
+  spec: {nodeName: n1, containers: [{name: c}]}
+  status:
+    phase: Pending
+    containerStatuses: [{name: c, image: x, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ContainerCreating}}}]
+- {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e}, type: Warning, reason: FailedMount, message: driver name d not found in the list of registered CSI drivers}
+says: |
+  Pod default/disk is starting.
+    Container c: its setup fails: FailedMount: driver name d not found in the list of registered CSI drivers
+    -> Check that the driver's node plugin runs on this node (kubectl get csinode -o yaml).
+---
+objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: lost, namespace: default, uid: e}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Pending}}
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {conditions: [{type: Ready, status: Unknown, message: Kubelet stopped posting node status.}]}}
 says: |

@@ -14,7 +14,7 @@
 //!    `external_runtime`, `image_archives`, `log_rotation`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
-//!    `server`.
+//!    `server`, `cloud_disks`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
 //! 7. `kubelet`, which constructs and starts all of these, and `options`, which turns flags into a [`Config`].
 
@@ -23,6 +23,7 @@ mod allocation;
 mod api;
 pub mod archive;
 mod cgroups;
+mod cloud_disks;
 pub mod config;
 pub mod containerd;
 pub mod containerd_config;

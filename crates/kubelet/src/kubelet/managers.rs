@@ -48,7 +48,7 @@ pub(crate) struct Kubelet {
     pub(super) dra: Arc<DraManager>,
     pub(super) csi: Arc<CsiManager>,
     tokens: Arc<TokenManager>,
-    mounts: Arc<dyn Mounts>,
+    pub(super) mounts: Arc<dyn Mounts>,
 }
 
 impl Kubelet {

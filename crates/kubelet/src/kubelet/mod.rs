@@ -251,6 +251,7 @@ impl Kubelet {
             dra: self.dra.clone(),
         };
         self.spawn(Arc::new(watcher).run());
+        crate::cloud_disks::start(&self.context, &self.config, self.csi.clone(), self.mounts.clone());
     }
 
     /// Starts image garbage collection and the eviction manager. Returns the node's pressure conditions.

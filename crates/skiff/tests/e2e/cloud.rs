@@ -6,20 +6,20 @@ use crate::machine::{Cluster, Form, NODE, installed, repository, until};
 use crate::neighbour::Neighbour;
 
 /// The private DNS names of the instances. The first node is looked up by its name.
-const FIRST: &str = "ip-172-30-0-2.ec2.internal";
+pub const FIRST: &str = "ip-172-30-0-2.ec2.internal";
 /// The second node has a provider ID.
-const SECOND: &str = "second";
+pub const SECOND: &str = "second";
 const SECOND_ADDRESS: &str = "172.30.0.3";
 const CLOUD: &str = "http://127.0.0.1:5000/";
 
-struct Moto<'a> {
+pub struct Moto<'a> {
     cluster: &'a Cluster,
     vpc: String,
     subnet: String,
 }
 
 /// The texts of all elements of a name.
-fn values(answer: &str, element: &str) -> Vec<String> {
+pub fn values(answer: &str, element: &str) -> Vec<String> {
     let (open, close) = (format!("<{element}>"), format!("</{element}>"));
     let parts = answer.split(&open).skip(1);
     parts.filter_map(|part| part.split(&close).next()).map(str::to_owned).collect()
@@ -66,12 +66,12 @@ impl<'a> Moto<'a> {
         ))
     }
 
-    fn ask(&self, service: &str, action: &str) -> String {
+    pub fn ask(&self, service: &str, action: &str) -> String {
         self.try_ask(service, action).unwrap_or_else(|error| panic!("{action}: {error}"))
     }
 
     /// The first element of this name in an EC2 response.
-    fn value(&self, action: &str, element: &str) -> String {
+    pub fn value(&self, action: &str, element: &str) -> String {
         values(&self.ask("ec2", action), element).into_iter().next().unwrap_or_default()
     }
 
@@ -106,19 +106,6 @@ impl<'a> Moto<'a> {
         targets.sort();
         targets
     }
-
-    /// The size, state and attached instance of a PVC's only volume.
-    fn volume(&self) -> Option<(String, String, Option<String>)> {
-        let all = self.ask(
-            "ec2",
-            "Action=DescribeVolumes&Filter.1.Name=tag-key&Filter.1.Value.1=skiff.dev/persistent-volume",
-        );
-        let sizes = values(&all, "size");
-        assert!(sizes.len() < 2, "several volumes: {all}");
-        // The state of a volume comes before that of its attachment.
-        let first = |element: &str| values(&all, element).into_iter().next();
-        Some((sizes.into_iter().next()?, first("status")?, first("instanceId")))
-    }
 }
 
 /// Starts a cloud controller manager on this port, with this log.
@@ -131,7 +118,7 @@ fn start_manager(cluster: &Cluster, moto: &Moto<'_>, port: u16) {
     std::fs::write(&config, text).expect("a configuration");
     let kubeconfig = cluster.kubeconfig().with_file_name("cloud-controller-manager.kubeconfig");
     cluster.start_skiff_with(
-        "AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test",
+        "AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test AWS_EC2_METADATA_DISABLED=true",
         &format!("cloud-controller-manager-{port}.log"),
         &format!(
             "cloud-controller-manager --kubeconfig {} --cloud-provider aws --cloud-config {} --cluster-name test \
@@ -166,27 +153,6 @@ apiVersion: v1
 kind: Service
 metadata: {name: web}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata: {name: ebs}
-provisioner: ebs.aws.skiff.dev
-allowVolumeExpansion: true
-volumeBindingMode: WaitForFirstConsumer
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: data}
-spec: {storageClassName: ebs, accessModes: [ReadWriteOnce], resources: {requests: {storage: 3Gi}}}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: db}
-spec:
-  nodeName: ip-172-30-0-2.ec2.internal
-  terminationGracePeriodSeconds: 1
-  containers: [{name: db, image: "skiff.local/busybox:1.35", command: [sleep, "1000"]}]
-  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
 "#;
 
 #[test]
@@ -216,7 +182,7 @@ fn a_cloud_manages_nodes_load_balancers_and_volumes() {
     cluster.kubectl(&format!("wait --for=create node/{SECOND} --timeout=60s"));
     initialized(&cluster, SECOND, &two);
     balanced(&cluster, &moto, [&one, &two]);
-    volume(&cluster, &moto, &one);
+    crate::cloud_disks::disks_reach_pods(&cluster, &moto, &machine, [&one, &two]);
     assert_eq!(holder(&cluster), leader, "the second waits");
 
     cluster.kill_nine("secure-port 10258");
@@ -256,26 +222,4 @@ fn balanced(cluster: &Cluster, moto: &Moto<'_>, machines: [&str; 2]) {
     let mut wanted = machines.map(|machine| format!("{machine}:30080"));
     wanted.sort();
     until(60, "both machines are targets", || moto.targets() == wanted);
-}
-
-/// A PVC gets a volume, which is attached to its pod's node, expanded and deleted.
-fn volume(cluster: &Cluster, moto: &Moto<'_>, machine: &str) {
-    cluster.wait_for(60, "pvc/data", ".status.phase", |phase| phase == "Bound");
-    let attached = Some(machine.to_owned());
-    let is = |size: &str, state: &str, attached: &Option<String>| {
-        moto.volume() == Some((size.to_owned(), state.to_owned(), attached.clone()))
-    };
-    until(60, "attached", || is("3", "in-use", &attached));
-    cluster.wait_for(60, "volumeattachments", ".items[*].status.attached", |all| all == "true");
-    cluster.kubectl(
-        "patch pvc data --type merge -p '{\"spec\": {\"resources\": {\"requests\": {\"storage\": \"5Gi\"}}}}'",
-    );
-    // The PVC's capacity waits for a file system resize, and the volume is not mounted.
-    cluster.wait_for(60, "pv", ".items[*].spec.capacity.storage", |size| size == "5Gi");
-    until(60, "grown", || is("5", "in-use", &attached));
-    cluster.kubectl("delete pod db --timeout=60s");
-    until(60, "detached", || is("5", "available", &None));
-    cluster.kubectl("delete pvc data --timeout=60s");
-    until(60, "deleted", || moto.volume().is_none());
-    until(60, "nothing is left", || cluster.kubectl("get pv,volumeattachments -o name").is_empty());
 }

@@ -9,6 +9,7 @@ mod bootstrap;
 mod checks;
 mod clients;
 mod cloud;
+mod cloud_disks;
 mod cluster;
 mod compatibility;
 mod components;

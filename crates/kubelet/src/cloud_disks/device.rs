@@ -1,0 +1,226 @@
+//! Finds the block device of an attached disk.
+//!
+//! What the kernel knows comes first, so udev is not needed. A link or a name in `/dev` counts only for a device that has
+//! no identity of its own, so a stale link never leads to another disk.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use host::process::{Command, Runner};
+
+/// The Hyper-V controller of Azure's data disks.
+const AZURE_DATA_CONTROLLER: &str = "f8b3781b-1e82-4818-a1c3-63d806ec15bb";
+/// The model of Azure's NVMe controller for managed disks. Namespace 1 is the OS disk, and 2 is LUN 0.
+const AZURE_NVME_MODEL: &str = "MSFT NVMe Accelerator";
+/// Where GCE keeps a disk's name, as JSON, in the description of an NVMe namespace.
+const GCE_NAMESPACE_OFFSET: usize = 384;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cloud {
+    Aws,
+    Gce,
+    Azure,
+}
+
+/// A whole block device.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Device {
+    /// Its node in `/dev`.
+    pub path: PathBuf,
+    pub number: u64,
+    /// Its directory in `/sys`.
+    sysfs: PathBuf,
+}
+
+/// The devices of a machine.
+pub(super) struct Devices {
+    pub cloud: Cloud,
+    /// The directory that holds `dev` and `sys`.
+    pub root: PathBuf,
+    /// The number of the block device at a path.
+    pub number_at: fn(&Path) -> Option<u64>,
+}
+
+/// The number of the block device at a path.
+pub(super) fn block_device_at(path: &Path) -> Option<u64> {
+    path.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
+}
+
+impl Devices {
+    pub fn of_host(cloud: Cloud) -> Self {
+        Self { cloud, root: PathBuf::from("/"), number_at: block_device_at }
+    }
+
+    /// The device with this number. It is an error if that is a partition.
+    pub fn by_number(&self, number: u64) -> Result<Device> {
+        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let sysfs = self.root.join(format!("sys/dev/block/{major}:{minor}")).canonicalize();
+        let sysfs = sysfs.with_context(|| format!("{major}:{minor} is not a block device"))?;
+        let path = self.root.join("dev").join(sysfs.file_name().unwrap_or_default());
+        ensure!((self.number_at)(&path) == Some(number), "{} is not device {major}:{minor}", path.display());
+        ensure!(!sysfs.join("partition").exists(), "{} is a partition", path.display());
+        Ok(Device { path, number, sysfs })
+    }
+
+    fn at(&self, name: &Path) -> Option<Device> {
+        self.by_number((self.number_at)(&self.root.join("dev").join(name))?).ok()
+    }
+
+    /// The device of a volume, given the attachment's `devicePath`; `None` if it has not appeared.
+    pub async fn find(&self, runner: &dyn Runner, handle: &str, device_path: &str) -> Result<Option<Device>> {
+        let (identity, links) = self.expected(handle, device_path)?;
+        let mut identified = BTreeSet::new();
+        for entry in std::fs::read_dir(self.root.join("sys/block")).context("cannot list block devices")? {
+            let Some(device) = self.at(Path::new(&entry?.file_name())) else { continue };
+            if self.identities(runner, &device).await.contains(&identity) {
+                identified.insert(device);
+            }
+        }
+        ensure!(identified.len() < 2, "{} devices claim to be volume {handle}; using none", identified.len());
+        if let Some(device) = identified.pop_first() {
+            return Ok(Some(device));
+        }
+        for device in links.iter().filter_map(|link| self.at(Path::new(link))) {
+            if self.identities(runner, &device).await.is_empty() {
+                return Ok(Some(device));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The identity that the kernel would report for a volume, and its usual names below `/dev`.
+    fn expected(&self, handle: &str, device_path: &str) -> Result<(String, Vec<String>)> {
+        let is_name = |text: &&str| {
+            !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+        };
+        let after = |prefix: &str| device_path.strip_prefix(prefix).filter(is_name);
+        let found = match self.cloud {
+            Cloud::Aws => {
+                after("/dev/sd").or(after("/dev/xvd")).filter(|_| is_name(&handle)).map(|letters| {
+                    let serial = handle.replace('-', "");
+                    let by_id = format!("disk/by-id/nvme-Amazon_Elastic_Block_Store_{serial}");
+                    (serial, vec![by_id, format!("xvd{letters}"), format!("sd{letters}")])
+                })
+            }
+            Cloud::Gce => after("/dev/disk/by-id/google-").map(|name| {
+                let links = ["google-", "scsi-0Google_PersistentDisk_"]
+                    .map(|prefix| format!("disk/by-id/{prefix}{name}"));
+                (name.to_owned(), links.into())
+            }),
+            Cloud::Azure => after("/dev/disk/azure/scsi1/lun").map(|lun| {
+                (
+                    format!("lun{lun}"),
+                    vec![format!("disk/azure/scsi1/lun{lun}"), format!("disk/azure/data/by-lun/{lun}")],
+                )
+            }),
+        };
+        found.with_context(|| {
+            format!("the attachment of volume {handle} has the unknown devicePath {device_path:?}")
+        })
+    }
+
+    /// What a device says that it is. Empty if it says nothing, as Xen's disks do.
+    async fn identities(&self, runner: &dyn Runner, device: &Device) -> Vec<String> {
+        let is_nvme = device.sysfs.join("nsid").exists();
+        let address = device.scsi_address();
+        match self.cloud {
+            // EBS volumes are never SCSI disks.
+            Cloud::Aws => {
+                device.serials().iter().map(|serial| serial.replace('-', "")).chain(address).collect()
+            }
+            Cloud::Gce if is_nvme => gce_namespace_name(runner, device).await.into_iter().collect(),
+            Cloud::Gce => device.serials(),
+            Cloud::Azure if is_nvme => {
+                let is_managed = device.attribute("device/model").starts_with(AZURE_NVME_MODEL);
+                let lun = device
+                    .attribute("nsid")
+                    .parse::<u32>()
+                    .ok()
+                    .and_then(|namespace| namespace.checked_sub(2));
+                vec![lun.filter(|_| is_managed).map_or_else(|| "nvme".to_owned(), |lun| format!("lun{lun}"))]
+            }
+            Cloud::Azure => {
+                let mut controllers =
+                    device.sysfs.ancestors().map(|directory| read(&directory.join("device_id")));
+                let is_data_disk = controllers.any(|id| id.contains(AZURE_DATA_CONTROLLER));
+                let lun = address
+                    .as_deref()
+                    .and_then(|address| address.rsplit(':').next())
+                    .filter(|_| is_data_disk);
+                lun.map(|lun| format!("lun{lun}")).or(address.clone()).into_iter().collect()
+            }
+        }
+    }
+
+    /// Asks the SCSI controllers to look for new disks.
+    pub fn scan(&self) {
+        let hosts = std::fs::read_dir(self.root.join("sys/class/scsi_host")).into_iter().flatten().flatten();
+        for host in hosts.filter(|_| self.cloud == Cloud::Azure) {
+            if let Err(error) = std::fs::write(host.path().join("scan"), "- - -") {
+                tracing::debug!(%error, host = %host.path().display(), "failed to scan for disks");
+            }
+        }
+    }
+}
+
+fn read(path: &Path) -> String {
+    std::fs::read(path).map(|bytes| text(&bytes)).unwrap_or_default()
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim_matches(['\0', ' ', '\n']).to_owned()
+}
+
+impl Device {
+    fn attribute(&self, name: &str) -> String {
+        read(&self.sysfs.join(name))
+    }
+
+    /// `HOST:CHANNEL:TARGET:LUN` of a SCSI disk.
+    fn scsi_address(&self) -> Option<String> {
+        let parent = self.sysfs.join("device").canonicalize().ok()?;
+        Some(parent.file_name()?.to_str()?.to_owned()).filter(|name| name.split(':').count() == 4)
+    }
+
+    /// The serial numbers of NVMe and virtio, and the names in a SCSI disk's vital product data.
+    fn serials(&self) -> Vec<String> {
+        let page = |name: &str| std::fs::read(self.sysfs.join(name)).unwrap_or_default();
+        let mut serials = vec![self.attribute("device/serial"), self.attribute("serial")];
+        serials.extend(page("device/vpd_pg80").get(4..).map(text));
+        let identification = page("device/vpd_pg83");
+        let mut rest = identification.get(4..).unwrap_or_default();
+        while let [_, kind, _, length, tail @ ..] = rest
+            && let Some((designator, next)) = tail.split_at_checked(usize::from(*length))
+        {
+            // Type 0 is the vendor's own designator.
+            serials.extend((kind & 0x0f == 0).then(|| text(designator)));
+            rest = next;
+        }
+        serials.retain(|serial| !serial.is_empty());
+        serials
+    }
+
+    /// The size in bytes. A SCSI disk is asked anew, because it does not announce that it has grown.
+    pub fn current_size(&self) -> Result<u64> {
+        if self.scsi_address().is_some() {
+            let asked = std::fs::write(self.sysfs.join("device/rescan"), "1");
+            asked.with_context(|| format!("cannot rescan {}", self.path.display()))?;
+        }
+        match self.attribute("size").parse::<u64>() {
+            Ok(sectors) if sectors > 0 => Ok(sectors * 512),
+            _ => bail!("{} has no size", self.path.display()),
+        }
+    }
+}
+
+/// Needs `nvme` of nvme-cli, as Google's udev rules do.
+async fn gce_namespace_name(runner: &dyn Runner, device: &Device) -> Option<String> {
+    let output = runner.run(&Command::new("nvme").args(["id-ns", "-b"]).args([&device.path])).await;
+    let output =
+        output.inspect_err(|error| tracing::debug!(%error, "cannot read the name of an NVMe disk")).ok()?;
+    let description: serde_json::Value =
+        serde_json::from_str(&text(output.stdout.get(GCE_NAMESPACE_OFFSET..)?)).ok()?;
+    description["device_name"].as_str().map(str::to_owned)
+}

@@ -1,0 +1,185 @@
+//! Creates, checks, mounts and grows file systems, with the host's programs.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use host::process::{Command, Runner};
+
+use super::blank::first_written_block;
+use super::device::Device;
+
+const SUPPORTED: [&str; 4] = ["ext4", "ext3", "ext2", "xfs"];
+/// Only detects a hang: checking a large file system takes long.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const CAP_SYS_RESOURCE: u32 = 24;
+
+/// What staging a volume asks for.
+pub(super) struct Desired<'a> {
+    /// Empty for any supported type.
+    pub kind: &'a str,
+    pub options: &'a [String],
+    /// Whether the cloud returns random bytes for unwritten blocks.
+    pub allow_noise: bool,
+}
+
+/// A program whose last argument is a path.
+pub(super) fn tool(program: &str, arguments: &[&str], path: &Path) -> Command {
+    Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).limit(TOOL_TIMEOUT)
+}
+
+fn is_ext(kind: &str) -> bool {
+    kind.starts_with("ext")
+}
+
+/// The type of the file system or other content that has a known signature.
+async fn probe(runner: &dyn Runner, device: &Device) -> Result<Option<String>> {
+    let output = runner.output(&tool("blkid", &["-p", "-o", "export"], &device.path)).await?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+    match (output.status, field("PTTYPE="), field("TYPE=")) {
+        (0, Some(table), _) => Ok(Some(format!("a {table} partition table"))),
+        (0, None, Some(kind)) => Ok(Some(kind.to_owned())),
+        (2, ..) => Ok(None),
+        (status, ..) => bail!(
+            "blkid cannot tell what {} holds (exit code {status}); it was left untouched",
+            device.path.display()
+        ),
+    }
+}
+
+/// Mounts a device at `target`, after formatting it if it is blank.
+pub(super) async fn mount(
+    runner: &dyn Runner,
+    device: &Device,
+    desired: &Desired<'_>,
+    target: &Path,
+) -> Result<()> {
+    let (name, wanted) = (device.path.display(), desired.kind);
+    ensure!(
+        wanted.is_empty() || SUPPORTED.contains(&wanted),
+        "fsType {wanted:?} is not supported; use one of {}",
+        SUPPORTED.join(", ")
+    );
+    let is_read_only =
+        desired.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
+    let size = device.current_size()?;
+    // Exists while `mkfs` runs, so that what an interrupted one wrote is not taken for the user's data.
+    let marker = target.with_file_name("formatting");
+    let kind = match probe(runner, device).await? {
+        Some(found) => {
+            ensure!(
+                SUPPORTED.contains(&found.as_str())
+                    && (wanted.is_empty() || is_ext(wanted) == is_ext(&found)),
+                "{name} already contains {found}, not {}; it was left untouched",
+                if wanted.is_empty() { "a supported file system" } else { wanted }
+            );
+            if is_ext(&found) && !is_read_only {
+                check(runner, device, size).await?;
+            }
+            found
+        }
+        None => {
+            ensure!(!is_read_only, "{name} has no file system, and a read-only volume is not formatted");
+            if !marker.exists() {
+                require_blank(device, size, desired.allow_noise).await?;
+            }
+            let kind = if wanted.is_empty() { SUPPORTED[0] } else { wanted };
+            host::files::write_atomic(&marker, b"", 0o600)?;
+            tracing::info!(device = %name, kind, "formatting a blank disk");
+            let arguments: &[&str] = if is_ext(kind) { &["-F", "-m0"] } else { &["-f"] };
+            runner.run(&tool(&format!("mkfs.{kind}"), arguments, &device.path)).await?;
+            kind.to_owned()
+        }
+    };
+    if marker.exists() {
+        std::fs::remove_file(&marker)?;
+    }
+    // A disk that was restored from a snapshot has its origin's UUID.
+    let own = if is_ext(&kind) { "defaults" } else { "nouuid" };
+    let options: Vec<&str> = std::iter::once(own).chain(desired.options.iter().map(String::as_str)).collect();
+    runner.run(&tool("mount", &["-t", &kind, "-o", &options.join(",")], &device.path).args([target])).await?;
+    Ok(())
+}
+
+/// Fails if the device is mounted anywhere, or otherwise claimed.
+fn open_exclusively(device: &Device) -> std::io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    Ok(rustix::fs::open(&device.path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+async fn require_blank(device: &Device, size: u64, allow_noise: bool) -> Result<()> {
+    let (name, owned) = (device.path.display(), device.clone());
+    let written = tokio::task::spawn_blocking(move || {
+        first_written_block(&open_exclusively(&owned)?, size, allow_noise)
+    });
+    match written.await?.with_context(|| format!("cannot check that {name} is blank"))? {
+        None => Ok(()),
+        Some(offset) => {
+            bail!("{name} has an unknown file system or other data at byte {offset}; it was left untouched")
+        }
+    }
+}
+
+/// Makes the repairs that are safe without a user, as a boot does.
+async fn check(runner: &dyn Runner, device: &Device, size: u64) -> Result<()> {
+    // Still mounted in some container's namespace.
+    if open_exclusively(device).is_err() {
+        return Ok(());
+    }
+    let must_grow_now = !can_grow_ext_online() && is_ext_smaller_than(device, size)?;
+    let output =
+        runner.output(&tool("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], &device.path)).await?;
+    ensure!(
+        output.status < 4,
+        "e2fsck could not repair {} (exit code {}): {}",
+        device.path.display(),
+        output.status,
+        String::from_utf8_lossy(&[output.stderr, output.stdout].concat())
+            .chars()
+            .take(500)
+            .collect::<String>()
+    );
+    if must_grow_now {
+        runner.run(&tool("resize2fs", &[], &device.path)).await?;
+    }
+    Ok(())
+}
+
+/// The kernel grows a mounted ext file system only with `CAP_SYS_RESOURCE`, which some sandboxes withhold.
+fn can_grow_ext_online() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    mask.is_none_or(|mask| mask & (1 << CAP_SYS_RESOURCE) != 0)
+}
+
+/// Compares the size in the superblock, allowing for a last block group that was too small to use.
+fn is_ext_smaller_than(device: &Device, size: u64) -> Result<bool> {
+    use std::os::unix::fs::FileExt as _;
+    const SLACK: u64 = 64 << 20;
+    let mut superblock = [0; 1024];
+    File::open(&device.path)?.read_exact_at(&mut superblock, 1024)?;
+    let field = |at: usize| {
+        superblock[at..at + 4].iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte))
+    };
+    let (blocks, block_size) = ((field(0x150) << 32) | field(0x4), 1024_u64 << field(0x18).min(6));
+    Ok(blocks.saturating_mul(block_size).saturating_add(SLACK) < size)
+}
+
+/// Grows the file system that is mounted at `mount_point` to the size of its device.
+pub(super) async fn grow(runner: &dyn Runner, device: &Device, size: u64, mount_point: &Path) -> Result<()> {
+    if !is_ext(&host::mount::filesystem_of(mount_point)?) {
+        runner.run(&tool("xfs_growfs", &["-d"], mount_point)).await?;
+    } else if can_grow_ext_online() {
+        runner.run(&tool("resize2fs", &[], &device.path)).await?;
+    } else {
+        ensure!(
+            !is_ext_smaller_than(device, size)?,
+            "without CAP_SYS_RESOURCE a mounted ext file system cannot grow; restart the pods that use the volume"
+        );
+    }
+    Ok(())
+}

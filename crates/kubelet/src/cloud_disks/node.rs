@@ -1,0 +1,139 @@
+//! The calls of the CSI Node service. Each can be repeated, and the mount table is their only state.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use host::mount::Mounts;
+use host::process::Runner;
+
+use super::device::{Device, Devices, block_device_at};
+use super::filesystem::{self, Desired, tool};
+use crate::csi::messages::*;
+
+/// A device appears shortly after the cloud reports the attachment. The kubelet retries if it takes longer.
+const DEVICE_POLLS: usize = 20;
+const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct NodePlugin {
+    pub devices: Devices,
+    pub mounts: Arc<dyn Mounts>,
+    pub runner: Arc<dyn Runner>,
+}
+
+/// `None` for a block volume.
+fn mount_of(capability: Option<&VolumeCapability>) -> Option<&MountVolume> {
+    capability?.mount.as_ref()
+}
+
+impl NodePlugin {
+    fn is_mounted(&self, path: &Path) -> Result<bool> {
+        // Only the parent is looked at: a file system whose disk is gone fails every call.
+        Ok(path.parent().is_some_and(Path::exists) && self.mounts.under(path)?.iter().any(|at| at == path))
+    }
+
+    async fn device(&self, handle: &str, device_path: Option<&String>) -> Result<Device> {
+        let device_path = device_path.map_or("", String::as_str);
+        for poll in 0..DEVICE_POLLS {
+            if let Some(device) = self.devices.find(&*self.runner, handle, device_path).await? {
+                return Ok(device);
+            }
+            if poll == 0 {
+                self.devices.scan();
+            }
+            tokio::time::sleep(DEVICE_POLL_INTERVAL).await;
+        }
+        bail!("no device on this node is identifiable as volume {handle}, attached as {device_path}")
+    }
+
+    pub async fn stage(&self, request: &NodeStageVolumeRequest) -> Result<Empty> {
+        let Some(mount) = mount_of(request.volume_capability.as_ref()) else { return Ok(Empty {}) };
+        let (context, target) = (&request.publish_context, Path::new(&request.staging_target_path));
+        let device = self.device(&request.volume_id, context.get("devicePath")).await?;
+        if self.is_mounted(target)? {
+            ensure!(
+                target.metadata()?.dev() == device.number,
+                "the volume was detached while it was mounted; delete the pods that use it on this node"
+            );
+            return Ok(Empty {});
+        }
+        let allow_noise = context.get("unwrittenBlocks").is_some_and(|blocks| blocks == "random");
+        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, allow_noise };
+        filesystem::mount(&*self.runner, &device, &desired, target).await?;
+        Ok(Empty {})
+    }
+
+    pub async fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
+        let (staged, target) = (Path::new(&request.staging_target_path), Path::new(&request.target_path));
+        if !self.is_mounted(target)? {
+            let source = if mount_of(request.volume_capability.as_ref()).is_some() {
+                ensure!(self.is_mounted(staged)?, "the volume is not staged");
+                host::files::make_dir(target, 0o750)?;
+                staged.to_owned()
+            } else {
+                let device =
+                    self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
+                File::create(target)?;
+                device.path
+            };
+            self.mounts.bind(&source, target).with_context(|| format!("cannot bind {}", source.display()))?;
+        }
+        if request.readonly {
+            self.runner.run(&tool("mount", &["-o", "remount,bind,ro"], target)).await?;
+        }
+        Ok(Empty {})
+    }
+
+    pub async fn unpublish(&self, request: &GiveBackRequest) -> Result<Empty> {
+        self.unmount(request).await?;
+        let target = Path::new(&request.path);
+        match target.symlink_metadata() {
+            Ok(found) if found.is_dir() => std::fs::remove_dir(target)?,
+            Ok(_) => std::fs::remove_file(target)?,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(Empty {})
+    }
+
+    /// Fails while the mount is busy, so that the disk is not detached.
+    pub async fn unmount(&self, request: &GiveBackRequest) -> Result<Empty> {
+        let path = Path::new(&request.path).to_owned();
+        if !self.is_mounted(&path)? {
+            return Ok(Empty {});
+        }
+        // Another mount namespace may keep the file system mounted, and then unmounting writes nothing back.
+        let flushed = path.clone();
+        let flush = tokio::task::spawn_blocking(move || -> std::io::Result<()> {
+            let file = File::open(&flushed)?;
+            if flushed.is_dir() { Ok(rustix::fs::syncfs(&file)?) } else { file.sync_all() }
+        });
+        if let Err(error) = flush.await? {
+            tracing::warn!(%error, volume = request.volume_id, "failed to flush a disk before unmounting it");
+        }
+        self.runner.run(&tool("umount", &[], &path)).await?;
+        Ok(Empty {})
+    }
+
+    pub async fn expand(&self, request: &NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse> {
+        let published = Path::new(&request.volume_path);
+        ensure!(self.is_mounted(published)?, "the volume is not published at {}", published.display());
+        let block_device = block_device_at(published);
+        let device = self.devices.by_number(block_device.unwrap_or(published.metadata()?.dev()))?;
+        let size = device.current_size()?;
+        let capacity_bytes = i64::try_from(size)?;
+        let required = request.capacity_range.map_or(0, |range| range.required_bytes);
+        ensure!(
+            capacity_bytes >= required,
+            "{} has not grown to {required} bytes yet",
+            device.path.display()
+        );
+        if block_device.is_none() {
+            filesystem::grow(&*self.runner, &device, size, published).await?;
+        }
+        Ok(NodeExpandVolumeResponse { capacity_bytes })
+    }
+}

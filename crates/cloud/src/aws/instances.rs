@@ -1,4 +1,5 @@
-//! EC2 instances, found by provider ID (`aws:///ZONE/INSTANCE`), or by private DNS name while a node has none.
+//! EC2 instances, found by provider ID (`aws:///ZONE/INSTANCE`), or, while a node has none, by private DNS name with or
+//! without its domain.
 
 use async_trait::async_trait;
 use jiff::{SignedDuration, Timestamp};
@@ -70,7 +71,7 @@ impl Aws {
         let parameters = match &node.provider_id {
             Some(provider_id) => Parameters::default().with("InstanceId.1", instance_id(provider_id)?),
             None => Parameters::default()
-                .filter(1, "private-dns-name", &[&node.name])
+                .filter(1, "private-dns-name", &[&node.name, &format!("{}.*", node.name)])
                 .filter(2, "vpc-id", &[&self.config.vpc])
                 .filter(
                     3,

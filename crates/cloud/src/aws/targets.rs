@@ -8,6 +8,7 @@ use super::client::{Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, text};
 use crate::provider::{LoadBalancerPort, NodeRef, ProviderError, ProviderResult, ServiceId};
+use crate::request::RequestError;
 
 /// The most targets in one request.
 const MAX_TARGETS_PER_REQUEST: usize = 100;
@@ -135,8 +136,24 @@ impl Aws {
         let new: Vec<_> = wanted.difference(&there).collect();
         let old: Vec<_> = there.difference(&wanted).collect();
         // Register first, so that the load balancer is never without targets.
-        self.change_targets("RegisterTargets", group, &new).await?;
-        self.change_targets("DeregisterTargets", group, &old).await
+        match self.change_targets("RegisterTargets", group, &new).await {
+            Err(refusal) if refusal.code == "InvalidTarget" => self.register_running(group, &new).await?,
+            registered => registered?,
+        }
+        Ok(self.change_targets("DeregisterTargets", group, &old).await?)
+    }
+
+    /// ELB refuses a whole request if one instance is not running. That node is registered when it has started again.
+    async fn register_running(&self, group: &str, targets: &[&(String, u16)]) -> ProviderResult<()> {
+        for target in targets {
+            match self.change_targets("RegisterTargets", group, &[*target]).await {
+                Err(refusal) if refusal.code == "InvalidTarget" => {
+                    tracing::warn!(error = %refusal.error, instance = target.0, "skipping a target");
+                }
+                registered => registered?,
+            }
+        }
+        Ok(())
     }
 
     async fn change_targets(
@@ -144,7 +161,7 @@ impl Aws {
         action: &str,
         group: &str,
         targets: &[&(String, u16)],
-    ) -> ProviderResult<()> {
+    ) -> Result<(), RequestError> {
         for batch in targets.chunks(MAX_TARGETS_PER_REQUEST) {
             let mut parameters = Parameters::default().with("TargetGroupArn", group);
             for (index, (id, port)) in batch.iter().enumerate() {

@@ -7,6 +7,8 @@ use crate::provider::{InstanceMetadata, NodeRef, ProviderError};
 
 /// The taint that keeps pods off a node until it is initialized.
 pub(crate) const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+/// The taint of a node whose instance is stopped.
+pub(crate) const SHUTDOWN_TAINT: &str = "node.cloudprovider.kubernetes.io/shutdown";
 /// The annotation with the kubelet's `--node-ip`.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 

@@ -3,10 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::{Value, json};
 
-use crate::node::plan::{has_taint, is_uninitialized};
-
-/// The taint of a node whose instance is stopped.
-pub(super) const SHUTDOWN_TAINT: &str = "node.cloudprovider.kubernetes.io/shutdown";
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized};
 
 /// The state of a node's instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde_json::{Value, json};
 
-use crate::node::plan::node_ref;
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, node_ref};
 use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ServiceId};
 
 /// The finalizer that keeps a Service until its load balancer is deleted.
@@ -73,7 +73,7 @@ fn ingress(service: &Service) -> Vec<Ingress> {
 /// a set of nodes that flaps would cut connections.
 pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
     let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
-    let leaves = node.metadata.deletion_timestamp.is_some();
+    let leaves = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
     // An uninitialized node has no provider ID yet.
     let unknown = crate::node::plan::is_uninitialized(node);
     // Addresses are not what targets are found by, and change more often.

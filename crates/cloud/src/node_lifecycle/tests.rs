@@ -3,7 +3,8 @@
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use super::plan::{Action, InstanceState, SHUTDOWN_TAINT, asks, plan};
+use super::plan::{Action, InstanceState, asks, plan};
+use crate::node::plan::SHUTDOWN_TAINT;
 
 fn node(ready: &str, taints: &[&str]) -> Node {
     let taints: Vec<Value> = taints.iter().map(|key| json!({"key": key, "effect": "NoSchedule"})).collect();

@@ -78,7 +78,10 @@ async fn a_load_balancer_is_made_changed_and_removed() {
     let stopped = || Fault::Refuse(400, None, error("InvalidTarget"));
     moto.fail("RegisterTargets", [stopped(), stopped()]);
     aws.update(&spec("u1", &[("TCP", 80, 30080)], &["i-0", &one])).await.expect("updated");
-    assert_eq!(moto.targets().await.into_iter().filter(|target| target.ends_with(":30080")).collect::<Vec<_>>(), [format!("{one}:30080")]);
+    assert_eq!(
+        moto.targets().await.into_iter().filter(|target| target.ends_with(":30080")).collect::<Vec<_>>(),
+        [format!("{one}:30080")]
+    );
     // Other ports: a protocol that changes, a node port that moves, one more, one less.
     let changed = spec("u1", &[("TCP", 53, 30054), ("TCP", 443, 30443)], &[&one, &two]);
     assert_eq!(aws.ensure(&changed).await.expect("changed"), ingress);

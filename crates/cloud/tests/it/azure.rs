@@ -8,7 +8,8 @@ use crate::fake::{Fake, assert_fails, delete, done, ensure, pairs, ports, servic
 use crate::loopback::environment;
 
 const NETWORK: &str = "/subscriptions/sub/resourceGroups/Shop/providers/Microsoft.Network";
-const APPLICATION: &str = r#""useManagedIdentityExtension": false, "tenantId": "tenant", "aadClientId": "app""#;
+const APPLICATION: &str =
+    r#""useManagedIdentityExtension": false, "tenantId": "tenant", "aadClientId": "app""#;
 
 /// Annotations by the part of their name after `azure-`.
 fn annotate(spec: &mut LoadBalancerSpec, annotations: &[(&str, &str)]) {
@@ -20,7 +21,8 @@ fn annotate(spec: &mut LoadBalancerSpec, annotations: &[(&str, &str)]) {
 fn security_rules(fake: &Fake) -> Vec<String> {
     let describe = |rule: &Value| {
         let sources = rule.get("sourceAddressPrefix").unwrap_or(&rule["sourceAddressPrefixes"]);
-        format!("{:>4} {} {} {sources}", rule["priority"].to_string(), rule["access"], rule["protocol"]).replace('"', "")
+        format!("{:>4} {} {} {sources}", rule["priority"].to_string(), rule["access"], rule["protocol"])
+            .replace('"', "")
     };
     let all = fake.each("securityRules", "/properties");
     let mut rules: Vec<String> = all.as_array().expect("a list").iter().skip(1).map(describe).collect();
@@ -37,7 +39,10 @@ async fn azure_json_is_read_strictly() {
         "useInstanceMetadata": true, "tags": "a=b", "tagsMap": {"c": "d,e"}, "serviceGatewayEnabled": false"#;
     let provider = fake.configured(usual).await;
     done(provider.volumes().expect("volumes").create(&volume("pvc-1", "0", &[])).await);
-    assert_eq!([fake.each("disks", "/tags/a"), fake.each("disks", "/tags/c")], [json!(["b"]), json!(["d,e"])]);
+    assert_eq!(
+        [fake.each("disks", "/tags/a"), fake.each("disks", "/tags/c")],
+        [json!(["b"]), json!(["d,e"])]
+    );
     assert!(fake.configured(r#""routeTableName": """#).await.routes().is_none());
     for (fields, expected) in [
         (r#""vnetName": """#, "vnetName: is required"),
@@ -46,7 +51,10 @@ async fn azure_json_is_read_strictly() {
         (r#""cloud": "AzureStackCloud""#, "cloud: "),
         (r#""loadBalancerSku": "basic""#, "loadBalancerSku: "),
         (r#""resourceGroup": "a/b""#, "is not a valid name"),
-        (r#""instanceMetadataEndpoint": "http://127.0.0.1:1""#, "subscriptionId: is not set, and the instance metadata"),
+        (
+            r#""instanceMetadataEndpoint": "http://127.0.0.1:1""#,
+            "subscriptionId: is not set, and the instance metadata",
+        ),
         (APPLICATION, "aadClientSecret: is required"),
     ] {
         assert_fails(fake.try_provider(fields, &environment(&[])).await, expected);
@@ -81,7 +89,10 @@ async fn every_identity_gets_a_token() {
     }
     let wrong = fake.configured(&format!(r#"{APPLICATION}, "aadClientSecret": "hunter2""#)).await;
     let error = wrong.routes().expect("routes").list().await.expect_err("refused").to_string();
-    assert!(error.starts_with("invalid or expired credentials") && error.contains("AADSTS7000215"), "{error}");
+    assert!(
+        error.starts_with("invalid or expired credentials") && error.contains("AADSTS7000215"),
+        "{error}"
+    );
     assert!(!error.contains("hunter2"));
 }
 
@@ -89,17 +100,24 @@ async fn every_identity_gets_a_token() {
 async fn machines_are_described_and_routed_to() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
-    let (single, member) = (fake.node(&*provider, json!([""])).await, fake.node(&*provider, json!(["3", true])).await);
+    let (single, member) =
+        (fake.node(&*provider, json!([""])).await, fake.node(&*provider, json!(["3", true])).await);
     for (node, path, zone, size) in [
         (&single, "virtualMachines/node-", "2", "Standard_D2s_v3"),
         (&member, "virtualMachineScaleSets/pool/virtualMachines/", "westeurope-3", "Standard_D4s_v5"),
     ] {
         let metadata = provider.instances().expect("instances").metadata(node).await.expect("found");
         let number = node.name.trim_start_matches("node-");
-        let id = format!("azure:///subscriptions/sub/resourceGroups/shop/providers/Microsoft.Compute/{path}{number}");
+        let id = format!(
+            "azure:///subscriptions/sub/resourceGroups/shop/providers/Microsoft.Compute/{path}{number}"
+        );
         assert_eq!([metadata.provider_id, metadata.zone, metadata.instance_type], [id.as_str(), zone, size]);
-        let addresses: Vec<String> = metadata.addresses.iter().map(|(kind, address)| format!("{kind} {address}")).collect();
-        assert_eq!(addresses, [format!("InternalIP 10.1.0.{number}"), format!("ExternalIP 198.51.100.{number}")]);
+        let addresses: Vec<String> =
+            metadata.addresses.iter().map(|(kind, address)| format!("{kind} {address}")).collect();
+        assert_eq!(
+            addresses,
+            [format!("InternalIP 10.1.0.{number}"), format!("ExternalIP 198.51.100.{number}")]
+        );
     }
 
     let routes = provider.routes().expect("routes");
@@ -133,26 +151,42 @@ async fn services_share_a_load_balancer_with_each_other_and_with_the_user() {
     assert_ne!(address.clone().expect("created"), other.expect("created"));
     assert_eq!(fake.each("loadBalancingRules", "/properties/enableFloatingIP"), json!([true, true, true]));
     assert_eq!(fake.each("probes", "/properties/port"), json!([10256, 10256]));
-    let members = || fake.each("backendAddressPools", "/properties/loadBalancerBackendAddresses")[0].as_array().map(Vec::len);
+    let members = || {
+        fake.each("backendAddressPools", "/properties/loadBalancerBackendAddresses")[0]
+            .as_array()
+            .map(Vec::len)
+    };
     assert_eq!(members(), Some(2));
     delete(&*provider, &dns).await;
     assert_eq!(members(), Some(2));
 
     // The user adds a probe between Skiff's read and its write.
     let mut probes = fake.each("probes", "");
-    probes.as_array_mut().expect("a list").push(json!({"name": "users", "properties": {"port": 22, "protocol": "Tcp"}}));
+    probes
+        .as_array_mut()
+        .expect("a list")
+        .push(json!({"name": "users", "properties": {"port": 22, "protocol": "Tcp"}}));
     let balancer = format!("{NETWORK}/loadBalancers/skiff-test");
     fake.call("interfere", json!(["PUT", balancer, {"properties": {"probes": probes}}]));
     (web.client_affinity, web.health_check_port) = (true, Some(31000));
-    annotate(&mut web, &[("load-balancer-tcp-idle-timeout", "30"), ("load-balancer-disable-tcp-reset", "true")]);
+    annotate(
+        &mut web,
+        &[("load-balancer-tcp-idle-timeout", "30"), ("load-balancer-disable-tcp-reset", "true")],
+    );
     fake.remove_instance(&nodes[0]).await;
     assert_eq!(ensure(&*provider, &web).await, address);
     assert_eq!((fake.each("probes", "/properties/port"), members()), (json!([22, 31000]), Some(1)));
     let rule = &fake.each("loadBalancingRules", "/properties")[0];
-    assert_eq!(json!([rule["loadDistribution"], rule["idleTimeoutInMinutes"], rule["enableTcpReset"]]), json!(["SourceIP", 30, false]));
+    assert_eq!(
+        json!([rule["loadDistribution"], rule["idleTimeoutInMinutes"], rule["enableTcpReset"]]),
+        json!(["SourceIP", 30, false])
+    );
     delete(&*provider, &web).await;
     assert_eq!(fake.each("probes", "/name"), json!(["users"]));
-    assert_eq!([fake.each("backendAddressPools", "/name"), fake.each("securityRules", "/name")], [json!([]), json!(["ssh"])]);
+    assert_eq!(
+        [fake.each("backendAddressPools", "/name"), fake.each("securityRules", "/name")],
+        [json!([]), json!(["ssh"])]
+    );
 
     // Without the tag it is the user's: used only if the user names it, and never deleted.
     fake.call("store", json!([balancer, {"tags": null, "properties": {"probes": []}}]));
@@ -179,13 +213,27 @@ async fn security_rules_admit_only_the_services_clients() {
     ensure(&*provider, &spec).await.expect("closed");
     assert_eq!(security_rules(&fake), ["4095 Deny Udp *"]);
     spec.source_ranges.clear();
-    annotate(&mut spec, &[("allowed-ip-ranges", "10.0.0.0/8, x"), ("allowed-service-tags", "AzureFrontDoor.Backend"), ("pls-create", "true")]);
+    annotate(
+        &mut spec,
+        &[
+            ("allowed-ip-ranges", "10.0.0.0/8, x"),
+            ("allowed-service-tags", "AzureFrontDoor.Backend"),
+            ("pls-create", "true"),
+        ],
+    );
     ensure(&*provider, &spec).await.expect("restricted");
     let expected = ["501 Allow Udp AzureFrontDoor.Backend", "502 Allow Udp [10.0.0.0/8]", "4095 Deny Udp *"];
     assert_eq!(security_rules(&fake), expected);
     let warnings = provider.load_balancers().expect("load balancers").warnings(&spec);
-    assert!(warnings[0].contains("\"x\"") && warnings[1].ends_with(": service.beta.kubernetes.io/azure-pls-create"), "{warnings:?}");
-    assert_fails(ensure(&*fake.configured(r#""securityGroupName": """#).await, &spec).await, "needs securityGroupName");
+    assert!(
+        warnings[0].contains("\"x\"")
+            && warnings[1].ends_with(": service.beta.kubernetes.io/azure-pls-create"),
+        "{warnings:?}"
+    );
+    assert_fails(
+        ensure(&*fake.configured(r#""securityGroupName": """#).await, &spec).await,
+        "needs securityGroupName",
+    );
 }
 
 #[tokio::test]
@@ -198,7 +246,10 @@ async fn requested_addresses_are_used_and_only_own_ones_deleted() {
     let own = ensure(&*provider, &spec).await.expect("created");
     annotate(&mut spec, &[("dns-label-name", "shop")]);
     assert_eq!(ensure(&*provider, &spec).await, Ok(own.clone()));
-    assert_eq!(fake.each("publicIPAddresses", "/properties/dnsSettings/domainNameLabel"), json!([null, "shop"]));
+    assert_eq!(
+        fake.each("publicIPAddresses", "/properties/dnsSettings/domainNameLabel"),
+        json!([null, "shop"])
+    );
     let other = LoadBalancerSpec { requested_address: Some(own), ..service("other", &[]) };
     assert_fails(ensure(&*provider, &other).await, "is deleted with the Service");
     annotate(&mut spec, &[("pip-name", "users")]);
@@ -252,14 +303,19 @@ async fn disks_take_their_parameters() {
     assert_fails(volumes.create(&spec).await, "the creation of disk pvc-1 failed");
     assert_eq!(done(volumes.create(&spec).await).zone, "westeurope-2");
     let disk = &fake.each("disks", "")[0];
-    assert_eq!(json!([disk["sku"]["name"], disk["zones"], disk["tags"]["team"]]), json!(["PremiumV2_LRS", ["2"], "a"]));
+    assert_eq!(
+        json!([disk["sku"]["name"], disk["zones"], disk["tags"]["team"]]),
+        json!(["PremiumV2_LRS", ["2"], "a"])
+    );
     let expected = json!({
         "creationData": {"createOption": "Empty"}, "diskSizeGB": 10, "diskIOPSReadWrite": 4000, "diskMBpsReadWrite": 200,
         "encryption": {"diskEncryptionSetId": "/set", "type": "EncryptionAtRestWithCustomerKey"},
         "networkAccessPolicy": "DenyAll", "publicNetworkAccess": "Disabled", "provisioningState": "Succeeded",
     });
     assert_eq!(disk["properties"], expected);
-    for anywhere in [volume("pvc-2", "westeurope-1", &[("skuName", "Premium_ZRS")]), volume("pvc-3", "0", &[])] {
+    for anywhere in
+        [volume("pvc-2", "westeurope-1", &[("skuName", "Premium_ZRS")]), volume("pvc-3", "0", &[])]
+    {
         assert_eq!(done(volumes.create(&anywhere).await).zone, "");
     }
 }
@@ -269,8 +325,10 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
-    let (single, member) = (fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["1", true])).await);
-    let handle = done(volumes.create(&volume("pvc-1", "westeurope-1", &[("cachingMode", "ReadOnly")])).await).handle;
+    let (single, member) =
+        (fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["1", true])).await);
+    let handle =
+        done(volumes.create(&volume("pvc-1", "westeurope-1", &[("cachingMode", "ReadOnly")])).await).handle;
     let foreign = fake.add_foreign_volume().await;
     // The user attaches a disk between Skiff's read and its write.
     let users = json!([{"lun": 0, "createOption": "Attach", "managedDisk": {"id": foreign}}]);
@@ -280,7 +338,9 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     fake.call("fail_operation", json!([0, "InternalOperationError", "as told"]));
     assert_fails(volumes.attach(&handle, &single).await, "as told");
     assert_eq!(done(volumes.attach(&handle, &single).await), "/dev/disk/azure/scsi1/lun1");
-    let data_disks = |pointer: &str| fake.each("virtualMachines", &format!("/properties/storageProfile/dataDisks{pointer}"));
+    let data_disks = |pointer: &str| {
+        fake.each("virtualMachines", &format!("/properties/storageProfile/dataDisks{pointer}"))
+    };
     assert_eq!(data_disks("/1/caching")[0], "ReadOnly");
     assert_fails(volumes.attach(&handle, &member).await, &format!("is attached to {}", single.name));
     assert_fails(volumes.delete(&handle).await, "is attached to");

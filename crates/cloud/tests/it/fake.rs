@@ -56,22 +56,30 @@ impl Program {
         let mut response = response(status, body);
         *response.headers_mut() = headers
             .iter()
-            .map(|(name, value)| (name.parse::<http::HeaderName>().expect("a name"), value.parse().expect("a value")))
+            .map(|(name, value)| {
+                (name.parse::<http::HeaderName>().expect("a name"), value.parse().expect("a value"))
+            })
             .collect();
         response
     }
 
     async fn serve(self, faults: Arc<Faults>, request: Request<Bytes>) -> Response<Bytes> {
-        let headers: BTreeMap<&str, &str> =
-            request.headers().iter().map(|(name, value)| (name.as_str(), value.to_str().expect("text"))).collect();
+        let headers: BTreeMap<&str, &str> = request
+            .headers()
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.to_str().expect("text")))
+            .collect();
         let (method, path) = (request.method().as_str(), request.uri().path());
-        let arguments = json!([method, request.uri().to_string(), headers, String::from_utf8_lossy(request.body())]);
+        let arguments =
+            json!([method, request.uri().to_string(), headers, String::from_utf8_lossy(request.body())]);
         let handle = async { self.respond("http", arguments) };
         if !path.starts_with("/compute/") && !path.starts_with("/subscriptions/") {
             return handle.await;
         }
         let is_write = method != "GET" && !path.ends_with("/listNetworkEndpoints");
-        faults.serve(is_write, |refusal| self.respond("refusal", json!([format!("{refusal:?}")])), handle).await
+        faults
+            .serve(is_write, |refusal| self.respond("refusal", json!([format!("{refusal:?}")])), handle)
+            .await
     }
 }
 
@@ -115,8 +123,13 @@ impl Fake {
         })
         .await;
         let mut command = Command::new("python3");
-        command.args(["-B", "-S"]).arg(root.join(format!("tests/fakes/{vendor}.py"))).arg(description).arg(&elsewhere.url);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the fake starts");
+        command
+            .args(["-B", "-S"])
+            .arg(root.join(format!("tests/fakes/{vendor}.py")))
+            .arg(description)
+            .arg(&elsewhere.url);
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the fake starts");
         let output = BufReader::new(child.stdout.take().expect("piped"));
         let program = Program(Arc::new(Mutex::new(Process { child, output, violations: Vec::new() })));
         let faults = Arc::new(Faults::default());
@@ -133,7 +146,11 @@ impl Fake {
     /// One field of every resource of a kind.
     pub fn each(&self, kind: &str, pointer: &str) -> Value {
         let all = self.call("all", json!([kind]));
-        all.as_array().expect("a list").iter().map(|one| one.pointer(pointer).cloned().unwrap_or_default()).collect()
+        all.as_array()
+            .expect("a list")
+            .iter()
+            .map(|one| one.pointer(pointer).cloned().unwrap_or_default())
+            .collect()
     }
 
     pub fn take_violations(&self) -> Vec<String> {
@@ -151,12 +168,17 @@ impl Fake {
             "useManagedIdentityExtension": true, "vnetName": "vnet", "subnetName": "nodes", "securityGroupName": "nsg",
             "routeTableName": "table",
         });
-        let more = serde_json::from_str::<serde_json::Map<String, Value>>(&format!("{{{more}}}")).expect("fields");
+        let more =
+            serde_json::from_str::<serde_json::Map<String, Value>>(&format!("{{{more}}}")).expect("fields");
         file.as_object_mut().expect("an object").extend(more);
         file.to_string()
     }
 
-    pub async fn try_provider(&self, more: &str, environment: &Environment) -> Result<Arc<dyn Provider>, String> {
+    pub async fn try_provider(
+        &self,
+        more: &str,
+        environment: &Environment,
+    ) -> Result<Arc<dyn Provider>, String> {
         let provider = cloud::config::provider(self.vendor, &self.file(more), "test", environment).await;
         provider.map_err(|error| error.to_string())
     }
@@ -181,7 +203,11 @@ impl Drop for Fake {
         if !std::thread::panicking() {
             assert!(status.success(), "the fake failed");
             assert_eq!(self.take_violations(), [""; 0], "the API's description was violated");
-            assert_eq!(*self.stray_requests.lock().expect("not poisoned"), [""; 0], "a link's host was contacted");
+            assert_eq!(
+                *self.stray_requests.lock().expect("not poisoned"),
+                [""; 0],
+                "a link's host was contacted"
+            );
         }
     }
 }
@@ -189,7 +215,9 @@ impl Drop for Fake {
 #[async_trait(?Send)]
 impl TestCloud for Fake {
     async fn provider(&self, cluster: &str) -> Arc<dyn Provider> {
-        cloud::config::provider(self.vendor, &self.file(""), cluster, &environment(&[])).await.expect("a provider")
+        cloud::config::provider(self.vendor, &self.file(""), cluster, &environment(&[]))
+            .await
+            .expect("a provider")
     }
 
     fn faults(&self) -> &Faults {

@@ -51,7 +51,10 @@ async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
     assert_eq!(grants().await, Ok(json!(["key"])));
     key["private_key"] = fake.call("new_key", json!([]));
     let error = grants().await.expect_err("the key was replaced").to_string();
-    assert!(error.starts_with("invalid or expired credentials") && error.ends_with("Invalid JWT Signature."), "{error}");
+    assert!(
+        error.starts_with("invalid or expired credentials") && error.ends_with("Invalid JWT Signature."),
+        "{error}"
+    );
     write(&key);
     assert_eq!(grants().await, Ok(json!(["key"])));
 
@@ -73,7 +76,9 @@ async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
 
     external["credential_source"] = json!({"executable": {"command": "true"}});
     key["private_key"] = "nonsense".into();
-    for (file, expected) in [(external, "must be a file or a URL"), (key, "not an RSA key"), (json!({}), "type must be")] {
+    for (file, expected) in
+        [(external, "must be a file or a URL"), (key, "not an RSA key"), (json!({}), "type must be")]
+    {
         write(&file);
         assert_fails(fake.try_provider("", &variables).await, expected);
     }
@@ -87,8 +92,14 @@ async fn instances_are_described_and_routed_to() {
     let by_host_name = NodeRef { name: format!("{}.c.shop.internal", second.name), ..NodeRef::default() };
     let metadata = provider.instances().expect("instances").metadata(&by_host_name).await.expect("found");
     assert_eq!(metadata.provider_id, format!("gce://shop/europe-west1-c/{}", second.name));
-    assert_eq!([metadata.region, metadata.zone, metadata.instance_type], ["europe-west1", "europe-west1-c", "e2-medium"]);
-    assert_eq!(metadata.addresses.iter().map(|(kind, _)| kind).collect::<Vec<_>>(), ["InternalIP", "ExternalIP"]);
+    assert_eq!(
+        [metadata.region, metadata.zone, metadata.instance_type],
+        ["europe-west1", "europe-west1-c", "e2-medium"]
+    );
+    assert_eq!(
+        metadata.addresses.iter().map(|(kind, _)| kind).collect::<Vec<_>>(),
+        ["InternalIP", "ExternalIP"]
+    );
 
     let routes = provider.routes().expect("routes");
     let route = |node: &NodeRef, cidr: &str| Route {
@@ -97,7 +108,8 @@ async fn instances_are_described_and_routed_to() {
         blackhole: false,
     };
     let link = fake.call("link", json!(["projects/shop/global/networks/vpc"]));
-    let users = json!({"network": link, "destRange": "10.42.9.0/24", "priority": 1000, "nextHopIp": "10.1.0.99"});
+    let users =
+        json!({"network": link, "destRange": "10.42.9.0/24", "priority": 1000, "nextHopIp": "10.1.0.99"});
     fake.call("store", json!(["projects/shop/global/routes/users", users]));
     assert_fails(routes.create(&route(&first, "10.42.9.0/24")).await, "the route users already leads");
     routes.delete(&route(&first, "10.42.9.0/24")).await.expect("left alone");
@@ -128,13 +140,17 @@ async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
     assert_eq!(fake.each("firewalls", "/targetTags")[0], json!(["a", "b"]));
     assert_eq!(fake.each("healthChecks", "/httpHealthCheck/port"), json!([10256]));
 
-    spec.ports = ports(&[("UDP", 53), ("TCP", 80), ("TCP", 81), ("TCP", 82), ("TCP", 83), ("TCP", 84), ("TCP", 443)]);
+    spec.ports =
+        ports(&[("UDP", 53), ("TCP", 80), ("TCP", 81), ("TCP", 82), ("TCP", 83), ("TCP", 84), ("TCP", 443)]);
     (spec.client_affinity, spec.health_check_port) = (true, Some(31000));
     spec.source_ranges = vec!["192.0.2.7/24".to_owned(), "nonsense".to_owned()];
     fake.remove_instance(&nodes[0]).await;
     spec.nodes.truncate(2);
     // Someone changes the backend service between Skiff's read and its write.
-    let backend_service = format!("{REGION}/backendServices/{}", fake.each("backendServices", "/name")[0].as_str().expect("a name"));
+    let backend_service = format!(
+        "{REGION}/backendServices/{}",
+        fake.each("backendServices", "/name")[0].as_str().expect("a name")
+    );
     ensure(&*provider, &LoadBalancerSpec { client_affinity: false, ..spec.clone() }).await.expect("changed");
     fake.call("interfere", json!(["PATCH", backend_service, {"logConfig": {"enable": true}}]));
     assert_fails(ensure(&*provider, &spec).await, "conditionNotMet");
@@ -145,8 +161,12 @@ async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
     assert_eq!(fake.each("networkEndpointGroups", "/networkEndpointType"), json!(["GCE_VM_IP"]));
     assert_eq!(fake.each("forwardingRules", "/portRange"), json!(["80-443", null]));
     assert_eq!(fake.each("firewalls", "/sourceRanges")[0], json!(["192.0.2.0/24"]));
-    let clients = json!([{"IPProtocol": "tcp", "ports": ["80-84", "443"]}, {"IPProtocol": "udp", "ports": ["53"]}]);
-    assert_eq!(fake.each("firewalls", "/allowed"), json!([clients, [{"IPProtocol": "tcp", "ports": ["31000"]}]]));
+    let clients =
+        json!([{"IPProtocol": "tcp", "ports": ["80-84", "443"]}, {"IPProtocol": "udp", "ports": ["53"]}]);
+    assert_eq!(
+        fake.each("firewalls", "/allowed"),
+        json!([clients, [{"IPProtocol": "tcp", "ports": ["31000"]}]])
+    );
     assert_eq!(fake.each("healthChecks", "/httpHealthCheck/port"), json!([31000]));
 
     spec.source_ranges = vec!["2001:db8::/32".to_owned()];
@@ -169,11 +189,18 @@ async fn a_load_balancer_becomes_internal_even_if_its_other_settings_are_invalid
     assert!(fake.resources().await.iter().any(|path| path.starts_with("projects/host/global/firewalls/")));
 
     let subnet = "networking.gke.io/internal-load-balancer-subnet";
-    spec.annotations = pairs(&[("cloud.google.com/load-balancer-type", "intern"), (subnet, "a/b"), ("cloud.google.com/neg", "{}")]);
+    spec.annotations = pairs(&[
+        ("cloud.google.com/load-balancer-type", "intern"),
+        (subnet, "a/b"),
+        ("cloud.google.com/neg", "{}"),
+    ]);
     assert_fails(ensure(&*provider, &spec).await, "must be one name");
     assert_eq!(fake.each("forwardingRules", "/name"), json!([]));
     let warnings = provider.load_balancers().expect("load balancers").warnings(&spec);
-    assert!(warnings[0].ends_with(": cloud.google.com/neg") && warnings[1].ends_with("is internal"), "{warnings:?}");
+    assert!(
+        warnings[0].ends_with(": cloud.google.com/neg") && warnings[1].ends_with("is internal"),
+        "{warnings:?}"
+    );
 
     let global = ("networking.gke.io/internal-load-balancer-allow-global-access", "true");
     spec.annotations = pairs(&[INTERNAL, (subnet, "other"), global]);
@@ -184,7 +211,11 @@ async fn a_load_balancer_becomes_internal_even_if_its_other_settings_are_invalid
     assert_eq!(fake.each("addresses", "/subnetwork"), json!([other]));
     spec.requested_address = Some("192.0.2.1".to_owned());
     assert_fails(ensure(&*provider, &spec).await, "outside the subnetwork");
-    assert_eq!(fake.each("forwardingRules", "/IPAddress"), json!(["10.0.0.77", "10.0.0.77"]), "it still serves");
+    assert_eq!(
+        fake.each("forwardingRules", "/IPAddress"),
+        json!(["10.0.0.77", "10.0.0.77"]),
+        "it still serves"
+    );
     delete(&*provider, &spec).await;
     assert_eq!(fake.resources().await, before);
 }
@@ -214,7 +245,10 @@ async fn the_users_addresses_and_resources_of_the_same_name_are_kept() {
     fake.call("store", json!([firewall, {"description": "the user's"}]));
     assert_fails(ensure(&*provider, &spec).await, "was not created by this cluster");
     delete(&*provider, &spec).await;
-    assert_eq!([fake.each("addresses", "/name"), fake.each("firewalls", "/name")], [json!(["users"]), json!([names[0]])]);
+    assert_eq!(
+        [fake.each("addresses", "/name"), fake.each("firewalls", "/name")],
+        [json!(["users"]), json!([names[0]])]
+    );
 }
 
 #[tokio::test]
@@ -238,14 +272,24 @@ async fn disks_take_their_parameters_and_move_between_nodes() {
         ("disk-encryption-kms-key", "projects/p/locations/l/keyRings/r/cryptoKeys/k"),
     ];
     let created = done(volumes.create(&volume("pvc-1", "europe-west1-c", &parameters)).await);
-    assert_eq!(done(volumes.create(&volume("pvc-1", "europe-west1-b", &[])).await), created, "found in another zone");
+    assert_eq!(
+        done(volumes.create(&volume("pvc-1", "europe-west1-b", &[])).await),
+        created,
+        "found in another zone"
+    );
     let disk = &fake.each("disks", "")[0];
-    assert!(disk["type"].as_str().expect("a link").ends_with("/zones/europe-west1-c/diskTypes/hyperdisk-balanced"));
+    assert!(
+        disk["type"]
+            .as_str()
+            .expect("a link")
+            .ends_with("/zones/europe-west1-c/diskTypes/hyperdisk-balanced")
+    );
     assert_eq!([&disk["provisionedIops"], &disk["provisionedThroughput"]], [&json!("3000"), &json!("250")]);
     assert_eq!(disk["labels"], json!({"team": "a", "tier": "b"}));
     assert_eq!(disk["diskEncryptionKey"]["kmsKeyName"], parameters[4].1);
 
-    let (first, second) = (fake.node(&*provider, json!(["c"])).await, fake.node(&*provider, json!(["c"])).await);
+    let (first, second) =
+        (fake.node(&*provider, json!(["c"])).await, fake.node(&*provider, json!(["c"])).await);
     let handle = created.handle.as_str();
     assert_eq!(done(volumes.attach(handle, &first).await), "/dev/disk/by-id/google-pvc-1");
     assert_fails(volumes.attach(handle, &second).await, &format!("is attached to {}", first.name));

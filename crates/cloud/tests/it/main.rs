@@ -1,14 +1,18 @@
-//! The cloud controller manager against moto (a simulated AWS), behind a proxy that loses, delays and falsifies
-//! responses, and against the real API server in this process. Without moto (see scripts/setup) the tests print a
-//! notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
+//! The cloud controller manager against moto (a simulated AWS) and fakes of GCP and Azure, behind proxies that lose, delay
+//! and falsify responses, and against the real API server in this process. Without what scripts/setup installs, the tests
+//! print a notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
 
 mod aws_annotations;
 mod aws_contract;
 mod aws_credentials;
+mod azure;
 mod cluster;
 mod contract;
 mod controllers;
 mod exposure;
+mod fake;
 mod faults;
+mod gce;
 mod loopback;
 mod moto;
+mod rest_clouds;

@@ -38,7 +38,8 @@ both_clouds!(tokens_are_cached_and_renewed);
 async fn tokens_are_cached_and_renewed(fake: &Fake) {
     let simulated = Environment { clock: Clock::simulated(jiff::Timestamp::UNIX_EPOCH), ..environment(&[]) };
     let provider = fake.try_provider("", &simulated).await.expect("a provider");
-    let (node, instances) = (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
+    let (node, instances) =
+        (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
     let new_tokens = async || {
         assert_eq!(instances.exists(&node).await, Ok(true));
         fake.call("take", json!(["grants"])).as_array().expect("a list").len()
@@ -55,7 +56,8 @@ async fn tokens_are_cached_and_renewed(fake: &Fake) {
 both_clouds!(only_the_clouds_own_not_found_means_that_an_instance_is_gone);
 async fn only_the_clouds_own_not_found_means_that_an_instance_is_gone(fake: &Fake) {
     let provider = fake.configured("").await;
-    let (node, instances) = (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
+    let (node, instances) =
+        (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
     let redirect = json!({"location": fake.elsewhere.url});
     for (status, headers, body) in [(404, json!({}), "<html>"), (200, json!({}), ""), (307, redirect, "")] {
         fake.call("inject", json!(["GET", status, headers, body]));
@@ -73,7 +75,9 @@ both_clouds!(throttling_is_waited_out_or_reported);
 async fn throttling_is_waited_out_or_reported(fake: &Fake) {
     let provider = fake.configured("").await;
     let spec = service("web", &[fake.node(&*provider, json!([])).await]);
-    let throttle = |request: &str, seconds: &str| fake.call("inject", json!([request, 429, {"retry-after": seconds}, ""]));
+    let throttle = |request: &str, seconds: &str| {
+        fake.call("inject", json!([request, 429, {"retry-after": seconds}, ""]))
+    };
     throttle("GET", "42");
     assert_fails(ensure(&*provider, &spec).await, "throttled, retrying in 42s");
     for request in ["GET", "POST", "PUT", "/operations/"] {
@@ -105,17 +109,30 @@ async fn operations_are_polled_and_their_errors_reported(fake: &Fake) {
 #[tokio::test]
 async fn requests_and_responses_that_differ_from_the_descriptions_are_noticed() {
     let disk = "/subscriptions/sub/resourceGroups/Shop/providers/Microsoft.Compute/disks/d";
-    let properties = json!({"diskSizeGb": 1, "diskIOPSReadWrite": "1", "creationData": {"createOption": "Blank"}});
+    let properties =
+        json!({"diskSizeGb": 1, "diskIOPSReadWrite": "1", "creationData": {"createOption": "Blank"}});
     let cases = [
         (
             ("gce", "POST", "/compute/v1/projects/shop/global/firewalls?dryRun=1".to_owned()),
             json!({"name": "Upper", "sourceRange": [], "direction": "IN", "priority": "1"}),
-            vec!["query.dryRun: unknown", "sourceRange: unknown", "'Upper' does not match", "'IN' is not one of", "type integer"],
+            vec![
+                "query.dryRun: unknown",
+                "sourceRange: unknown",
+                "'Upper' does not match",
+                "'IN' is not one of",
+                "type integer",
+            ],
         ),
         (
             ("azure", "PUT", format!("{disk}?api-version=2020-01-01")),
             json!({"properties": properties}),
-            vec!["api-version must be", "location: missing", "diskSizeGb: unknown", "'Blank' is not one of", "type integer"],
+            vec![
+                "api-version must be",
+                "location: missing",
+                "diskSizeGb: unknown",
+                "'Blank' is not one of",
+                "type integer",
+            ],
         ),
     ];
     for ((vendor, method, url), body, expected) in cases {

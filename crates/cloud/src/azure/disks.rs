@@ -174,7 +174,8 @@ impl Volumes for Azure {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        let disk = self.own_disk(handle).await?;
+        // A user's own PersistentVolume may name a disk that the cluster did not create.
+        let disk = self.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))?;
         let machine =
             self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
         if is_busy(&machine) {
@@ -210,8 +211,6 @@ impl Volumes for Azure {
         let machine = self.machine(node).await?.unwrap_or_default();
         let mut data_disks = machine.items(DATA_DISKS).to_vec();
         let Some(index) = position(&data_disks, handle) else { return Ok(Progress::Done(())) };
-        // Fails for a disk that is not the cluster's.
-        self.get_own(check_handle(handle)?).await?;
         data_disks[index]["toBeDetached"] = true.into();
         let is_done = !is_busy(&machine) && self.set_data_disks(&machine, data_disks).await?;
         Ok(if is_done { Progress::Done(()) } else { Progress::Pending })

@@ -125,7 +125,8 @@ impl Volumes for Gce {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        let disk = self.own_disk(handle).await?;
+        // A user's own PersistentVolume may name a disk that the cluster did not create.
+        let disk = self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))?;
         let instance =
             self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
         let attached = device_name(&instance, handle);
@@ -148,8 +149,6 @@ impl Volumes for Gce {
             instance = self.instance(node).await?.unwrap_or_default();
         }
         if let Some(device) = device_name(&instance, handle) {
-            // Fails for a disk that is not the cluster's.
-            self.get_own(check_handle(handle)?).await?;
             let path = format!(
                 "{}/detachDisk?{}",
                 path_of(instance.text("/selfLink")),

@@ -344,7 +344,8 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     assert_eq!(data_disks("/1/caching")[0], "ReadOnly");
     assert_fails(volumes.attach(&handle, &member).await, &format!("is attached to {}", single.name));
     assert_fails(volumes.delete(&handle).await, "is attached to");
-    assert_fails(volumes.detach(&foreign, &single).await, "was not created by this cluster");
+    assert_eq!(done(volumes.attach(&foreign, &single).await), "/dev/disk/azure/scsi1/lun0");
+    assert_fails(volumes.resize(&foreign, 20).await, "was not created by this cluster");
     done(volumes.detach(&handle, &single).await);
     assert_eq!(done(volumes.attach(&handle, &member).await), "/dev/disk/azure/scsi1/lun0");
     done(volumes.detach(&handle, &member).await);

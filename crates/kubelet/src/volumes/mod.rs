@@ -222,14 +222,23 @@ impl VolumeManager {
 
     async fn unmount_all(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
+        // A subPath keeps its volume's file system mounted, so it goes before the driver unstages the volume.
+        self.unmount_under(directory.join("volume-subpaths")).await?;
         self.csi.unpublish_all(uid).await?;
-        let (mounts, below) = (self.mounts.clone(), directory.clone());
-        blocking(move || host::mount::unmount_under(mounts.as_ref(), &below)).await?;
+        self.unmount_under(directory.clone()).await?;
         self.release_images(uid).await?;
         for part in ["volumes", "volumeDevices", "volume-subpaths"] {
             host::remove::remove_tree(&directory.join(part)).map_err(|error| error.to_string())?;
         }
         Ok(())
+    }
+
+    async fn unmount_under(&self, directory: PathBuf) -> Result<(), String> {
+        if !directory.exists() {
+            return Ok(());
+        }
+        let mounts = self.mounts.clone();
+        blocking(move || host::mount::unmount_under(mounts.as_ref(), &directory)).await
     }
 
     /// Whether tearing down a pod's volumes may have to wait for a CSI driver or an NFS server.

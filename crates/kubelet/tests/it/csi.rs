@@ -61,6 +61,13 @@ impl Driver {
             .map_err(|error| Status::internal(error.to_string()))
     }
 
+    fn unpublish(&self, target: &Path) -> Result<Empty, Status> {
+        let sub_paths = target.ancestors().nth(4).expect("the pod's directory").join("volume-subpaths");
+        let left = LinuxMounts.under(&sub_paths).expect("the table");
+        self.note(if left.is_empty() { "unpublish".to_owned() } else { format!("unpublish under {left:?}") });
+        self.unmount(target)
+    }
+
     fn stage(&self, request: &NodeStageVolumeRequest) -> Result<Empty, Status> {
         self.note(format!("stage {} {:?}", request.volume_id, request.publish_context));
         if is_block(request.volume_capability.as_ref()) {
@@ -148,8 +155,7 @@ impl Driver {
             .unary("/csi.v1.Node/NodeStageVolume", move |request| ready(stage.stage(&request)))
             .unary("/csi.v1.Node/NodePublishVolume", move |request| ready(publish.publish(&request)))
             .unary("/csi.v1.Node/NodeUnpublishVolume", move |request: GiveBackRequest| {
-                unpublish.note("unpublish".to_owned());
-                ready(unpublish.unmount(&unpublish.real(&request.path)))
+                ready(unpublish.unpublish(&unpublish.real(&request.path)))
             })
             .unary("/csi.v1.Node/NodeUnstageVolume", move |request: GiveBackRequest| {
                 unstage.note(format!("unstage {}", request.volume_id));
@@ -252,7 +258,8 @@ async fn the_driver_reports_usage(authority: &Authority) {
 
 fn reader(volume: &Value) -> Value {
     let mut container = shell(&format!("cat /v/words >/dev/termination-log || exit 3; {FOREVER}"));
-    container["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+    container["volumeMounts"] =
+        json!([{"name": "v", "mountPath": "/v"}, {"name": "v", "mountPath": "/w", "subPath": "w"}]);
     json!({"containers": [container], "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "volumes": [volume]})
 }
 

@@ -76,7 +76,10 @@ fn exports_are_mounted_and_their_files_outlive_pods() {
                 machine.api.delete_pod(pod, 1);
                 machine.gone(pod).await;
             }
-            assert_eq!(LinuxMounts.under(&data.join("agent/pods")).expect("the table"), [Path::new(""); 0]);
+            assert_eq!(
+                LinuxMounts.under(&data.join("agent/pods")).expect("the table"),
+                Vec::<std::path::PathBuf>::new()
+            );
             assert_eq!((lines("export/file"), lines("export/part/file")), (3, 3));
             machine.end().await;
         });

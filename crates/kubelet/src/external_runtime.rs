@@ -15,7 +15,7 @@ use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::config::Config;
 use crate::containerd::Layout;
 use crate::events::EventRecorder;
-use crate::image_archives::{ArchiveImporter, ImageLoader};
+use crate::image_archives::{ArchiveImporter, ImageLoader, ImportedNames};
 use crate::network;
 use crate::runtime::{Runtime, snapshotter};
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -30,6 +30,7 @@ pub(crate) struct ExternalRuntimeManager {
     pub runtime: Arc<dyn Runtime>,
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
+    pub names: ImportedNames,
     /// The node's pod CIDR, once it is known.
     pub range: watch::Receiver<Option<String>>,
     /// Set when the first imports are done and pods can run.
@@ -70,7 +71,7 @@ impl ExternalRuntimeManager {
         // Nothing is remembered between starts: the runtime's store may have been emptied or replaced.
         let archives =
             ArchiveImporter::new(loader, self.config.paths().images_dir(), None, self.events.clone());
-        archives.run(&self.ready, &self.workers).await;
+        archives.with_names(self.names.clone()).run(&self.ready, &self.workers).await;
     }
 
     async fn import_pause_image(&self, loader: &ImageLoader) -> anyhow::Result<()> {
@@ -171,8 +172,9 @@ mod tests {
         let (cidr, range) = watch::channel(Some("10.42.0.0/24".to_owned()));
         let (ready, mut imported) = watch::channel(false);
         let (events, workers) = (EventRecorder::new(&context, "node-1", None), WorkerRegistry::default());
-        let socket = PathBuf::from("/r.sock");
-        let manager = ExternalRuntimeManager { config, socket, runtime, events, workers, range, ready };
+        let (socket, names) = (PathBuf::from("/r.sock"), ImportedNames::default());
+        let manager =
+            ExternalRuntimeManager { config, socket, runtime, events, workers, names, range, ready };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));
         imported.wait_for(|done| *done).await.expect("the first imports end");
         tokio::time::sleep(Duration::from_secs(5)).await;

@@ -52,6 +52,13 @@ pub(crate) fn ctr_import(socket: &Path, snapshotter: Option<&str>, file: Option<
     command.args([file.unwrap_or(Path::new("-")).as_os_str()])
 }
 
+/// The image names in the output of `docker load` or `podman load`.
+pub(super) fn loaded_names(output: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(output);
+    let lists = text.lines().filter_map(|line| Some(line.strip_prefix("Loaded image")?.split_once(": ")?.1));
+    lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,5 +76,11 @@ mod tests {
         assert_eq!(line("docker", Some("/a.tar")).as_deref(), Ok("docker load --quiet --input /a.tar"));
         assert_eq!(line("cri-o", None).as_deref(), Ok("podman load --quiet"));
         assert!(line("other", None).is_err_and(|error| error.contains("runtime \"other\"")));
+    }
+
+    #[test]
+    fn loaded_images_are_named() {
+        let output = b"Copying blob: done\nLoaded image: a.io/a:1\nLoaded image(s): b:1,c:1\nLoaded image ID: sha256:1f\n";
+        assert_eq!(loaded_names(output), ["a.io/a:1", "b:1", "c:1", "sha256:1f"]);
     }
 }

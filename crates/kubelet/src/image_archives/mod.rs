@@ -3,7 +3,7 @@
 mod decompress;
 mod loader;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use component::events::EventType;
 use host::notify::Watch;
-use host::process::{LinuxRunner, Runner as _};
+use host::process::{LinuxRunner, Output, Runner as _};
 use retry::Backoff;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
@@ -41,6 +41,10 @@ struct Failure {
     retry_at: Option<Instant>,
 }
 
+/// The names of the images that `docker load` or `podman load` imported. They cannot be pulled again, but unlike
+/// containerd's imports they look like pulled ones, so garbage collection must be told.
+pub(crate) type ImportedNames = watch::Sender<BTreeSet<String>>;
+
 pub(crate) struct ArchiveImporter {
     loader: ImageLoader,
     directory: PathBuf,
@@ -48,6 +52,7 @@ pub(crate) struct ArchiveImporter {
     imported: BTreeMap<PathBuf, String>,
     /// The file that keeps `imported` between starts.
     record: Option<PathBuf>,
+    names: ImportedNames,
     events: EventRecorder,
     /// For files that are completely written or moved in, and for new entries, since links cause no other event.
     watches: Option<(Watch, Watch)>,
@@ -65,7 +70,13 @@ impl ArchiveImporter {
             Watch::new(&directory).and_then(|written| Ok((written, Watch::of_sockets(&directory)?)));
         let watches = watches.inspect_err(warn_not_watching).ok();
         let imported = record.as_deref().map(read_marks).unwrap_or_default();
-        Self { loader, directory, imported, record, events, watches, failures: BTreeMap::new() }
+        let names = ImportedNames::default();
+        Self { loader, directory, imported, record, names, events, watches, failures: BTreeMap::new() }
+    }
+
+    /// Adds the names of imported images to `names`.
+    pub fn with_names(self, names: ImportedNames) -> Self {
+        Self { names, ..self }
     }
 
     /// Imports the archives that are there, sets `ready`, and then imports those that are added. Never returns.
@@ -130,7 +141,8 @@ impl ArchiveImporter {
                 previous => previous.map_or(0, |failure| failure.attempts),
             };
             match import_file(&self.loader, &path).await {
-                Ok(()) => {
+                Ok(output) => {
+                    self.names.send_modify(|names| names.extend(loader::loaded_names(&output.stdout)));
                     tracing::info!(archive = ?path, "imported an image archive");
                     self.imported.insert(path, mark);
                     any = true;
@@ -181,7 +193,7 @@ fn mark_of(path: &Path) -> String {
     mark.unwrap_or_else(|error| error.to_string())
 }
 
-async fn import_file(loader: &ImageLoader, path: &Path) -> Result<()> {
+async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
     ensure!(
         has_suffix(path, &SUPPORTED),
         "unsupported format; the name must end in {}",
@@ -193,8 +205,7 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<()> {
         if let Some(digest) = tokio::task::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
-        LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?;
-        return Ok(());
+        return Ok(LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?);
     };
     let (input, (reader, writer)) = (std::fs::File::open(path)?, io::pipe()?);
     let mut command = loader.command(None)?.limit(IMPORT_TIMEOUT);
@@ -205,7 +216,7 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<()> {
     drop(command);
     match decompressed.await.context("decompression failed")? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => bail!("damaged or incomplete: {error}"),
-        _ => Ok(imported.map(drop)?),
+        _ => Ok(imported?),
     }
 }
 

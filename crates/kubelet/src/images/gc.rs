@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use crate::config::Config;
 use crate::config::image_gc::ImageSettings;
 use crate::events::EventRecorder;
+use crate::image_archives::ImportedNames;
 use crate::runtime::Runtime;
 
 const GC_INTERVAL: Duration = Duration::from_secs(300);
@@ -96,6 +97,7 @@ fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
 pub(crate) struct ImageGcManager {
     settings: ImageSettings,
     runtime: Arc<dyn Runtime>,
+    imported: ImportedNames,
     events: EventRecorder,
     clock: Clock,
     /// A path on nodefs.
@@ -105,10 +107,17 @@ pub(crate) struct ImageGcManager {
 }
 
 impl ImageGcManager {
-    pub fn new(config: &Config, runtime: Arc<dyn Runtime>, events: EventRecorder, clock: Clock) -> Self {
+    pub fn new(
+        config: &Config,
+        runtime: Arc<dyn Runtime>,
+        imported: ImportedNames,
+        events: EventRecorder,
+        clock: Clock,
+    ) -> Self {
         Self {
             settings: config.images.clone(),
             runtime,
+            imported,
             events,
             clock,
             data_dir: config.data_dir.clone(),
@@ -142,11 +151,12 @@ impl ImageGcManager {
     /// Removes images, and returns their total size.
     async fn remove(&self, settings: &ImageSettings, wanted: u64) -> Result<u64, cri::Error> {
         let containers = self.runtime.containers(None).await?;
-        let used: BTreeSet<String> = containers
+        let mut used: BTreeSet<String> = containers
             .into_iter()
             .flat_map(|container| [container.image_ref, container.image.unwrap_or_default().image])
             .collect();
         let images = self.runtime.images().await?;
+        used.extend(self.imported.borrow().iter().cloned());
         let now = self.clock.now();
         let mut records = self.records.lock().await;
         note(&mut records, &images, &used, now);
@@ -259,5 +269,19 @@ mod tests {
             assert_eq!(excess(&settings, &disk(available)), expected, "{available}");
         }
         assert_eq!(excess(&settings, &Disk::default()), 0);
+    }
+
+    #[tokio::test]
+    async fn an_imported_image_is_kept_although_cri_o_gives_it_a_digest() {
+        let context = crate::fake_api::FakeApi::default().context(Clock::simulated(Timestamp::UNIX_EPOCH));
+        let runtime =
+            Arc::new(crate::runtime::fake::FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
+        runtime.list_images(&["imported:1", "pulled:1"]);
+        let imported = ImportedNames::new(["imported:1".to_owned()].into());
+        let (config, events) = (Config::new("n", "/d"), EventRecorder::new(&context, "n", None));
+        ImageGcManager::new(&config, runtime.clone(), imported, events, context.clock.clone())
+            .remove_unused()
+            .await;
+        assert_eq!(runtime.calls("remove image"), ["0 remove image pulled:1"]);
     }
 }

@@ -15,6 +15,7 @@ use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::eviction::EvictionCounts;
+use crate::image_archives::ImportedNames;
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
@@ -42,6 +43,7 @@ pub(crate) struct Kubelet {
     pub(super) workers: WorkerRegistry,
     pub(super) groups: PodGroups,
     pub(super) probed: ProbeCounts,
+    pub(super) imported_images: ImportedNames,
     pub(super) evictions: EvictionCounts,
     pub(super) user_namespaced: UserNamespaceCounts,
     pub(super) devices: Arc<DeviceManager>,
@@ -66,6 +68,7 @@ impl Kubelet {
         Self {
             groups: config.groups(),
             probed: ProbeCounts::default(),
+            imported_images: ImportedNames::default(),
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
             devices: DeviceManager::new(context.clone(), &config),

@@ -224,6 +224,7 @@ impl Kubelet {
             runtime: self.runtime.clone(),
             events: self.events.clone(),
             workers: self.workers.clone(),
+            names: self.imported_images.clone(),
             range,
             ready,
         };
@@ -262,8 +263,9 @@ impl Kubelet {
         machine: &Machine,
     ) -> watch::Receiver<Conditions> {
         let (events, clock) = (self.events.clone(), self.context.clock.clone());
+        let (runtime, imported) = (self.runtime.clone(), self.imported_images.clone());
         let images =
-            Arc::new(ImageGcManager::new(&self.config, self.runtime.clone(), events.clone(), clock.clone()));
+            Arc::new(ImageGcManager::new(&self.config, runtime, imported, events.clone(), clock.clone()));
         self.spawn(images.clone().run());
         let (conditions, pressure) = watch::channel(Conditions::default());
         let manager = eviction::EvictionManager {

@@ -44,6 +44,7 @@ struct State {
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
     relists: usize,
+    listed_images: Vec<Image>,
     /// The details of a verbose status.
     info: StringMap,
     /// Whether it reports image layers.
@@ -110,6 +111,16 @@ impl FakeRuntime {
     /// Ends every event stream at once, as CRI-O does by default.
     pub fn end_streams(&self) {
         self.lock().ends_streams = true;
+    }
+
+    /// Lists these images, each with a digest.
+    pub fn list_images(&self, names: &[&str]) {
+        let image = |name: &&str| Image {
+            id: (*name).to_owned(),
+            repo_digests: vec![format!("{name}@sha256:0")],
+            ..Image::default()
+        };
+        self.lock().listed_images = names.iter().map(image).collect();
     }
 
     pub fn set_info(&self, key: &str, value: String) {
@@ -361,8 +372,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn images(&self) -> Result<Vec<Image>, Error> {
-        drop(self.look()?);
-        Ok(Vec::new())
+        Ok(self.look()?.listed_images.clone())
     }
 
     async fn remove_image(&self, id: &str) -> Result<(), Error> {

@@ -146,19 +146,25 @@ impl Settings {
     }
 }
 
+/// Whether an entry of `ssl-ports` means this port.
+fn selects(entry: &str, port: &LoadBalancerPort) -> bool {
+    port.protocol == "TCP" && (entry == "*" || entry == port.name || entry == port.port.to_string())
+}
+
+fn selects_any(entry: &str, spec: &LoadBalancerSpec) -> bool {
+    spec.ports.iter().any(|port| selects(entry, port))
+}
+
 fn ports(spec: &LoadBalancerSpec, has_certificate: bool) -> ProviderResult<Vec<PortSettings>> {
     let selected = list(spec, "ssl-ports")?;
-    let names = |entry: &String, port: &LoadBalancerPort| {
-        port.protocol == "TCP" && (entry == "*" || *entry == port.name || *entry == port.port.to_string())
-    };
-    // A misspelt port must not be served without TLS.
-    if has_certificate && !selected.iter().all(|entry| spec.ports.iter().any(|port| names(entry, port))) {
+    // A misspelt port must not be served without TLS. Charts often list further ports, which only give an event.
+    if has_certificate && !selected.is_empty() && !selected.iter().any(|entry| selects_any(entry, spec)) {
         return Err(invalid("ssl-ports", "must list names or numbers of the Service's TCP ports"));
     }
     let backend = choice(spec, "backend-protocol", &["tcp", "http", "ssl", "https"])?;
     let encrypts_backend = matches!(backend.as_deref(), Some("ssl" | "https"));
     let settings = |port: &LoadBalancerPort| {
-        let is_selected = selected.is_empty() || selected.iter().any(|entry| names(entry, port));
+        let is_selected = selected.is_empty() || selected.iter().any(|entry| selects(entry, port));
         let is_tls = has_certificate && port.protocol == "TCP" && is_selected;
         let protocol = |tls: bool| if tls { "TLS".to_owned() } else { port.protocol.clone() };
         Ok(PortSettings {
@@ -208,7 +214,7 @@ fn health_check(
     Ok(check)
 }
 
-/// Describes the annotations that have no effect without another one.
+/// Describes the annotations that lack another one, or a port, to take full effect.
 pub(super) fn incomplete(spec: &LoadBalancerSpec) -> Vec<String> {
     let is_set = |suffix: &&str| annotation(spec, suffix).is_some();
     let checks_http = annotation(spec, "healthcheck-protocol")
@@ -226,6 +232,9 @@ pub(super) fn incomplete(spec: &LoadBalancerSpec) -> Vec<String> {
         let unused = suffixes.into_iter().filter(is_set);
         warnings
             .extend(unused.map(|suffix| format!("{PREFIX}{suffix} has no effect without {PREFIX}{needed}")));
+    }
+    if list(spec, "ssl-ports").is_ok_and(|entries| !entries.iter().all(|entry| selects_any(entry, spec))) {
+        warnings.push(format!("{PREFIX}ssl-ports lists a port that is not among the Service's TCP ports"));
     }
     warnings
 }

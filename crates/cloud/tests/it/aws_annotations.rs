@@ -6,7 +6,7 @@ use cloud::provider::{LoadBalancerSpec, LoadBalancers, ProviderError};
 use crate::faults::spec;
 use crate::moto::{Moto, values};
 
-const CERTIFICATE: &str = "arn:aws:acm:us-east-1:123456789012:certificate/";
+const CERTIFICATE: &str = "arn:aws:iam::123456789012:server-certificate/";
 
 fn web(annotations: &[(&str, &str)]) -> LoadBalancerSpec {
     let named = |(name, value): &(&str, &str)| {
@@ -118,6 +118,7 @@ async fn annotations_are_applied_undone_and_validated() {
     assert_described(&moto, &off.each_ref().map(String::as_str)).await;
     assert_described(&moto, &["listener=TCP:443", "HealthCheckIntervalSeconds=30"]).await;
     assert_eq!(moto.count("CreateLoadBalancer"), 1);
+    assert_eq!(aws.warnings(&web(&[("ssl-ports", "443,8443"), ("ssl-cert", CERTIFICATE)])).len(), 1);
     assert_eq!(aws.warnings(&web(&[("ssl-ports", "443"), ("healthcheck-path", "/")])).len(), 2);
 
     aws.delete(&annotated.service).await.expect("deleted");

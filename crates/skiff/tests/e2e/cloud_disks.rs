@@ -155,6 +155,12 @@ pub fn disks_reach_pods(cluster: &Cluster, moto: &Moto<'_>, second: &Neighbour<'
     );
     assert_eq!(read, "kept\nblock\nread-only");
     assert_grown(cluster, "reader", "data");
+    cluster.apply(
+        &pod("viewer", SECOND, &["data"], &mount("data", ""))
+            .replace("claimName:", "readOnly: true, claimName:"),
+    );
+    assert_eq!(exec(cluster, "viewer", "cat /data/file"), "kept");
+    assert!(second.inside("cat /proc/mounts").contains("/mount ext4 ro,"), "it is published read-only");
     assert_grown(cluster, "logger", "logs");
 
     until(60, "an event names the unknown file system", || {
@@ -163,7 +169,7 @@ pub fn disks_reach_pods(cluster: &Cluster, moto: &Moto<'_>, second: &Neighbour<'
         events.contains("has an unknown file system or other data at byte 8192; it was left untouched")
     });
     assert_eq!(cluster.inside(&checksum), untouched);
-    cluster.kubectl("delete pod reader logger refused --timeout=60s");
+    cluster.kubectl("delete pod reader viewer logger refused --timeout=60s");
     cluster.kubectl("delete pvc --all --timeout=60s");
     until(90, "nothing is left", || cluster.kubectl("get pv,volumeattachments -o name").is_empty());
     let ours = "Action=DescribeVolumes&Filter.1.Name=tag-key&Filter.1.Value.1=skiff.dev/persistent-volume";

@@ -40,6 +40,19 @@ fn on_data(cluster: &Cluster, arguments: &str) -> Result<String, String> {
     skiff(cluster, &format!("{arguments} --data-dir {}", cluster.data().display()))
 }
 
+/// Lists the snapshots in S3 without keys, with credentials from moto's STS.
+fn list_with_web_identity(cluster: &Cluster) -> Result<String, String> {
+    let (state, data) = (cluster.state().display(), cluster.data());
+    let (flags, _) = S3.split_once("--s3-access-key").expect("keys");
+    cluster.try_inside(&format!(
+        "echo token > {state}/token; env -i AWS_EC2_METADATA_DISABLED=true AWS_ENDPOINT_URL_STS=http://127.0.0.1:5000 \
+         AWS_ROLE_ARN=arn:aws:iam::123456789012:role/backup AWS_WEB_IDENTITY_TOKEN_FILE={state}/token \
+         {} snapshot ls {flags} --data-dir {}",
+        binary().display(),
+        data.display()
+    ))
+}
+
 #[track_caller]
 fn assert_says(outcome: Result<String, String>, succeeds: bool, expected: &str) {
     let (Ok(said) | Err(said)) = &outcome;
@@ -200,6 +213,7 @@ fn a_snapshot_moves_through_s3_and_every_store() {
     assert_says(on_data(&cluster, &format!("snapshot restore first {S3}")), false, "--passphrase-file");
     assert!(!cluster.data().exists());
     assert_says(on_data(&cluster, &format!("snapshot ls {S3}")), true, "s3://backups/a b/c/first");
+    assert_says(list_with_web_identity(&cluster), true, "s3://backups/a b/c/first");
     assert_says(on_data(&cluster, &format!("snapshot restore first {secured} {ETCD}")), true, "restored");
     assert_says(on_data(&cluster, &format!("snapshot delete first {S3}")), true, "deleted s3://");
     start(&cluster, ETCD);

@@ -266,7 +266,7 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
 }
 
 fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) -> bool {
-    if found.state != State::Running {
+    if found.state != State::Running || inputs.memory.is_starting(&container.name) {
         return false;
     }
     container.startup_probe.is_none() || inputs.memory.probed(found).is_some_and(|probed| probed.started)

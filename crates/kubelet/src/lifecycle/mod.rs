@@ -229,6 +229,11 @@ impl WorkerState {
         memory.and_then(|memory| memory.replaced.as_deref()) == Some(container.id.as_str())
     }
 
+    /// Whether the container's start, which includes its postStart hook, is still in progress.
+    pub fn is_starting(&self, name: &str) -> bool {
+        self.in_flight.keys().any(|op| matches!(op, Op::Start(starting) if starting == name))
+    }
+
     /// The probe results of this container instance.
     pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
         let probed = self.containers.get(&container.name)?.probed.as_ref()?;

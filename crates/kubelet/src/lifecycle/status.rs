@@ -14,7 +14,7 @@ use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
 use super::resize::has;
 use super::restart::{init_restarts, restarts};
-use super::{Container, Inputs, Op, ResizeState, State};
+use super::{Container, Inputs, ResizeState, State};
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted,
     is_host_network, is_sidecar, is_terminal, spec,
@@ -155,7 +155,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
     {
         last_state = std::mem::replace(&mut state, waiting);
     }
-    let running = newest.state == State::Running;
+    let running = newest.state == State::Running && !inputs.memory.is_starting(&container.name);
     let probed = inputs.memory.probed(newest);
     let lasts = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
     let started = running
@@ -288,7 +288,7 @@ fn waiting(
     let crash = crash_backoff(inputs, container, Some(newest));
     let until = newest.finished_at.and_then(|finished| crash.until(finished));
     // While it is being started, it is still reported as backing off.
-    let starting = inputs.memory.in_flight.contains_key(&Op::Start(container.name.clone()));
+    let starting = inputs.memory.is_starting(&container.name);
     if until.is_some_and(|until| until > inputs.now || starting) {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",

@@ -74,8 +74,8 @@ impl PodProbers {
         let mut wanted: BTreeMap<Key, (&ContainerSpec, &ProbeSpec, &Container)> = BTreeMap::new();
         let init = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
         for container in init.chain(&spec(pod).containers) {
-            let Some(found) = runtime.newest(&container.name).filter(|found| found.state == State::Running)
-            else {
+            let running = runtime.newest(&container.name).filter(|found| found.state == State::Running);
+            let Some(found) = running.filter(|_| !memory.is_starting(&container.name)) else {
                 continue;
             };
             let started = remember(memory, pod, container, found).started;

@@ -207,8 +207,10 @@ fn probes_host_ports_and_lost_sandboxes() {
             container["readinessProbe"] =
                 json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1});
             container["livenessProbe"] = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1, "failureThreshold": 2});
-            let path =
-                machine.pod("web", json!({"containers": [container], "terminationGracePeriodSeconds": 2}));
+            // CRI-O gives a sandbox a pause process only if it has a PID namespace to hold.
+            let shared = machine.config.runtime_endpoint.is_some();
+            let spec = json!({"containers": [container], "terminationGracePeriodSeconds": 2, "shareProcessNamespace": shared});
+            let path = machine.pod("web", spec);
             let status = machine.status(&path, "ready", is_ready).await;
             within(connect(18080), "the host's port").await;
 

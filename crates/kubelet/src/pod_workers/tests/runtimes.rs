@@ -38,3 +38,17 @@ async fn a_ready_pod_costs_one_probe_a_period_and_one_relist_a_minute() {
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert_eq!(counts(), [before[0] + 60, before[1] + 10, before[2]]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_container_that_polling_finds_during_its_post_start_hook_is_neither_ready_nor_probed() {
+    let node = Node::idle();
+    node.runtime.end_streams();
+    node.start(&Config::new("node-1", node._data.path()));
+    let hook = json!({"postStart": {"sleep": {"seconds": 20}}});
+    let path =
+        node.pod(json!({"lifecycle": hook, "livenessProbe": {"exec": {"command": ["check"]}}}), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    assert_eq!(node.seconds(), 20);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(seconds(&node.runtime.calls("exec check")), [20]);
+}

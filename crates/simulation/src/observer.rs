@@ -31,6 +31,7 @@ const KEY_PREFIXES: &[(&str, &str)] = &[
     ("statefulsets", "apps/statefulsets"),
     ("servicecidrs", "networking.k8s.io/servicecidrs"),
     ("storageclasses", "storage.k8s.io/storageclasses"),
+    ("volumeattachments", "storage.k8s.io/volumeattachments"),
     ("volumeattributesclasses", "storage.k8s.io/volumeattributesclasses"),
 ];
 

@@ -84,6 +84,11 @@ pub fn make_all_shared() -> io::Result<()> {
     rustix::mount::mount_change("/", flags).map_err(io::Error::from)
 }
 
+/// Gives the mount that contains `path` shared propagation, unless it has that already.
+pub fn make_shared(path: &Path) -> io::Result<()> {
+    rustix::mount::mount_change(containing(path)?.at, MountPropagationFlags::SHARED).map_err(io::Error::from)
+}
+
 /// Layers are named relative to their common directory: mount options are limited to a page, and an image may have over
 /// a hundred layers.
 fn overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
@@ -139,11 +144,15 @@ pub fn table() -> io::Result<Vec<Mount>> {
 
 /// The type of the file system that contains `path`.
 pub fn filesystem_of(path: &Path) -> io::Result<String> {
+    containing(path).map(|mount| mount.kind)
+}
+
+fn containing(path: &Path) -> io::Result<Mount> {
     let path = path.canonicalize()?;
     let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
     // Of several mounts on one mount point, the last is visible.
     let best = holder.enumerate().max_by_key(|(order, mount)| (mount.at.as_os_str().len(), *order));
-    best.map(|(_, mount)| mount.kind).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
+    best.map(|(_, mount)| mount).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }
 
 fn parse_line(line: &str) -> Option<Mount> {

@@ -129,11 +129,7 @@ impl VolumeManager {
             let place = pod_dir.join("volume-subpaths").join(&wanted.name).join(&container.name);
             path = self.bind_sub_path(path, &below, place.join(position.to_string())).await?;
         }
-        let propagation = match wanted.mount_propagation.as_deref() {
-            Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
-            Some("Bidirectional") => MountPropagation::PropagationBidirectional,
-            _ => MountPropagation::PropagationPrivate,
-        };
+        let propagation = self.propagation(wanted, &path)?;
         // An overlay mount cannot be idmapped.
         let id_mappings =
             if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
@@ -148,6 +144,23 @@ impl VolumeManager {
             propagation: propagation.into(),
             ..Mount::default()
         })
+    }
+
+    /// A CSI driver's mounts in the kubelet's directory reach the node only if that is on a shared mount, which it is not
+    /// on every machine without systemd.
+    fn propagation(&self, wanted: &VolumeMount, path: &Path) -> Result<MountPropagation, ConfigError> {
+        let propagation = match wanted.mount_propagation.as_deref() {
+            Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
+            Some("Bidirectional") => MountPropagation::PropagationBidirectional,
+            _ => return Ok(MountPropagation::PropagationPrivate),
+        };
+        let own = self.paths.agent_dir();
+        if path.starts_with(&own) {
+            host::mount::make_shared(&own).map_err(|error| {
+                ConfigError::new(format!("failed to make the mount of {} shared: {error}", own.display()))
+            })?;
+        }
+        Ok(propagation)
     }
 
     /// Binds a subPath at `place`: outside the volume, where no container can swap it for a symlink.

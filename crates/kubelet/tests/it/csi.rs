@@ -383,6 +383,21 @@ fn use_block_mode(machine: &Machine, driver: &Driver) {
     change(machine, CLAIM, |claim| claim["status"]["capacity"] = json!({"storage": "1Gi"}));
 }
 
+/// The test's mounts are private, as on a machine without systemd.
+async fn the_mounts_of_a_driver_in_a_pod_reach_the_node(machine: &Machine, agent: &Path) {
+    let mut container = shell("busybox mkdir /plugins/own && busybox mount -t tmpfs tmpfs /plugins/own");
+    container["securityContext"] = json!({"privileged": true});
+    container["volumeMounts"] =
+        json!([{"name": "v", "mountPath": "/plugins", "mountPropagation": "Bidirectional"}]);
+    let volume = json!({"name": "v", "hostPath": {"path": "/var/lib/kubelet/plugins"}});
+    let pod = machine
+        .pod("driver", json!({"containers": [container], "restartPolicy": "Never", "volumes": [volume]}));
+    machine.status(&pod, "done", |status| status["phase"] == "Succeeded").await;
+    LinuxMounts.unmount(&agent.join("plugins/own")).expect("the node has the mount");
+    machine.api.delete_pod(&pod, 1);
+    machine.gone(&pod).await;
+}
+
 async fn a_local_device_reaches_its_pod(machine: &Machine, device: &Path) {
     machine.bound_claim("local", json!({"volumeMode": "Block", "local": {"path": device}}));
     let pod = machine.pod("local", with_device("local"));
@@ -434,6 +449,7 @@ fn block_volumes_are_published_and_expanded() {
             machine.stop().await;
             machine.start();
             a_local_device_reaches_its_pod(&machine, &driver.store.join("device")).await;
+            the_mounts_of_a_driver_in_a_pod_reach_the_node(&machine, &driver.agent).await;
             machine.api.delete_pod(&pod, 1);
             machine.gone(&pod).await;
             assert_eq!(driver.calls(), "registered true\nunpublish\nunstage v1");

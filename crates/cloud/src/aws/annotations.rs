@@ -31,6 +31,8 @@ pub(super) const SUPPORTED: [&str; 23] = [
     "subnets",
     "target-group-attributes",
 ];
+/// ELB's default for the HTTP health checks of network load balancers.
+pub(super) const DEFAULT_SUCCESS_CODES: &str = "200-399";
 /// The most entries of a list. AWS allows no more tags either.
 const MAX_ENTRIES: usize = 50;
 /// The port that stands for a node's health where the Service's own port is UDP, which cannot be checked.
@@ -208,7 +210,7 @@ fn health_check(
     if protocol != "TCP" {
         let default_path = if spec.health_check_port.is_some() { "/healthz" } else { "/" };
         check.push(("HealthCheckPath", path.unwrap_or(default_path).to_owned()));
-        check.push(("Matcher.HttpCode", codes.unwrap_or("200-399").to_owned()));
+        check.push(("Matcher.HttpCode", codes.unwrap_or(DEFAULT_SUCCESS_CODES).to_owned()));
     }
     check.push(("HealthCheckProtocol", protocol));
     Ok(check)

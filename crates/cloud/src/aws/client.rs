@@ -96,7 +96,8 @@ impl Parameters {
     fn encode(&self, action: &str, version: &str) -> String {
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in &self.0 {
-            body.push_str(&format!("&{}={}", escape(name), escape(value)));
+            // Spaces as botocore writes them, because moto encodes a form again to check its signature.
+            body.push_str(&format!("&{}={}", escape(name), escape(value).replace("%20", "+")));
         }
         body
     }
@@ -328,7 +329,7 @@ mod tests {
     fn parameters_are_encoded_strictly() {
         let parameters = Parameters::default().filter(1, "tag:a/b", &["x y", "ü"]);
         let expected =
-            "Action=D&Version=1&Filter.1.Name=tag%3Aa%2Fb&Filter.1.Value.1=x%20y&Filter.1.Value.2=%C3%BC";
+            "Action=D&Version=1&Filter.1.Name=tag%3Aa%2Fb&Filter.1.Value.1=x+y&Filter.1.Value.2=%C3%BC";
         assert_eq!(parameters.encode("D", "1"), expected);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Aws;
-use super::annotations::{PortSettings, Settings};
+use super::annotations::{DEFAULT_SUCCESS_CODES, PortSettings, Settings};
 use super::client::{Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, text};
@@ -36,7 +36,8 @@ fn read(node: roxmltree::Node<'_, '_>) -> TargetGroup {
     let field =
         |child: roxmltree::Node<'_, '_>| (child.tag_name().name().to_owned(), text(child, &[]).to_owned());
     let mut fields: Vec<_> = node.children().map(field).collect();
-    fields.push(("Matcher.HttpCode".to_owned(), text(node, &["Matcher", "HttpCode"]).to_owned()));
+    let codes = Some(text(node, &["Matcher", "HttpCode"])).filter(|codes| !codes.is_empty());
+    fields.push(("Matcher.HttpCode".to_owned(), codes.unwrap_or(DEFAULT_SUCCESS_CODES).to_owned()));
     TargetGroup {
         arn: text(node, &["TargetGroupArn"]).to_owned(),
         name: text(node, &["TargetGroupName"]).to_owned(),

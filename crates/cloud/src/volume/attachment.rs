@@ -89,7 +89,7 @@ impl Controller {
             return Ok(Next::After(POLL_INTERVAL));
         };
         // The kubelet's `cloud_disks` reads these.
-        let mut metadata = json!({"devicePath": device});
+        let mut metadata = json!({"devicePath": device, "attachmentUID": attachment.metadata.uid});
         if self.cloud()?.blank_reads_as_noise(&handle).await? {
             metadata["unwrittenBlocks"] = "random".into();
         }

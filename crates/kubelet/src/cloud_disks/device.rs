@@ -31,7 +31,7 @@ pub(super) struct Device {
     pub path: PathBuf,
     pub number: u64,
     /// Its directory in `/sys`.
-    sysfs: PathBuf,
+    pub sysfs: PathBuf,
 }
 
 /// The devices of a machine.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use host::process::{Command, Runner};
+use host::system::{CAP_SYS_RESOURCE, has_capability};
 
 use super::blank::first_written_block;
 use super::device::Device;
@@ -14,7 +15,6 @@ use super::device::Device;
 const SUPPORTED: [&str; 4] = ["ext4", "ext3", "ext2", "xfs"];
 /// Only detects a hang: checking a large file system takes long.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
-const CAP_SYS_RESOURCE: u32 = 24;
 
 /// What staging a volume asks for.
 pub(super) struct Desired<'a> {
@@ -23,6 +23,8 @@ pub(super) struct Desired<'a> {
     pub options: &'a [String],
     /// Whether the cloud returns random bytes for unwritten blocks.
     pub allow_noise: bool,
+    /// The UID of the VolumeAttachment; empty for one that an earlier version attached.
+    pub attachment: &'a str,
 }
 
 /// A program whose last argument is a path.
@@ -66,9 +68,13 @@ pub(super) async fn mount(
     let is_read_only =
         desired.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
     let size = device.current_size()?;
-    // Exists while `mkfs` runs, so that what an interrupted one wrote is not taken for the user's data.
+    // Exists while `mkfs` runs, so that what an interrupted one wrote is not taken for the user's data. It counts only
+    // within one attachment, during which no other node can have written.
     let marker = target.with_file_name("formatting");
-    let kind = match probe(runner, device).await? {
+    let was_interrupted = !desired.attachment.is_empty()
+        && std::fs::read_to_string(&marker).is_ok_and(|uid| uid == desired.attachment);
+    let content = if was_interrupted { None } else { probe(runner, device).await? };
+    let kind = match content {
         Some(found) => {
             ensure!(
                 SUPPORTED.contains(&found.as_str())
@@ -83,11 +89,11 @@ pub(super) async fn mount(
         }
         None => {
             ensure!(!is_read_only, "{name} has no file system, and a read-only volume is not formatted");
-            if !marker.exists() {
+            if !was_interrupted {
                 require_blank(device, size, desired.allow_noise).await?;
             }
             let kind = if wanted.is_empty() { SUPPORTED[0] } else { wanted };
-            host::files::write_atomic(&marker, b"", 0o600)?;
+            host::files::write_atomic(&marker, desired.attachment.as_bytes(), 0o600)?;
             tracing::info!(device = %name, kind, "formatting a blank disk");
             let arguments: &[&str] = if is_ext(kind) { &["-F", "-m0"] } else { &["-f"] };
             runner.run(&tool(&format!("mkfs.{kind}"), arguments, &device.path)).await?;
@@ -97,6 +103,8 @@ pub(super) async fn mount(
     if marker.exists() {
         std::fs::remove_file(&marker)?;
     }
+    // A crash must not bring the marker back once there is data.
+    File::open(marker.parent().unwrap_or(target))?.sync_all()?;
     // A disk that was restored from a snapshot has its origin's UUID.
     let own = if is_ext(&kind) { "defaults" } else { "nouuid" };
     let options: Vec<&str> = std::iter::once(own).chain(desired.options.iter().map(String::as_str)).collect();
@@ -150,10 +158,7 @@ async fn check(runner: &dyn Runner, device: &Device, size: u64) -> Result<()> {
 
 /// The kernel grows a mounted ext file system only with `CAP_SYS_RESOURCE`, which some sandboxes withhold.
 fn can_grow_ext_online() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    mask.is_none_or(|mask| mask & (1 << CAP_SYS_RESOURCE) != 0)
+    has_capability(CAP_SYS_RESOURCE)
 }
 
 /// Compares the size in the superblock, allowing for a last block group that was too small to use.

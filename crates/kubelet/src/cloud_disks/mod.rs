@@ -8,6 +8,8 @@ mod device;
 #[cfg(test)]
 mod device_tests;
 mod filesystem;
+#[cfg(test)]
+mod filesystem_tests;
 mod node;
 
 use std::path::Path;

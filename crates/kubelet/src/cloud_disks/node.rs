@@ -61,7 +61,8 @@ impl NodePlugin {
             return Ok(Empty {});
         }
         let allow_noise = context.get("unwrittenBlocks").is_some_and(|blocks| blocks == "random");
-        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, allow_noise };
+        let attachment = context.get("attachmentUID").map_or("", String::as_str);
+        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, allow_noise, attachment };
         filesystem::mount(&*self.runner, &device, &desired, target).await?;
         Ok(Empty {})
     }

@@ -178,14 +178,14 @@ pub trait Lookup: Send + Sync {
         Ok(Box::new(self.list(group, plural, namespace).await?.into_iter().map(Ok)))
     }
 
-    /// The pods of a namespace that are on a node, as [`Lookup::scan`] yields them.
+    /// The pods on a node, of one namespace or, if that is empty, of all, as [`Lookup::scan`] yields them.
     async fn pods_on<'a>(
         &'a self,
         node: &'a str,
         namespace: &str,
         text: &'a str,
     ) -> Result<Scan<'a>, ApiError> {
-        let pods = self.scan("", "pods", Some(namespace), text).await?;
+        let pods = self.scan("", "pods", Some(namespace).filter(|name| !name.is_empty()), text).await?;
         Ok(Box::new(
             pods.filter(move |pod| pod.as_ref().is_ok_and(|pod| crate::references::node_name(pod) == node)),
         ))

@@ -37,6 +37,15 @@ pub enum ProviderError {
     /// A retry may succeed: a network or server error, or an operation in progress.
     #[error("{0}")]
     Transient(String),
+    /// There are no credentials, or the cloud rejected them.
+    #[error("invalid or expired credentials: {0}")]
+    Unauthenticated(String),
+    /// The identity lacks a permission.
+    #[error("permission denied: {0}")]
+    Forbidden(String),
+    /// A quota of the account is exhausted.
+    #[error("quota exceeded: {0}")]
+    QuotaExceeded(String),
     /// It will fail until the object or the configuration changes.
     #[error("{0}")]
     Permanent(String),
@@ -68,6 +77,8 @@ pub struct NodeRef {
     pub provider_id: Option<String>,
     /// The addresses in its status: type and address.
     pub addresses: Vec<(String, String)>,
+    /// When the Node was created; `None` if it is deleted.
+    pub created: Option<jiff::Timestamp>,
 }
 
 /// The cloud's description of an instance.
@@ -106,7 +117,7 @@ pub struct ServiceId {
 }
 
 /// One port of a load balancer.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoadBalancerPort {
     /// `TCP` or `UDP`.
     pub protocol: String,
@@ -114,6 +125,8 @@ pub struct LoadBalancerPort {
     pub port: u16,
     /// The port on every node; 0 if none is allocated.
     pub node_port: u16,
+    /// Its name in the Service, which annotations may refer to.
+    pub name: String,
 }
 
 /// The desired state of a load balancer.
@@ -195,9 +208,9 @@ pub struct VolumeSpec {
     pub claim: ObjectKey,
     /// The minimum size in GiB.
     pub gibibytes: i64,
-    /// The zone of its pod. Without one, the provider chooses.
+    /// The zone of its pod, or another that the StorageClass allows. `None` if no zone is known.
     pub zone: Option<String>,
-    /// Parameters of the StorageClass.
+    /// Parameters of the StorageClass, except the file system type.
     pub parameters: BTreeMap<String, String>,
 }
 
@@ -208,7 +221,7 @@ pub struct Volume {
     pub handle: String,
     /// Its size.
     pub gibibytes: i64,
-    /// Where it can be attached.
+    /// The zone label of the nodes that can attach it; empty if all can.
     pub zone: String,
 }
 
@@ -226,13 +239,21 @@ pub enum Progress<T> {
 pub trait Volumes: Send + Sync {
     /// The provisioner that StorageClasses name.
     fn provisioner(&self) -> &'static str;
+    /// The configured zone of volumes for which neither pod nor StorageClass gives one.
+    fn default_zone(&self) -> Option<&str> {
+        None
+    }
+    /// Whether the volume was created empty, but its unwritten blocks read as random bytes rather than zeros.
+    async fn blank_reads_as_noise(&self, _handle: &str) -> ProviderResult<bool> {
+        Ok(false)
+    }
     /// Creates a volume, or returns the existing one of this name.
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>>;
     /// Removes a volume; `Transient` while it is in use.
     async fn delete(&self, handle: &str) -> ProviderResult<()>;
     /// Deletes whatever an interrupted creation of this name left.
     async fn delete_by_name(&self, name: &str) -> ProviderResult<()>;
-    /// Attaches a volume, and returns its device name.
+    /// Attaches a volume, and returns the path from which the node identifies its device.
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>>;
     /// Detaches a volume. A missing volume or instance counts as detached.
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>>;

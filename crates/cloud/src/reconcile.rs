@@ -43,16 +43,20 @@ pub(crate) enum ReconcileError {
     Cloud(#[from] ProviderError),
 }
 
-/// Per-key backoff after provider errors: as upstream, from 5 s to 5 min.
-#[derive(Debug, Default)]
+/// Per-key backoff after provider errors: it doubles up to 5 min, as upstream's.
+#[derive(Debug)]
 pub(crate) struct ProviderBackoff {
+    initial: Duration,
     failures: Mutex<BTreeMap<String, u32>>,
 }
 
-const MIN_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 impl ProviderBackoff {
+    pub(crate) fn new(initial: Duration) -> Self {
+        Self { initial, failures: Mutex::default() }
+    }
+
     /// Converts a reconciler's result to the workqueue's next step.
     pub(crate) fn settle(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,12 +68,16 @@ impl ProviderBackoff {
             Err(ReconcileError::Api(error)) => Err(error),
             Err(ReconcileError::Cloud(error)) => {
                 let count = failures.entry(key.to_owned()).or_default();
-                let backoff = retry::Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay(*count);
+                let backoff = retry::Backoff::new(self.initial, MAX_BACKOFF).delay(*count);
                 *count += 1;
                 let delay = match error {
-                    ProviderError::Throttled { retry_after, .. } => retry_after.max(MIN_BACKOFF),
+                    ProviderError::Throttled { retry_after, .. } => retry_after.max(self.initial),
                     ProviderError::Permanent(_) => MAX_BACKOFF,
-                    ProviderError::NotFound(_) | ProviderError::Transient(_) => backoff,
+                    ProviderError::NotFound(_)
+                    | ProviderError::Transient(_)
+                    | ProviderError::Unauthenticated(_)
+                    | ProviderError::Forbidden(_)
+                    | ProviderError::QuotaExceeded(_) => backoff,
                 };
                 tracing::warn!(key, %error, seconds = delay.as_secs(), "cloud provider request failed; retrying");
                 Ok(Next::After(delay))
@@ -84,7 +92,7 @@ mod tests {
 
     #[test]
     fn provider_errors_back_off_and_honour_throttling() {
-        let retries = ProviderBackoff::default();
+        let retries = ProviderBackoff::new(Duration::from_secs(5));
         let wait = |error: ProviderError| match retries.settle("k", Err(error.into())) {
             Ok(Next::After(delay)) => delay.as_secs(),
             other => panic!("{other:?}"),
@@ -98,6 +106,8 @@ mod tests {
         assert_eq!([wait(throttled(42)), wait(throttled(1))], [42, 5]);
         assert_eq!(wait(ProviderError::Permanent("x".to_owned())), 300);
         assert!(matches!(retries.settle("k", Ok(Next::Done)), Ok(Next::Done)));
-        assert_eq!(wait(broken()), 5);
+        let refusals =
+            [ProviderError::Unauthenticated, ProviderError::Forbidden, ProviderError::QuotaExceeded];
+        assert_eq!(refusals.map(|refusal| wait(refusal("x".to_owned()))), [5, 10, 20]);
     }
 }

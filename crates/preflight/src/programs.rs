@@ -1,6 +1,7 @@
 //! The programs that Skiff starts, directly or through containerd.
 
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use host::access::{find_program, is_executable};
@@ -26,6 +27,11 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
         program("iptables", "iptables", false, "pods with a hostPort do not start"),
         program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
     ]);
+    // Not a warning: most nodes mount no NFS, and a pod that does gets an event.
+    findings.push(Finding::passed(match find_program("mount.nfs") {
+        Some(path) => path.display().to_string(),
+        None => "mount.nfs is not in PATH; only nfs volumes need it (apt-get install nfs-common)".to_owned(),
+    }));
     if !Path::new("/proc/sys/net/bridge").exists() {
         findings.push(program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
     }
@@ -76,13 +82,12 @@ fn cni_plugins(directory: &Path) -> Finding {
     )
 }
 
-fn external_runtime(endpoint: &Path) -> Finding {
-    let socket = endpoint.to_str().and_then(|text| text.strip_prefix("unix://")).map_or(endpoint, Path::new);
+fn external_runtime(socket: &Path) -> Finding {
+    let is_refused = |error: std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
     let problem = match socket.metadata() {
-        Ok(found) if found.file_type().is_socket() => {
-            return Finding::passed(format!("the runtime's socket {}", socket.display()));
-        }
-        Ok(_) => "not a socket".to_owned(),
+        Ok(found) if !found.file_type().is_socket() => "not a socket".to_owned(),
+        Ok(_) if UnixStream::connect(socket).is_err_and(is_refused) => "nothing is listening".to_owned(),
+        Ok(_) => return Finding::passed(format!("the runtime's socket {}", socket.display())),
         Err(error) => error.to_string(),
     };
     Finding::failure(
@@ -108,5 +113,15 @@ mod tests {
         std::os::unix::fs::symlink("/bin/sh", directory.path().join("bridge")).expect("linked");
         let plugins = cni_plugins(directory.path());
         assert!(plugins.message.contains("plugins host-local, loopback, portmap,"), "{plugins}");
+    }
+
+    #[test]
+    fn the_socket_of_a_stopped_runtime_is_a_failure() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let socket = directory.path().join("r.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
+        assert_eq!(external_runtime(&socket).status, Status::Passed);
+        drop(listener);
+        assert!(external_runtime(&socket).message.ends_with("r.sock: nothing is listening"));
     }
 }

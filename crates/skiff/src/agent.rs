@@ -99,7 +99,11 @@ async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
-    node.kube_proxy.settings()?.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
+    let mut settings = node.kube_proxy.settings()?;
+    if node.cloud.cloud_provider.as_deref() == Some("external") {
+        settings.expose_health_check();
+    }
+    settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
     kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
 }
 
@@ -213,6 +217,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.cgroup_root = node.cgroup_root.clone();
     config.pod_mtu = pod_mtu;
     config.external_cni = node.backend.mode().is_none();
+    config.install_cni_config = !config.external_cni;
     config.pod_logs_dir = Some(POD_LOGS.into());
     node.kubelet.apply(&mut config)?;
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));

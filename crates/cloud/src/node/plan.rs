@@ -7,6 +7,8 @@ use crate::provider::{InstanceMetadata, NodeRef, ProviderError};
 
 /// The taint that keeps pods off a node until it is initialized.
 pub(crate) const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+/// The taint of a node whose instance is stopped.
+pub(crate) const SHUTDOWN_TAINT: &str = "node.cloudprovider.kubernetes.io/shutdown";
 /// The annotation with the kubelet's `--node-ip`.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
@@ -32,6 +34,7 @@ pub(crate) fn node_ref(node: &Node) -> NodeRef {
         name: node.metadata.name.clone().unwrap_or_default(),
         provider_id: provider_id(node).map(str::to_owned),
         addresses: addresses(node).iter().map(pair).collect(),
+        created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
     }
 }
 

@@ -7,13 +7,16 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde_json::{Value, json};
 
-use crate::node::plan::node_ref;
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, node_ref};
 use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ServiceId};
 
 /// The finalizer that keeps a Service until its load balancer is deleted.
 pub(super) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// The label that excludes a node from load balancers.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The prefixes of the annotations that clouds define for load balancers.
+const ANNOTATION_PREFIXES: [&str; 3] =
+    ["service.beta.kubernetes.io/", "networking.gke.io/", "cloud.google.com/"];
 
 /// The next step for a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +73,7 @@ fn ingress(service: &Service) -> Vec<Ingress> {
 /// a set of nodes that flaps would cut connections.
 pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
     let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
-    let leaves = node.metadata.deletion_timestamp.is_some();
+    let leaves = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
     // An uninitialized node has no provider ID yet.
     let unknown = crate::node::plan::is_uninitialized(node);
     // Addresses are not what targets are found by, and change more often.
@@ -112,14 +115,17 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
         };
         let node_port = number(port.node_port).unwrap_or(0);
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-        ports.push(LoadBalancerPort { protocol, port: listen, node_port });
+        let name = port.name.clone().unwrap_or_default();
+        ports.push(LoadBalancerPort { protocol, port: listen, node_port, name });
     }
     if ports.is_empty() {
         return Err(ProviderError::Permanent("no ports provided to load balancer".to_owned()));
     }
     let local = spec.external_traffic_policy.as_deref() == Some("Local");
     let mut annotations = service.metadata.annotations.clone().unwrap_or_default();
-    annotations.retain(|name, _| name.contains("load-balancer"));
+    annotations.retain(|name, _| {
+        name.contains("load-balancer") || ANNOTATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    });
     Ok(LoadBalancerSpec {
         service: id(service),
         ports,

@@ -21,11 +21,12 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
         protocol: (*protocol).to_owned(),
         port: *port,
         node_port: *node_port,
+        name: format!("port-{port}"),
     };
     let node = |id: &&str| NodeRef {
         name: (*id).to_owned(),
         provider_id: Some(format!("aws:///us-east-1a/{id}")),
-        addresses: Vec::new(),
+        ..NodeRef::default()
     };
     LoadBalancerSpec {
         service: service(uid),
@@ -42,7 +43,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
 #[tokio::test]
 async fn a_load_balancer_is_made_changed_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let (one, two) = (moto.run_instance().await, moto.run_instance().await);
     let wanted = spec("u1", &[("TCP", 80, 30080), ("UDP", 53, 30053)], &[&one]);
@@ -73,6 +74,14 @@ async fn a_load_balancer_is_made_changed_and_removed() {
     // Other nodes.
     aws.update(&spec("u1", &[("TCP", 80, 30080), ("UDP", 53, 30053)], &[&two])).await.expect("updated");
     assert_eq!(moto.targets().await, [format!("{two}:30053"), format!("{two}:30080")]);
+    // A stopped instance does not keep the others from being registered.
+    let stopped = || Fault::Refuse(400, None, error("InvalidTarget"));
+    moto.fail("RegisterTargets", [stopped(), stopped()]);
+    aws.update(&spec("u1", &[("TCP", 80, 30080)], &["i-0", &one])).await.expect("updated");
+    assert_eq!(
+        moto.targets().await.into_iter().filter(|target| target.ends_with(":30080")).collect::<Vec<_>>(),
+        [format!("{one}:30080")]
+    );
     // Other ports: a protocol that changes, a node port that moves, one more, one less.
     let changed = spec("u1", &[("TCP", 53, 30054), ("TCP", 443, 30443)], &[&one, &two]);
     assert_eq!(aws.ensure(&changed).await.expect("changed"), ingress);
@@ -92,7 +101,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
     let Some(moto) = Moto::start().await else { return };
     moto.tag_subnets().await;
     let node = moto.run_instance().await;
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let wanted = spec("u1", &[("TCP", 80, 30080), ("TCP", 443, 30443)], &[&node]);
     let steps = ["CreateLoadBalancer", "CreateTargetGroup", "RegisterTargets", "CreateListener"];
@@ -129,7 +138,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
 #[tokio::test]
 async fn throttling_is_retried_briefly_and_then_reported() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let throttle = |seconds| Fault::Refuse(503, seconds, error("RequestLimitExceeded"));
     moto.fail(
@@ -151,7 +160,7 @@ async fn throttling_is_retried_briefly_and_then_reported() {
 #[tokio::test]
 async fn invalid_responses_change_nothing() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let nonsense = ["not XML", "<Response>", "", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"];
     for body in nonsense {
@@ -170,7 +179,7 @@ async fn invalid_responses_change_nothing() {
     let before = moto.count("DescribeVolumes");
     moto.fail("DescribeVolumes", [Fault::Refuse(403, None, error("UnauthorizedOperation"))]);
     let refused = aws.delete("vol-1").await.expect_err("forbidden");
-    assert!(matches!(refused, ProviderError::Permanent(_)), "{refused}");
+    assert!(matches!(refused, ProviderError::Forbidden(_)), "{refused}");
     assert_eq!(moto.count("DescribeVolumes"), before + 1);
     moto.stop().await;
 }
@@ -178,7 +187,7 @@ async fn invalid_responses_change_nothing() {
 #[tokio::test]
 async fn lists_are_followed_to_their_last_page() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let group = |name: &str| {
         format!(
@@ -212,13 +221,13 @@ fn volume(name: &str) -> VolumeSpec {
 #[tokio::test]
 async fn a_volume_is_made_once_attached_grown_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
     let node = NodeRef {
         name: "n".to_owned(),
         provider_id: Some(format!("aws:///us-east-1a/{id}")),
-        addresses: Vec::new(),
+        ..NodeRef::default()
     };
     let wanted = volume("pvc-1");
     moto.fail(
@@ -279,11 +288,11 @@ async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
 #[tokio::test]
 async fn no_failed_request_duplicates_or_leaks_a_volume() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
     let provider_id = Some(format!("aws:///us-east-1a/{id}"));
-    let node = NodeRef { name: "n".to_owned(), provider_id, addresses: Vec::new() };
+    let node = NodeRef { name: "n".to_owned(), provider_id, ..NodeRef::default() };
     for broken in ["CreateVolume", "AttachVolume", "ModifyVolume", "DetachVolume", "DeleteVolume"] {
         // The response is lost, and the creation is retried with the same token.
         moto.fail(broken, [Fault::LoseAnswer]);
@@ -303,7 +312,7 @@ async fn no_failed_request_duplicates_or_leaks_a_volume() {
 #[tokio::test]
 async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let denial = || Fault::Lie("<DescribeVolumesResponse><volumeSet/></DescribeVolumesResponse>".to_owned());
     let unknown = || Fault::Refuse(400, None, error("InvalidVolume.NotFound"));
@@ -329,7 +338,7 @@ async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
 #[tokio::test]
 async fn untagged_resources_are_not_deleted() {
     let Some(moto) = Moto::start().await else { return };
-    let provider = moto.provider();
+    let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let parameters = Parameters::default().with("AvailabilityZone", "us-east-1a").with("Size", "1");
     let foreign = moto.value("CreateVolume", parameters, "volumeId").await;
@@ -347,7 +356,8 @@ async fn routes_are_made_moved_and_removed() {
     let Some(moto) = Moto::start().await else { return };
     let table =
         values(&moto.ec2("DescribeRouteTables", Parameters::default()).await, "routeTableId").remove(0);
-    let provider = moto.provider_with(cloud::aws::AwsConfig { route_table: Some(table), ..moto.config() });
+    let provider =
+        moto.provider_with(cloud::aws::AwsConfig { route_table: Some(table), ..moto.config() }).await;
     let aws: &dyn Routes = &provider;
     let (one, two) = (moto.run_instance().await, moto.run_instance().await);
     let to = |machine: &str| Route {

@@ -218,7 +218,9 @@ impl PodWorker {
     /// Refreshes volumes if that is due; otherwise returns when it will be.
     pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
         let due = self.refresh_at?;
-        if !self.memory.volumes_ready || self.memory.in_flight.contains_key(&Op::Volumes) {
+        // A pod is torn down before the API shows that it has finished. A refresh would mount its volumes again.
+        let busy = [Op::Volumes, Op::Teardown].iter().any(|op| self.memory.in_flight.contains_key(op));
+        if !self.memory.volumes_ready || self.memory.torn_down || busy {
             return None;
         }
         if due > now {
@@ -242,7 +244,8 @@ impl PodWorker {
         let Some(op) = self.ops.ended(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.memory.in_flight.remove(&op);
-        self.stale = true;
+        // Setting up and refreshing volumes changes nothing in the runtime.
+        self.stale |= op != Op::Volumes;
         let now = self.now();
         match (&op, outcome) {
             (_, Outcome::Admitted(result)) => self.admitted(result),

@@ -44,6 +44,9 @@ struct State {
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
     relists: usize,
+    listed_images: Vec<Image>,
+    /// The details of a verbose status.
+    info: StringMap,
     /// Whether it reports image layers.
     layers: bool,
     made: u32,
@@ -108,6 +111,20 @@ impl FakeRuntime {
     /// Ends every event stream at once, as CRI-O does by default.
     pub fn end_streams(&self) {
         self.lock().ends_streams = true;
+    }
+
+    /// Lists these images, each with a digest.
+    pub fn list_images(&self, names: &[&str]) {
+        let image = |name: &&str| Image {
+            id: (*name).to_owned(),
+            repo_digests: vec![format!("{name}@sha256:0")],
+            ..Image::default()
+        };
+        self.lock().listed_images = names.iter().map(image).collect();
+    }
+
+    pub fn set_info(&self, key: &str, value: String) {
+        self.lock().info.insert(key.to_owned(), value);
     }
 
     /// How often all sandboxes were listed.
@@ -182,8 +199,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn status(&self, _: bool) -> Result<StatusResponse, Error> {
-        drop(self.look()?);
-        Ok(StatusResponse::default())
+        Ok(StatusResponse { info: self.look()?.info.clone(), ..StatusResponse::default() })
     }
 
     async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error> {
@@ -356,8 +372,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn images(&self) -> Result<Vec<Image>, Error> {
-        drop(self.look()?);
-        Ok(Vec::new())
+        Ok(self.look()?.listed_images.clone())
     }
 
     async fn remove_image(&self, id: &str) -> Result<(), Error> {

@@ -207,20 +207,21 @@ fn probes_host_ports_and_lost_sandboxes() {
             container["readinessProbe"] =
                 json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1});
             container["livenessProbe"] = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1, "failureThreshold": 2});
-            let path =
-                machine.pod("web", json!({"containers": [container], "terminationGracePeriodSeconds": 2}));
+            // CRI-O gives a sandbox a pause process only if it has a PID namespace to hold.
+            let shared = machine.config.runtime_endpoint.is_some();
+            let spec = json!({"containers": [container], "terminationGracePeriodSeconds": 2, "shareProcessNamespace": shared});
+            let path = machine.pod("web", spec);
             let status = machine.status(&path, "ready", is_ready).await;
             within(connect(18080), "the host's port").await;
 
             let id = crate::pods::container_id(&status).to_owned();
-            let socket = kubelet::containerd::Layout::under(&data).socket;
             let command = ["/bin/busybox", "rm", "/tmp/well"].map(str::to_owned).to_vec();
             let request = cri::messages::ExecSyncRequest {
                 container_id: id.rsplit('/').next().expect("an id").to_owned(),
                 cmd: command,
                 timeout: 5,
             };
-            cri::Client::new(&socket).exec_sync(request).await.expect("executed");
+            machine.runtime().exec_sync(request).await.expect("executed");
             let status =
                 machine.status(&path, "restarted", |status| restarts(status) == 1 && is_ready(status)).await;
             until("events", || {
@@ -240,7 +241,7 @@ fn probes_host_ports_and_lost_sandboxes() {
 
             // The pause process dies: a new sandbox, and the container in it.
             let request = cri::messages::ListPodSandboxRequest { filter: None };
-            let sandboxes = cri::Client::new(&socket).list_pod_sandbox(request).await.expect("listed").items;
+            let sandboxes = machine.runtime().list_pod_sandbox(request).await.expect("listed").items;
             crate::pods::kill_process_of(&sandboxes[0].id);
             let renewed =
                 machine.status(&path, "renewed", |status| restarts(status) == 2 && is_ready(status)).await;

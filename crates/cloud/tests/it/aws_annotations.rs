@@ -122,9 +122,13 @@ async fn annotations_are_applied_undone_and_validated() {
     assert_eq!(aws.warnings(&web(&[("ssl-ports", "443"), ("healthcheck-path", "/")])).len(), 2);
 
     aws.delete(&annotated.service).await.expect("deleted");
+    elastic_ips_are_mapped_to_subnets(&moto, &aws).await;
+    moto.stop().await;
+}
+
+async fn elastic_ips_are_mapped_to_subnets(moto: &Moto, aws: &dyn LoadBalancers) {
     let error = aws.ensure(&web(&[("eip-allocations", "eipalloc-1")])).await.expect_err("two subnets");
     assert!(error.to_string().contains("needs one entry for each subnet"), "{error}");
     aws.ensure(&web(&[("eip-allocations", "eipalloc-1,eipalloc-2")])).await.expect("created");
     assert!(moto.last("CreateLoadBalancer").contains("&SubnetMappings.member.2.AllocationId=eipalloc-2"));
-    moto.stop().await;
 }

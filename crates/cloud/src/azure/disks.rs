@@ -105,8 +105,9 @@ impl Azure {
         })
     }
 
-    async fn own_disk(&self, handle: &str) -> ProviderResult<Value> {
-        self.get_own(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
+    async fn disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
     }
 
     async fn delete_disk(&self, id: &str, disk: &Value) -> ProviderResult<()> {
@@ -145,7 +146,7 @@ impl Volumes for Azure {
             }
             self.write(Method::PUT, &id, Some(&wanted), None).await?;
         }
-        let disk = self.own_disk(&id).await?;
+        let disk = self.disk(&id).await?;
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }
@@ -174,8 +175,7 @@ impl Volumes for Azure {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        // A user's own PersistentVolume may name a disk that the cluster did not create.
-        let disk = self.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))?;
+        let disk = self.disk(handle).await?;
         let machine =
             self.machine(node).await?.ok_or_else(|| missing(&format!("the VM of {}", node.name)))?;
         if is_busy(&machine) {
@@ -217,7 +217,7 @@ impl Volumes for Azure {
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
-        let disk = self.own_disk(handle).await?;
+        let disk = self.disk(handle).await?;
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use super::Azure;
-use super::exposure::{self, Clients, Exposure, SUBNET, is_internal};
+use super::exposure::{self, Exposure, SUBNET, is_internal};
 use super::load_balancer_parts::{FRONTENDS, POOLS, Parts, Target, is_empty};
 use super::resource_manager::{Edit, has_failed};
 use super::security_rules::wanted_rules;
@@ -109,12 +109,9 @@ impl LoadBalancers for Azure {
 
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let prefix = resource_prefix(&self.cluster, &spec.service);
-        // This comes before validation, so that a Service that has become internal does not stay public.
+        // These come before validation, so that a Service that has become more private does not stay open.
         self.leave_load_balancer(&prefix, !is_internal(spec)).await?;
-        if self.layout.security_group.is_none() && Clients::of(spec).needs_security_group {
-            let what = "the Service's annotations restrict its clients, which needs securityGroupName";
-            return Err(ProviderError::Permanent(what.to_owned()));
-        }
+        self.restrict_current_address(spec, &prefix).await?;
         let exposure = Exposure::of(spec)?;
         let (frontend, public) = if exposure.is_internal {
             (self.internal_frontend(&prefix, &exposure)?, Value::Null)

@@ -58,6 +58,29 @@ pub(super) fn wanted_rules(spec: &LoadBalancerSpec, prefix: &str, address: &str)
 }
 
 impl Azure {
+    /// Applies a Service's restrictions to the address that it already has, so that they hold even if a later step fails.
+    pub(super) async fn restrict_current_address(
+        &self,
+        spec: &LoadBalancerSpec,
+        prefix: &str,
+    ) -> ProviderResult<()> {
+        let clients = Clients::of(spec);
+        let group = match &self.layout.security_group {
+            Some(group) if clients.is_restricted => group,
+            None if clients.needs_security_group => {
+                let what = "the Service's annotations restrict its clients, which needs securityGroupName";
+                return Err(ProviderError::Permanent(what.to_owned()));
+            }
+            _ => return Ok(()),
+        };
+        let rules = self.list_all(&format!("{group}/securityRules")).await?;
+        let Some(rule) = rules.iter().find(|rule| rule.text("/name").starts_with(prefix)) else {
+            return Ok(());
+        };
+        let address = rule.text("/properties/destinationAddressPrefix");
+        self.set_security_rules(prefix, wanted_rules(spec, prefix, address)).await
+    }
+
     /// Makes `wanted` the only rules whose names begin with `prefix`.
     pub(super) async fn set_security_rules(&self, prefix: &str, wanted: Vec<Value>) -> ProviderResult<()> {
         let Some(group) = &self.layout.security_group else { return Ok(()) };

@@ -70,8 +70,9 @@ impl Gce {
         Ok(disks)
     }
 
-    async fn own_disk(&self, handle: &str) -> ProviderResult<Value> {
-        self.get_own(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
+    /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
+    async fn disk(&self, handle: &str) -> ProviderResult<Value> {
+        self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
     }
 }
 
@@ -94,7 +95,7 @@ impl Volumes for Gce {
                 if self.get_own(&handle).await?.is_none() {
                     self.write(Method::POST, &collection, Some(&wanted)).await?;
                 }
-                self.own_disk(&handle).await?
+                self.disk(&handle).await?
             }
         };
         match disk.text("/status") {
@@ -125,8 +126,7 @@ impl Volumes for Gce {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        // A user's own PersistentVolume may name a disk that the cluster did not create.
-        let disk = self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))?;
+        let disk = self.disk(handle).await?;
         let instance =
             self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
         let attached = device_name(&instance, handle);
@@ -160,7 +160,7 @@ impl Volumes for Gce {
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
-        let size = self.own_disk(handle).await?.number("/sizeGb");
+        let size = self.disk(handle).await?.number("/sizeGb");
         if size < gibibytes {
             let body = json!({"sizeGb": gibibytes.to_string()});
             self.write(Method::POST, &format!("{handle}/resize"), Some(&body)).await?;

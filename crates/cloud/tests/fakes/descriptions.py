@@ -108,7 +108,7 @@ def azure_operations(package, source):
             # A long-running operation's result is read by its begin_ method.
             result = methods.get("begin" + name.removesuffix("_initial"), text)
             request = re.search(r'_serialize\.body\(\s*\w+,\s*"(\w+)"', text)
-            response = re.search(r'_deserialize\(\s*"(\w+)"', result)
+            response = re.search(r'_deserialize\(\s*"([A-Z]\w+)"', result)
             query = re.findall(r'^( +)_params\["([^"]+)"\] =', builder, re.MULTILINE)
             yield {
                 "id": call[1].removeprefix("build_").removesuffix("_request"),

@@ -210,7 +210,8 @@ async fn security_rules_admit_only_the_services_clients() {
     ensure(&*provider, &spec).await.expect("restricted");
     assert_eq!(security_rules(&fake), ["502 Allow Udp [192.0.2.0/24]", "4095 Deny Udp *"]);
     spec.source_ranges = vec!["nonsense".to_owned()];
-    ensure(&*provider, &spec).await.expect("closed");
+    annotate(&mut spec, &[("load-balancer-tcp-idle-timeout", "long")]);
+    ensure(&*provider, &spec).await.expect_err("it is closed all the same");
     assert_eq!(security_rules(&fake), ["4095 Deny Udp *"]);
     spec.source_ranges.clear();
     annotate(
@@ -345,7 +346,7 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     assert_fails(volumes.attach(&handle, &member).await, &format!("is attached to {}", single.name));
     assert_fails(volumes.delete(&handle).await, "is attached to");
     assert_eq!(done(volumes.attach(&foreign, &single).await), "/dev/disk/azure/scsi1/lun0");
-    assert_fails(volumes.resize(&foreign, 20).await, "was not created by this cluster");
+    assert_eq!(done(volumes.resize(&foreign, 20).await), 20);
     done(volumes.detach(&handle, &single).await);
     assert_eq!(done(volumes.attach(&handle, &member).await), "/dev/disk/azure/scsi1/lun0");
     done(volumes.detach(&handle, &member).await);

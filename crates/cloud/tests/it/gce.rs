@@ -303,6 +303,6 @@ async fn disks_take_their_parameters_and_move_between_nodes() {
     let (foreign, node) = (fake.add_foreign_volume().await, fake.node(&*provider, json!([])).await);
     assert_eq!(done(volumes.attach(&foreign, &node).await), "/dev/disk/by-id/google-data");
     done(volumes.detach(&foreign, &node).await);
-    assert_fails(volumes.resize(&foreign, 20).await, "was not created by this cluster");
+    assert_eq!(done(volumes.resize(&foreign, 20).await), 20);
     assert_fails(volumes.delete("projects/shop/zones/z/instances/i").await, "is not projects/");
 }

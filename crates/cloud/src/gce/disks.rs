@@ -5,6 +5,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::compute::path_of;
+use super::instances::instance_name;
 use super::{Gce, PROVISIONER};
 use crate::environment::SettingError;
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
@@ -70,6 +71,12 @@ impl Gce {
         Ok(disks)
     }
 
+    /// A node's instance, once an attach or detach that was requested before a crash has ended.
+    async fn idle_instance(&self, node: &NodeRef) -> ProviderResult<Option<Value>> {
+        self.finish_operations(&self.location.project, instance_name(node)).await?;
+        self.instance(node).await
+    }
+
     /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
     async fn disk(&self, handle: &str) -> ProviderResult<Value> {
         self.client.get(check_handle(handle)?).await?.ok_or_else(|| missing(handle))
@@ -126,9 +133,9 @@ impl Volumes for Gce {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
+        let instance = self.idle_instance(node).await?;
+        let instance = instance.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
         let disk = self.disk(handle).await?;
-        let instance =
-            self.instance(node).await?.ok_or_else(|| missing(&format!("the instance of {}", node.name)))?;
         let attached = device_name(&instance, handle);
         if attached.is_none() {
             check_unused(&disk)?;
@@ -142,12 +149,7 @@ impl Volumes for Gce {
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
-        let Some(mut instance) = self.instance(node).await? else { return Ok(Progress::Done(())) };
-        if device_name(&instance, handle).is_none() {
-            // An attachment that was requested before a crash may still be in progress.
-            self.finish_operations(&self.location.project, instance.text("/name")).await?;
-            instance = self.instance(node).await?.unwrap_or_default();
-        }
+        let instance = self.idle_instance(node).await?.unwrap_or_default();
         if let Some(device) = device_name(&instance, handle) {
             let path = format!(
                 "{}/detachDisk?{}",
@@ -160,6 +162,7 @@ impl Volumes for Gce {
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
+        self.finish_operations(&self.location.project, last_segment(check_handle(handle)?)).await?;
         let size = self.disk(handle).await?.number("/sizeGb");
         if size < gibibytes {
             let body = json!({"sizeGb": gibibytes.to_string()});

@@ -38,7 +38,7 @@ fn first_label(name: &str) -> &str {
     name.split('.').next().unwrap_or(name)
 }
 
-fn instance_name(node: &NodeRef) -> &str {
+pub(super) fn instance_name(node: &NodeRef) -> &str {
     first_label(node.provider_id.as_deref().map_or(node.name.as_str(), last_segment))
 }
 

@@ -117,14 +117,14 @@ impl Election {
     }
 
     fn announce(&self) {
-        let told = || -> io::Result<()> {
+        let reported = || -> io::Result<()> {
             let own = self.wire.hardware_address()?;
             for packet in responder::announcements(self.address, own) {
                 self.wire.send(MacAddress::BROADCAST, &packet)?;
             }
             Ok(())
         };
-        if let Err(error) = told() {
+        if let Err(error) = reported() {
             tracing::warn!(address = %self.address, %error, "failed to send gratuitous ARP");
         }
     }

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn answers() {
+    fn replies() {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         let metadata = "as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
         let everything = Offer { transforms: true, protobuf: true };

@@ -295,8 +295,8 @@ impl ApiError {
     }
 
     /// 410 in the words of a watch or list that starts too far back.
-    pub fn too_old_resource_version(asked: u64, oldest: u64) -> ApiError {
-        ApiError::expired(format!("too old resource version: {asked} ({oldest})"))
+    pub fn too_old_resource_version(requested: u64, oldest: u64) -> ApiError {
+        ApiError::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
     /// 410: the resource is permanently gone.

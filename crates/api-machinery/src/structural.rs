@@ -38,7 +38,7 @@ impl FieldValidation {
     }
 
     /// The warnings for the response, or the error. `kind` and `version` are the object's.
-    pub fn judge(self, findings: Vec<String>, kind: &str, version: &str) -> Result<Vec<String>, ApiError> {
+    pub fn evaluate(self, findings: Vec<String>, kind: &str, version: &str) -> Result<Vec<String>, ApiError> {
         match self {
             FieldValidation::Strict if !findings.is_empty() => Err(strict_error(&findings, kind, version)),
             FieldValidation::Strict | FieldValidation::Ignore => Ok(Vec::new()),
@@ -483,7 +483,7 @@ mod tests {
     #[test]
     fn field_validation_directives() {
         let findings = vec!["unknown field \"a\"".to_owned(), "duplicate field \"b\"".to_owned()];
-        let refused = FieldValidation::Strict.judge(findings.clone(), "Pod", "v1").expect_err("is strict");
+        let refused = FieldValidation::Strict.evaluate(findings.clone(), "Pod", "v1").expect_err("is strict");
         assert_eq!(
             (refused.code(), refused.message()),
             (
@@ -492,8 +492,8 @@ mod tests {
                  unknown field \"a\", duplicate field \"b\""
             )
         );
-        assert_eq!(FieldValidation::Warn.judge(findings.clone(), "Pod", "v1"), Ok(findings.clone()));
-        assert_eq!(FieldValidation::Ignore.judge(findings, "Pod", "v1"), Ok(Vec::new()));
+        assert_eq!(FieldValidation::Warn.evaluate(findings.clone(), "Pod", "v1"), Ok(findings.clone()));
+        assert_eq!(FieldValidation::Ignore.evaluate(findings, "Pod", "v1"), Ok(Vec::new()));
         assert_eq!(FieldValidation::parse("strict"), None);
     }
 }

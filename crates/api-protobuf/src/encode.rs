@@ -21,7 +21,7 @@ use crate::wire::{MAGIC, Writer};
 pub const ENVELOPE_END: &[u8] = b"\x1a\x00\x22\x00";
 
 /// Encodes an object, a `Status` or a review.
-pub fn answer(object: &Value) -> Result<Bytes, ApiError> {
+pub fn reply(object: &Value) -> Result<Bytes, ApiError> {
     let raw = known_kind(object)?;
     Ok(envelope(object, &raw.0))
 }
@@ -47,7 +47,7 @@ fn event(line: &[u8]) -> Result<Writer, ApiError> {
 /// A `WatchEvent`, whose object is a complete envelope inside a `RawExtension`.
 fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
     let (mut event, mut extension) = (Writer::default(), Writer::default());
-    extension.bytes(1, &answer(object)?);
+    extension.bytes(1, &reply(object)?);
     event.bytes(1, kind.as_bytes());
     event.bytes(2, &extension.0);
     Ok(event)

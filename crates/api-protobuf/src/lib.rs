@@ -13,7 +13,7 @@ mod unions;
 mod wire;
 
 pub use decode::{any, api_version, object};
-pub use encode::{ENVELOPE_END, answer, events};
+pub use encode::{ENVELOPE_END, events, reply};
 pub use transcode::Transcoder;
 
 #[cfg(test)]

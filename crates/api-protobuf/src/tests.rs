@@ -188,7 +188,7 @@ fn every_kind_comes_back_as_it_was_written() {
         let mut written = full(resource.schema.view(), &[]);
         written["apiVersion"] = resource.api_version().into();
         written["kind"] = resource.kind.as_ref().into();
-        let bytes = answer(&written).unwrap_or_else(|error| panic!("{}: {error}", resource.kind));
+        let bytes = reply(&written).unwrap_or_else(|error| panic!("{}: {error}", resource.kind));
         assert_eq!(object(&bytes, resource), Ok(written), "{}", resource.kind);
     }
 }
@@ -220,7 +220,7 @@ fn zero_values_mean_the_same_in_json_and_protobuf() {
         let mut json = zeroed(&full(schema, &[]), schema);
         json["apiVersion"] = resource.api_version().into();
         json["kind"] = resource.kind.as_ref().into();
-        let mut protobuf = object(&answer(&json).expect("has numbers"), resource).expect("decodes");
+        let mut protobuf = object(&reply(&json).expect("has numbers"), resource).expect("decodes");
         api_machinery::normalize::object(resource, &mut json);
         api_machinery::normalize::object(resource, &mut protobuf);
         assert_eq!(protobuf, json, "{}", resource.kind);
@@ -239,7 +239,7 @@ fn transcodes(object: &Value) -> bool {
     let message = transcoder.message(&json);
     let around = |head: Vec<u8>, message: &[u8]| [&head[..], message, ENVELOPE_END].concat();
     let response = message.as_ref().map(|message| around(transcoder.response_head(message.len()), message));
-    assert_eq!(response, answer(&object).ok().map(Vec::from), "{object}");
+    assert_eq!(response, reply(&object).ok().map(Vec::from), "{object}");
     if let Some(message) = &message {
         let line = json!({"type": "ADDED", "object": object}).to_string();
         assert_eq!(around(transcoder.event_head("ADDED", message.len()), message), events(line.as_bytes()));
@@ -302,7 +302,7 @@ fn lists_events_and_errors() {
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "x"}});
     let message = bytes(1, bytes(1, "x"));
     let whole = body("v1", "Namespace", &message);
-    assert_eq!(answer(&object).expect("has numbers"), whole);
+    assert_eq!(reply(&object).expect("has numbers"), whole);
     let head = json!({"apiVersion": "v1", "kind": "NamespaceList", "metadata": {"resourceVersion": "7"}});
     let item = list::item(&object).expect("has numbers");
     let list = [&list::head(&head, item.len()).expect("has numbers")[..], &item[..], list::TAIL].concat();
@@ -313,18 +313,18 @@ fn lists_events_and_errors() {
     let line = format!("{}\n", json!({"type": "ADDED", "object": object}));
     assert_eq!(events(line.repeat(2).as_bytes()), [&length[..], &event, &length, &event].concat());
     let status = ApiError::not_found("apps", "deployments", "d").to_value();
-    assert_eq!(any(&answer(&status).expect("has numbers")), Ok(status));
+    assert_eq!(any(&reply(&status).expect("has numbers")), Ok(status));
 }
 
 #[test]
 fn a_field_without_a_number_is_an_error() {
     let mut job =
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"future": {}}});
-    let error = answer(&job).expect_err("newer than the numbers");
+    let error = reply(&job).expect_err("newer than the numbers");
     assert_eq!((error.code(), error.message().contains("no number for future")), (406, true), "{error}");
     let line = json!({"type": "MODIFIED", "object": job}).to_string();
     let frame = events(line.as_bytes());
     assert!(frame.windows(5).any(|part| part == b"ERROR"));
     job["spec"] = json!({"parallelism": 1});
-    assert!(answer(&job).is_ok());
+    assert!(reply(&job).is_ok());
 }

@@ -43,7 +43,7 @@ impl AdmissionChain {
         warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
         let Some(mut mutation) = Mutation::of(&self.dynamic, admission)? else { return Ok(false) };
         // Boxed: the future is large, and most writes match no webhook.
-        let asking = async {
+        let requesting = async {
             let changed = mutation.first(&mut object, warnings).await?;
             if changed {
                 // The plugins have not seen this object.
@@ -52,7 +52,7 @@ impl AdmissionChain {
             }
             Ok(changed)
         };
-        Box::pin(asking).await
+        Box::pin(requesting).await
     }
 
     pub async fn check(

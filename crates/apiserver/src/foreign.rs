@@ -186,7 +186,7 @@ mod tests {
     fn protobuf_is_read_by_what_the_key_says() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {}, "volumeMode": "Filesystem"}, "status": {"phase": "Pending"}});
-        let written = api_protobuf::answer(&claim).expect("protobuf");
+        let written = api_protobuf::reply(&claim).expect("protobuf");
         assert_eq!(read("/registry/persistentvolumeclaims/n/a", &written), Ok(claim.clone()));
         let why = read("/registry/pods/n/a", &written).expect_err("a claim is no pod");
         assert!(why.contains("invalid protobuf body"), "{why}");

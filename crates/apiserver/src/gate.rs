@@ -159,7 +159,7 @@ impl Gate for ClusterGate {
         namespace: &str,
         object: &mut Value,
     ) -> Result<(), ApiError> {
-        reviews::answer(&self.authenticator, &self.authorizer, user, resource, namespace, object).await
+        reviews::reply(&self.authenticator, &self.authorizer, user, resource, namespace, object).await
     }
 
     async fn token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {

@@ -258,8 +258,8 @@ mod tests {
         assert!(second.is_some(), "it got the place of the first");
         assert!(third.is_none(), "somebody waited already");
         let streams = InflightLimiter::new(0, 0);
-        let asked = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         assert!(streams.enter().await.is_none());
-        assert_eq!(asked.elapsed(), Duration::ZERO);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
     }
 }

@@ -250,10 +250,10 @@ impl Service<Request<Incoming>> for Handler {
             parts.extensions.insert(self.connection.clone());
         }
         let body = body.map_err(Into::into).boxed_unsync();
-        let answer = self.server.handle(Request::from_parts(parts, body));
+        let reply = self.server.handle(Request::from_parts(parts, body));
         let directives = self.server.config().serving.strict_transport_security.clone();
         Box::pin(async move {
-            let mut response = answer.await.map(ResponseBody);
+            let mut response = reply.await.map(ResponseBody);
             if let Some(directives) = directives {
                 response.headers_mut().insert(http::header::STRICT_TRANSPORT_SECURITY, directives);
             }

@@ -111,7 +111,7 @@ fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOpti
     }
     component::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
         .context("--datastore-endpoint")?;
-    let options = EtcdOptions { patience: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
+    let options = EtcdOptions { timeout: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
     let owner = wait(EtcdStore::owner(&options))
         .context("cannot use the etcd of --datastore-endpoint; nothing was changed")?;
     ensure!(

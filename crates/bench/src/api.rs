@@ -86,8 +86,8 @@ impl Api {
 
     pub fn client(self: Arc<Self>) -> kube::Client {
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
-            let answer = self.respond(&request);
-            std::future::ready(Ok::<_, Infallible>(Response::new(answer)))
+            let response = self.respond(&request);
+            std::future::ready(Ok::<_, Infallible>(Response::new(response)))
         });
         kube::Client::new(service, "default")
     }

@@ -194,22 +194,22 @@ impl Load {
         &self,
         name: &str,
         clients: u16,
-        ask: impl AsyncFn(&Client, u32) -> Result<Bytes>,
+        send_request: impl AsyncFn(&Client, u32) -> Result<Bytes>,
     ) -> Result<()> {
         let (numbers, busy, began) = (AtomicU32::new(0), processor_time()?, Instant::now());
-        let (ask, numbers) = (&ask, &numbers);
+        let (send_request, numbers) = (&send_request, &numbers);
         let end = began + self.time;
-        let asking = stream::iter(0..clients).map(|client| async move {
+        let requesting = stream::iter(0..clients).map(|client| async move {
             let mut times = Vec::new();
             while Instant::now() < end {
-                let asked = Instant::now();
-                let answer = ask(self.client(client), numbers.fetch_add(1, Ordering::Relaxed));
-                timeout(TIMEOUT, answer).await.context("request timed out")??;
-                times.push(asked.elapsed());
+                let started_at = Instant::now();
+                let response = send_request(self.client(client), numbers.fetch_add(1, Ordering::Relaxed));
+                timeout(TIMEOUT, response).await.context("request timed out")??;
+                times.push(started_at.elapsed());
             }
             anyhow::Ok(times)
         });
-        let times: Vec<Vec<Duration>> = asking.buffer_unordered(clients.into()).try_collect().await?;
+        let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
         let (mut times, took) = (times.concat(), began.elapsed());
         let count = times.len().max(1);
         figure(name, format!("{:.0}", times.len() as f64 / took.as_secs_f64()), "requests/s");
@@ -223,9 +223,9 @@ impl Load {
     async fn list(&self) -> Result<()> {
         let (mut best, mut size) = (Duration::MAX, 0);
         for _ in 0..10 {
-            let asked = Instant::now();
+            let started_at = Instant::now();
             size = self.client(0).get(&format!("{CONFIG_MAPS}?limit=6000")).await?.len();
-            best = best.min(asked.elapsed());
+            best = best.min(started_at.elapsed());
         }
         figure("list-size", format!("{:.1}", size as f64 / 1e6), "MB");
         figure("list", milliseconds(best), "ms");
@@ -241,8 +241,8 @@ impl Load {
         let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}");
         let (path, began) = (&path, Instant::now());
         let following = stream::iter(0..watchers).map(|watcher| async move {
-            let told = self.client(watcher).follow(path, CHANGES).await?;
-            ensure!(told >= CHANGES, "a watch ended after {told} events");
+            let reported = self.client(watcher).follow(path, CHANGES).await?;
+            ensure!(reported >= CHANGES, "a watch ended after {reported} events");
             Ok(())
         });
         let following = following.buffer_unordered(watchers.into()).try_collect::<()>();

@@ -111,8 +111,8 @@ impl FakeNode {
     }
 
     fn forget(&mut self) -> Result<()> {
-        while let Some(told) = self.monitor.next().now_or_never() {
-            told.context("cannot monitor nftables")?;
+        while let Some(reported) = self.monitor.next().now_or_never() {
+            reported.context("cannot monitor nftables")?;
         }
         Ok(())
     }

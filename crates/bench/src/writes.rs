@@ -79,17 +79,17 @@ async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
         tokio::task::yield_now().await;
     }
     let wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
-    for (name, asked) in KINDS.into_iter().filter(|(name, _)| wanted(name)) {
+    for (name, requested) in KINDS.into_iter().filter(|(name, _)| wanted(name)) {
         let mut best = Duration::MAX;
         for round in 0..ROUNDS {
-            let requests = (round * REQUESTS..(round + 1) * REQUESTS).map(asked);
+            let requests = (round * REQUESTS..(round + 1) * REQUESTS).map(requested);
             // Encoding the requests is not the server's cost.
             let requests: Vec<_> = requests
                 .map(|(method, path, body)| request(method, &path, body.as_ref()))
                 .collect::<Result<_>>()?;
             let began = processor_time()?;
-            let answers = stream::iter(requests).map(|request| send(server, request));
-            answers.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+            let responses = stream::iter(requests).map(|request| send(server, request));
+            responses.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             best = best.min(processor_time()? - began);
         }
         figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
@@ -109,8 +109,8 @@ async fn send(server: &Arc<ApiServer>, request: Request<Body>) -> Result<()> {
     let response =
         server.call(UserInfo::new("bench", &["system:masters", "system:authenticated"]), request).await;
     let status = response.status();
-    let answer = response.into_body().collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
-    ensure!(status.is_success(), "{path}: {}", String::from_utf8_lossy(&answer));
+    let reply = response.into_body().collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    ensure!(status.is_success(), "{path}: {}", String::from_utf8_lossy(&reply));
     Ok(())
 }
 

@@ -146,7 +146,7 @@ impl Conditions {
     }
 
     /// Evaluates them over the variables of a request.
-    pub fn judge<'a>(&'a self, variables: &dyn Activation<'a>) -> Verdict {
+    pub fn evaluate<'a>(&'a self, variables: &dyn Activation<'a>) -> Verdict {
         let (mut budget, mut failures) = (BUDGET, Vec::new());
         for Condition { name, expression, program } in &self.0 {
             let evaluation = program.evaluate(variables, budget.min(PER_CALL_LIMIT));
@@ -177,7 +177,7 @@ mod tests {
         }
     }
 
-    fn judge(expressions: &[&str]) -> Verdict {
+    fn evaluate(expressions: &[&str]) -> Verdict {
         let list: Vec<Json> =
             expressions.iter().map(|text| json!({"name": *text, "expression": *text})).collect();
         let mut errors = Errors::new();
@@ -198,7 +198,7 @@ mod tests {
             ("authorizer", authorizer(&OnlyGet)),
             ("authorizer.requestResource", request_resource(&OnlyGet, question)),
         ]);
-        conditions.judge(&variables)
+        conditions.evaluate(&variables)
     }
 
     #[test]
@@ -212,10 +212,10 @@ mod tests {
             "!authorizer.group('').resource('pods').namespace('other').check('get').allowed()",
             "!authorizer.serviceAccount('ns', 'a').path('/x').check('get').allowed()",
         ];
-        assert_eq!(judge(&fine), Verdict::Matches);
-        assert_eq!(judge(&["object.spec.x == 1", "false"]), Verdict::Excluded("false".to_owned()));
+        assert_eq!(evaluate(&fine), Verdict::Matches);
+        assert_eq!(evaluate(&["object.spec.x == 1", "false"]), Verdict::Excluded("false".to_owned()));
         let reason = "expression 'object.spec.x == 1' resulted in error: no such key: spec".to_owned();
-        assert_eq!(judge(&["object.spec.x == 1", "true"]), Verdict::Failed(vec![reason]));
+        assert_eq!(evaluate(&["object.spec.x == 1", "true"]), Verdict::Failed(vec![reason]));
     }
 
     #[test]

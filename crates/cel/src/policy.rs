@@ -182,7 +182,7 @@ impl Policy {
 
     /// Whether its conditions hold of a request.
     pub fn applies<'a>(&'a self, known: &dyn Activation<'a>) -> Verdict {
-        self.conditions.judge(&self.scope(known, conditions::BUDGET))
+        self.conditions.evaluate(&self.scope(known, conditions::BUDGET))
     }
 
     /// How many mutations it has.
@@ -228,7 +228,7 @@ impl Policy {
     }
 
     /// Evaluates the policy for a request; `None` if its match conditions exclude it.
-    pub fn judge<'a>(&'a self, known: &dyn Activation<'a>) -> Option<Findings> {
+    pub fn evaluate<'a>(&'a self, known: &dyn Activation<'a>) -> Option<Findings> {
         match self.applies(known) {
             Verdict::Matches => {}
             Verdict::Excluded(_) => return None,
@@ -382,13 +382,13 @@ mod tests {
     use crate::Variables;
     use serde_json::json;
 
-    fn judge(spec: &Json, object: &Json) -> Option<Findings> {
+    fn evaluate(spec: &Json, object: &Json) -> Option<Findings> {
         let mut errors = Errors::new();
         let policy = Policy::compile(spec, &Path::new("spec"), &mut errors);
         assert!(errors.is_empty(), "{:?}", errors.into_vec());
         let params = json!({"most": 3});
         let object = Value::from_json(object, None);
-        policy.judge(&Variables(vec![("object", object), ("params", Value::from_json(&params, None))]))
+        policy.evaluate(&Variables(vec![("object", object), ("params", Value::from_json(&params, None))]))
     }
 
     #[test]
@@ -411,8 +411,8 @@ mod tests {
                 {"key": "none", "valueExpression": "null"},
             ],
         });
-        assert_eq!(judge(&spec, &json!({"kind": "b"})), None);
-        let findings = judge(&spec, &json!({"kind": "a", "size": 5})).expect("it applies");
+        assert_eq!(evaluate(&spec, &json!({"kind": "b"})), None);
+        let findings = evaluate(&spec, &json!({"kind": "a", "size": 5})).expect("it applies");
         let complaint = |index, message: &str, reason: &str, failed| FailedValidation {
             index,
             message: message.to_owned(),
@@ -432,7 +432,7 @@ mod tests {
         ];
         assert_eq!(findings.complaints, want);
         assert_eq!(findings.annotations, [("size".to_owned(), "5".to_owned())]);
-        let findings = judge(&spec, &json!({})).expect("it applies");
+        let findings = evaluate(&spec, &json!({})).expect("it applies");
         let why = "expression 'object.kind == 'a'' resulted in error: no such key: kind";
         assert_eq!(findings.complaints, [complaint(0, why, "Invalid", true)]);
     }
@@ -447,7 +447,7 @@ mod tests {
                 {"expression": "variables.broken == 1"},
             ],
         });
-        let complaints = judge(&spec, &json!({})).expect("it applies").complaints;
+        let complaints = evaluate(&spec, &json!({})).expect("it applies").complaints;
         let why = "expression 'variables.broken == 1' resulted in error: composited variable \"broken\" fails to \
                    evaluate: no such key: nothing";
         assert_eq!(complaints, [FailedValidation::failure(2, why.to_owned())]);

@@ -471,7 +471,7 @@ mod tests {
         (rules, errors.iter().map(ToString::to_string).collect())
     }
 
-    fn judged(rule: Json, new: &Json, old: Option<&Json>) -> (Vec<String>, Vec<String>) {
+    fn evaluated(rule: Json, new: &Json, old: Option<&Json>) -> (Vec<String>, Vec<String>) {
         let (rules, errors) = compiled(rule);
         assert_eq!(errors, Vec::<String>::new());
         let findings = validate(&rules, new, old, &Path::root());
@@ -511,7 +511,7 @@ mod tests {
             ),
         ];
         for (rule, expected) in cases {
-            assert_eq!(judged(rule.clone(), &new, None).0.join("; "), expected, "{rule}");
+            assert_eq!(evaluated(rule.clone(), &new, None).0.join("; "), expected, "{rule}");
         }
     }
 
@@ -519,13 +519,13 @@ mod tests {
     fn transition_rules_and_ratcheting() {
         let old = json!({"spec": {"a": 1, "b": 2, "list": [{"k": "x", "v": 3}]}});
         let new = json!({"spec": {"a": 1, "b": 3, "list": [{"k": "y", "v": 0}, {"k": "x", "v": 2}]}});
-        let (errors, warnings) = judged(json!({"rule": "self.b == oldSelf.b"}), &new, Some(&old));
+        let (errors, warnings) = evaluated(json!({"rule": "self.b == oldSelf.b"}), &new, Some(&old));
         let expected = [
             "spec: Invalid value: \"object\": failed rule: self.b == oldSelf.b",
             "spec.list[1].v: Invalid value: \"integer\": failed rule: self >= oldSelf",
         ];
         assert_eq!((errors, warnings), (expected.map(str::to_owned).to_vec(), Vec::new()));
-        let (errors, warnings) = judged(json!({"rule": "self.a > self.b"}), &old, Some(&old));
+        let (errors, warnings) = evaluated(json!({"rule": "self.a > self.b"}), &old, Some(&old));
         let expected = "spec: Invalid value: \"object\": failed rule: self.a > self.b".to_owned();
         assert_eq!((errors, warnings), (Vec::new(), vec![expected]));
     }
@@ -553,7 +553,7 @@ mod tests {
     #[test]
     fn a_null_field_is_absent() {
         let rule = json!({"rule": "!has(self.s) && self.?s.orValue('none') == 'none'"});
-        assert_eq!(judged(rule, &json!({"spec": {"s": null}}), None).0, Vec::<String>::new());
+        assert_eq!(evaluated(rule, &json!({"spec": {"s": null}}), None).0, Vec::<String>::new());
     }
 
     #[test]

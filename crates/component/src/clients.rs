@@ -164,10 +164,10 @@ mod tests {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("a certificate").pem();
-        let mut asked = CertificateParams::default();
-        asked.distinguished_name.push(DnType::CommonName, name);
-        asked.distinguished_name.push(DnType::OrganizationName, "team");
-        let signed = asked.signed_by(&own, &Issuer::new(params, key)).expect("a certificate");
+        let mut requested = CertificateParams::default();
+        requested.distinguished_name.push(DnType::CommonName, name);
+        requested.distinguished_name.push(DnType::OrganizationName, "team");
+        let signed = requested.signed_by(&own, &Issuer::new(params, key)).expect("a certificate");
         (certificate, signed.der().clone())
     }
 

@@ -77,12 +77,12 @@ impl Account {
     /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
         let mut held = self.held.lock().await;
-        if let Some((header, asked)) = &*held
-            && asked.elapsed() < RENEW_AFTER
+        if let Some((header, started_at)) = &*held
+            && started_at.elapsed() < RENEW_AFTER
         {
             return Ok(header.clone());
         }
-        let asked = Instant::now();
+        let started_at = Instant::now();
         let token = match self.token().await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 self.make().await?;
@@ -93,7 +93,7 @@ impl Account {
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
             .map_err(|error| kube::Error::Service(error.into()))?;
         header.set_sensitive(true);
-        *held = Some((header.clone(), asked));
+        *held = Some((header.clone(), started_at));
         Ok(header)
     }
 
@@ -107,9 +107,9 @@ impl Account {
             status: None,
         };
         let parameters = PostParams::default();
-        let answer: TokenRequest =
+        let response: TokenRequest =
             self.accounts.create_subresource("token", &self.name, &parameters, &request).await?;
-        let token = answer.status.and_then(|status| status.token);
+        let token = response.status.and_then(|status| status.token);
         token.ok_or_else(|| kube::Error::Service("the TokenRequest response has no token".into()))
     }
 
@@ -138,34 +138,35 @@ mod tests {
 
     /// A mock API on which the account does not exist until it is created, and its request log.
     fn api() -> (Api<ServiceAccount>, Arc<Log<Vec<String>>>) {
-        let asked: Arc<Log<Vec<String>>> = Arc::default();
-        let log = asked.clone();
+        let requested: Arc<Log<Vec<String>>> = Arc::default();
+        let log = requested.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
-            let mut asked = log.lock().expect("no test panicked");
-            asked.push(request.uri().path().trim_start_matches("/api/v1/namespaces/kube-system/").to_owned());
-            let made = asked.iter().any(|path| path == "serviceaccounts");
-            let token = asked.last().is_some_and(|path| path.ends_with("/token"));
-            let (code, answer) = match (token, made) {
+            let mut requested = log.lock().expect("no test panicked");
+            requested
+                .push(request.uri().path().trim_start_matches("/api/v1/namespaces/kube-system/").to_owned());
+            let made = requested.iter().any(|path| path == "serviceaccounts");
+            let token = requested.last().is_some_and(|path| path.ends_with("/token"));
+            let (code, response) = match (token, made) {
                 (true, false) => {
                     (404, json!({"status": "Failure", "reason": "NotFound", "message": "", "code": 404}))
                 }
                 (true, true) => (
                     201,
                     json!({"metadata": {}, "spec": {"audiences": []},
-                    "status": {"token": format!("t{}", asked.len()), "expirationTimestamp": "2026-01-01T00:00:00Z"}}),
+                    "status": {"token": format!("t{}", requested.len()), "expirationTimestamp": "2026-01-01T00:00:00Z"}}),
                 ),
                 (false, _) => (201, json!({"metadata": {"name": "a"}})),
             };
-            let answer =
-                Response::builder().status(code).body(Full::new(bytes::Bytes::from(answer.to_string())));
-            std::future::ready(Ok::<_, Infallible>(answer.expect("an answer")))
+            let response =
+                Response::builder().status(code).body(Full::new(bytes::Bytes::from(response.to_string())));
+            std::future::ready(Ok::<_, Infallible>(response.expect("an answer")))
         });
-        (Api::namespaced(kube::Client::new(service, "default"), NAMESPACE), asked)
+        (Api::namespaced(kube::Client::new(service, "default"), NAMESPACE), requested)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_token_is_requested_when_missing_or_old() {
-        let (accounts, asked) = api();
+        let (accounts, requested) = api();
         let account = Account { accounts, name: "a".to_owned(), held: Mutex::default() };
         let now = async || account.authorization().await.expect("a token");
         assert_eq!(now().await, "Bearer t3", "after the account was made");
@@ -173,8 +174,8 @@ mod tests {
         assert_eq!(now().await, "Bearer t3");
         tokio::time::advance(RENEW_AFTER).await;
         assert_eq!(now().await, "Bearer t4");
-        let asked = asked.lock().expect("no test panicked");
+        let requested = requested.lock().expect("no test panicked");
         let token = "serviceaccounts/a/token";
-        assert_eq!(*asked, [token, "serviceaccounts", token, token]);
+        assert_eq!(*requested, [token, "serviceaccounts", token, token]);
     }
 }

@@ -67,30 +67,30 @@ mod tests {
 
     /// Sends to a server that throttles `busy` times. Returns the last status, the number of attempts and the elapsed
     /// time.
-    async fn ask(busy: usize, code: u16, after: &str) -> (u16, usize, u64) {
-        let (asked, began) = (Cell::new(0), Instant::now());
+    async fn send_request(busy: usize, code: u16, after: &str) -> (u16, usize, u64) {
+        let (requested, began) = (Cell::new(0), Instant::now());
         let request =
             Request::post("/a?b").header("c", "d").body(Body::from(b"e".to_vec())).expect("a request");
-        let answer = send_with_retries(request, async |request: Request<Body>| {
+        let response = send_with_retries(request, async |request: Request<Body>| {
             assert_eq!((request.method().as_str(), request.uri().to_string()), ("POST", "/a?b".to_owned()));
             assert_eq!(
                 (&request.headers()["c"], request.body().try_clone().is_some()),
                 (&"d".parse().expect("a value"), true)
             );
-            asked.set(asked.get() + 1);
-            let code = if asked.get() <= busy { code } else { 201 };
+            requested.set(requested.get() + 1);
+            let code = if requested.get() <= busy { code } else { 201 };
             Response::builder().status(code).header(RETRY_AFTER, after).body(())
         });
-        let code = answer.await.expect("an answer").status().as_u16();
-        (code, asked.get(), began.elapsed().as_secs())
+        let code = response.await.expect("an answer").status().as_u16();
+        (code, requested.get(), began.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_throttled_requests_are_retried() {
-        assert_eq!(ask(0, 429, "1").await, (201, 1, 0));
-        assert_eq!(ask(3, 429, "2").await, (201, 4, 6));
-        assert_eq!(ask(1, 429, "soon").await, (429, 1, 0));
-        assert_eq!(ask(1, 503, "1").await, (503, 1, 0));
-        assert_eq!(ask(100, 429, "99999999999").await, (429, MAX_ATTEMPTS, 270), "not for ever");
+        assert_eq!(send_request(0, 429, "1").await, (201, 1, 0));
+        assert_eq!(send_request(3, 429, "2").await, (201, 4, 6));
+        assert_eq!(send_request(1, 429, "soon").await, (429, 1, 0));
+        assert_eq!(send_request(1, 503, "1").await, (503, 1, 0));
+        assert_eq!(send_request(100, 429, "99999999999").await, (429, MAX_ATTEMPTS, 270), "not for ever");
     }
 }

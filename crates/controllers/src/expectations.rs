@@ -244,9 +244,9 @@ mod tests {
                 Method::GET => (200, json!({"metadata": {"name": "a", "resourceVersion": "9"}})),
                 _ => (409, json!({"kind": "Status", "status": "Failure", "code": 409, "reason": "Conflict"})),
             };
-            let mut answer = Response::new(Full::new(Bytes::from(body.to_string())));
-            *answer.status_mut() = http::StatusCode::from_u16(code).expect("a code");
-            Ok::<_, Infallible>(answer)
+            let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
+            *response.status_mut() = http::StatusCode::from_u16(code).expect("a code");
+            Ok::<_, Infallible>(response)
         });
         kube::Client::new(service, "n")
     }

@@ -36,8 +36,8 @@ pub fn changed(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectMeta
 }
 
 /// The result of a conditional write. After a conflict, the change that caused it requeues the key.
-pub fn written<K>(answer: kube::Result<K>) -> kube::Result<Next> {
-    match answer {
+pub fn written<K>(response: kube::Result<K>) -> kube::Result<Next> {
+    match response {
         Ok(_) => Ok(Next::Done),
         Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
         Err(error) => Err(error),

@@ -77,7 +77,7 @@ impl DatastoreFlags {
             tls,
             user: self.user(),
             prefix: self.prefix().to_owned(),
-            patience: ETCD_STARTUP_TIMEOUT,
+            timeout: ETCD_STARTUP_TIMEOUT,
             ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
         }
     }

@@ -215,9 +215,9 @@ fn push(reply: &mut Packet<'_>, owner: &Name<'_>, question: &Question<'_>, data:
             Err(_) => return,
         },
     };
-    let asked =
+    let requested =
         matches!(question.qtype, QTYPE::ANY) || question.qtype == QTYPE::TYPE(kind) || kind == TYPE::CNAME;
-    if asked {
+    if requested {
         reply.answers.push(ResourceRecord::new(owner.clone().into_owned(), CLASS::IN, TTL, data));
     }
 }
@@ -333,7 +333,7 @@ mod tests {
         packet.build_bytes_vec().unwrap()
     }
 
-    fn ask(zone: &Zone, name: &str, kind: TYPE, transport: Transport) -> (RCODE, usize, bool) {
+    fn send_request(zone: &Zone, name: &str, kind: TYPE, transport: Transport) -> (RCODE, usize, bool) {
         match answer(zone, &query(name, kind), transport) {
             Verdict::Answer(bytes) => {
                 let packet = Packet::parse(&bytes).unwrap();
@@ -348,14 +348,14 @@ mod tests {
     fn names_are_found_without_regard_to_case_and_types_are_told_apart() {
         let zone = zone(3);
         let name = "Web.shop.SVC.cluster.local";
-        assert_eq!(ask(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 3, false));
+        assert_eq!(send_request(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 3, false));
         assert_eq!(
-            ask(&zone, name, TYPE::AAAA, Transport::Udp),
+            send_request(&zone, name, TYPE::AAAA, Transport::Udp),
             (RCODE::NoError, 0, false),
             "exists, no such type"
         );
         assert_eq!(
-            ask(&zone, "no.shop.svc.cluster.local", TYPE::A, Transport::Udp),
+            send_request(&zone, "no.shop.svc.cluster.local", TYPE::A, Transport::Udp),
             (RCODE::NameError, 0, false)
         );
         assert!(matches!(answer(&zone, &query("example.org", TYPE::A), Transport::Udp), Verdict::Forward));
@@ -365,13 +365,13 @@ mod tests {
     fn what_does_not_fit_a_datagram_is_truncated_and_whole_over_tcp() {
         let zone = zone(200);
         let name = "web.shop.svc.cluster.local";
-        assert_eq!(ask(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 29, true));
-        assert_eq!(ask(&zone, name, TYPE::A, Transport::Tcp), (RCODE::NoError, 200, false));
+        assert_eq!(send_request(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 29, true));
+        assert_eq!(send_request(&zone, name, TYPE::A, Transport::Tcp), (RCODE::NoError, 200, false));
     }
 
     #[test]
     fn a_response_over_tcp_is_truncated_at_64_kib() {
-        let found = ask(&zone(6000), "web.shop.svc.cluster.local", TYPE::A, Transport::Tcp);
+        let found = send_request(&zone(6000), "web.shop.svc.cluster.local", TYPE::A, Transport::Tcp);
         assert_eq!(found, (RCODE::NoError, 4093, true));
     }
 

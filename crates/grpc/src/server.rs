@@ -46,14 +46,14 @@ impl Service {
         A: prost::Message + 'static,
         F: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let answer = move |request| {
+        let response = move |request| {
             let method = method.clone();
             let service = tower::service_fn(move |question: tonic::Request<Q>| {
-                method(question.into_inner()).map(|answer| answer.map(tonic::Response::new))
+                method(question.into_inner()).map(|response| response.map(tonic::Response::new))
             });
             async move { grpc::<Q, A>().unary(service, request).await }.boxed()
         };
-        self.methods.insert(path, Box::new(answer));
+        self.methods.insert(path, Box::new(response));
         self
     }
 
@@ -69,18 +69,18 @@ impl Service {
         A: prost::Message + 'static,
         S: Stream<Item = Result<A, Status>> + Send + 'static,
     {
-        let answer = move |request| {
+        let response = move |request| {
             let method = method.clone();
             let service = tower::service_fn(move |question: tonic::Request<Q>| {
                 std::future::ready(Ok(tonic::Response::new(method(question.into_inner()))))
             });
             async move { grpc::<Q, A>().server_streaming(service, request).await }.boxed()
         };
-        self.methods.insert(path, Box::new(answer));
+        self.methods.insert(path, Box::new(response));
         self
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn reply(&self, request: Request<Incoming>) -> Response<Body> {
         match self.methods.get(request.uri().path()) {
             Some(method) => method(request).await,
             None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
@@ -116,7 +116,7 @@ pub async fn serve(listener: UnixListener, service: Service) {
 async fn connection(stream: UnixStream, service: Arc<Service>) {
     let service = service_fn(move |request| {
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.answer(request).await) }
+        async move { Ok::<_, Infallible>(service.reply(request).await) }
     });
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new());
@@ -159,13 +159,13 @@ mod tests {
         let path = directory.path().join("s");
         let service = Service::default().unary("/t.T/Half", half).stream("/t.T/Count", count);
         let listener = UnixListener::bind(&path).expect("a socket");
-        let asking = async {
+        let requesting = async {
             let connection = Connection::new(&path);
-            let ask = |path, value| connection.unary::<_, Number>(path, Number { value }, LIMIT);
-            assert_eq!(ask("/t.T/Half", 8).await.expect("an answer").value, 4);
-            let refused = ask("/t.T/Half", 7).await.expect_err("it is odd").to_string();
+            let send_request = |path, value| connection.unary::<_, Number>(path, Number { value }, LIMIT);
+            assert_eq!(send_request("/t.T/Half", 8).await.expect("an answer").value, 4);
+            let refused = send_request("/t.T/Half", 7).await.expect_err("it is odd").to_string();
             assert_eq!(refused, "rpc error: code = InvalidArgument desc = odd");
-            assert!(ask("/t.T/None", 7).await.expect_err("there is none").is_unimplemented());
+            assert!(send_request("/t.T/None", 7).await.expect_err("there is none").is_unimplemented());
             let mut numbers =
                 connection.stream::<_, Number>("/t.T/Count", Number { value: 3 }).await.expect("a stream");
             let mut seen = Vec::new();
@@ -176,7 +176,7 @@ mod tests {
         };
         tokio::select! {
             () = serve(listener, service) => unreachable!("it serves for ever"),
-            () = asking => {}
+            () = requesting => {}
         }
     }
 }

@@ -224,9 +224,9 @@ impl Kubelet {
                 .find(|condition| condition.type_ == kind)
                 .map(|condition| condition.status == "True")
         };
-        let told =
+        let reported =
             known.container_statuses.as_ref().and_then(|all| all.first()).map(|first| first.restart_count);
-        if was("Ready") == Some(ready) && told == Some(restarts) {
+        if was("Ready") == Some(ready) && reported == Some(restarts) {
             return Ok(Next::Done);
         }
         let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);

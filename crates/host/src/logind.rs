@@ -78,8 +78,8 @@ impl Logind {
     async fn longest_delay(&mut self) -> io::Result<Duration> {
         let properties = Target { interface: "org.freedesktop.DBus.Properties", ..MANAGER };
         let name = [MANAGER.interface, "InhibitDelayMaxUSec"].map(|text| Value::Text(text.to_owned()));
-        let answer = self.bus.call(properties, "Get", name.into()).await?;
-        match answer.values.first() {
+        let response = self.bus.call(properties, "Get", name.into()).await?;
+        match response.values.first() {
             Some(Value::Variant(value)) => match value.as_ref() {
                 Value::U64(micros) => Ok(Duration::from_micros(*micros)),
                 _ => Err(unexpected_reply()),
@@ -127,8 +127,8 @@ impl Inhibitor for Logind {
     async fn hold(&mut self) -> io::Result<()> {
         let words = ["shutdown", "kubelet", "Kubelet needs time to handle node shutdown", "delay"];
         let words = words.map(|text| Value::Text(text.to_owned()));
-        let answer = self.bus.call(MANAGER, "Inhibit", words.into()).await?;
-        let lock = answer.descriptors.into_iter().next();
+        let response = self.bus.call(MANAGER, "Inhibit", words.into()).await?;
+        let lock = response.descriptors.into_iter().next();
         self.lock = Some(lock.ok_or_else(unexpected_reply)?);
         Ok(())
     }

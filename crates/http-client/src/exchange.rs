@@ -85,33 +85,33 @@ pub async fn exchange(
     request: Request<Body>,
     timeout: Duration,
 ) -> Result<Exchanged, ExchangeError> {
-    let asked = request.headers().contains_key(http::header::UPGRADE);
+    let requested = request.headers().contains_key(http::header::UPGRADE);
     let exchanging = async {
         let (mut sender, mut connection) = open(stream).await?;
-        let mut answer = pin!(sender.send_request(request));
-        let answer = tokio::select! {
-            answer = answer.as_mut() => answer?,
+        let mut reply = pin!(sender.send_request(request));
+        let reply = tokio::select! {
+            reply = reply.as_mut() => reply?,
             // The connection closed; the response future has the result or the cause.
-            _ = &mut connection => answer.await?,
+            _ = &mut connection => reply.await?,
         };
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let (parts, incoming) = answer.into_parts();
+        if reply.status() != StatusCode::SWITCHING_PROTOCOLS {
+            let (parts, incoming) = reply.into_parts();
             let body = StreamedBody { incoming, connection };
             return Ok(Exchanged {
                 response: Response::from_parts(parts, body.boxed_unsync()),
                 upgraded: None,
             });
         }
-        if !asked {
+        if !requested {
             return Err(ExchangeError::Unasked);
         }
-        let mut answer = answer.map(|_| full(Bytes::new()));
-        let mut upgrade = hyper::upgrade::on(&mut answer);
+        let mut reply = reply.map(|_| full(Bytes::new()));
+        let mut upgrade = hyper::upgrade::on(&mut reply);
         let upgraded = tokio::select! {
             upgraded = &mut upgrade => upgraded?,
             _ = &mut connection => upgrade.await?,
         };
-        Ok(Exchanged { response: answer, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
+        Ok(Exchanged { response: reply, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
     };
     tokio::time::timeout(timeout, exchanging).await.map_err(|_| ExchangeError::Timeout)?
 }

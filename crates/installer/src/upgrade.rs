@@ -177,8 +177,8 @@ impl InstalledService {
             None => component::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
         let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
-        answer
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
+        response
             .with_context(|| format!("no response to {path} within {REQUEST_TIMEOUT:?}"))?
             .context(path.to_owned())
     }

@@ -157,8 +157,8 @@ pub async fn join(
     let network_pair = match CertificatePair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
         Some(pair) => pair,
         None => {
-            let asking = certificates::request(&client, &name, &Purpose::Network);
-            let Some(pair) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
+            let requesting = certificates::request(&client, &name, &Purpose::Network);
+            let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
             pair.write(&network_path)?;
             pair
@@ -305,7 +305,7 @@ async fn bootstrap(
     let Some(found) = found else { return Ok(None) };
     let client = component::connect::with_token(server, found.authority.as_bytes(), &token.bearer());
     let client = client.context("--server")?;
-    let asking = async {
+    let requesting = async {
         let nodes: Api<Node> = Api::all(client.clone());
         if let Some(node) = nodes.get_opt(name).await?
             && is_ready(&node)
@@ -318,7 +318,7 @@ async fn bootstrap(
         check_skew(&client.apiserver_version().await?.git_version)?;
         certificates::request(&client, name, &Purpose::Client).await
     };
-    let Some(result) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
+    let Some(result) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
     let pair = result.map_err(|error| match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) if status.code == 401 => discovery::refused(&token.id, found.token),
         Some(other) => anyhow::anyhow!("cannot join {server}: {}", discovery::causes(other)),

@@ -70,7 +70,7 @@ pub async fn cluster_info(
 ) -> Result<Option<(String, ConfigMap)>> {
     let client = component::connect::unverified(server).context("--server")?;
     let mut backoff = RETRY;
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         let Some(attempt) = shutdown.run_until_cancelled(fetch(&client, server, &now)).await else {
             return Ok(None);
@@ -78,9 +78,9 @@ pub async fn cluster_info(
         match attempt? {
             Attempt::Answered { kubeconfig, info } => return Ok(Some((kubeconfig, info))),
             Attempt::NotYet(why) => {
-                if why != told {
+                if why != reported {
                     tracing::info!(server, why, "cannot read cluster-info yet; retrying");
-                    told = why;
+                    reported = why;
                 }
             }
         }

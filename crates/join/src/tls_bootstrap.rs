@@ -80,8 +80,8 @@ pub async fn bootstrap(
         None => {
             let endpoint = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
             let first = component::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
-            let asking = certificates::request(&first, node, &Purpose::Client);
-            let Some(pair) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
+            let requesting = certificates::request(&first, node, &Purpose::Client);
+            let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain the kubelet's client certificate")?;
             pair.write(&path)?;
             pki::write_if_changed(written, &kubeconfig(&endpoint, &path))?;

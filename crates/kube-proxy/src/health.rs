@@ -20,7 +20,7 @@ struct HealthStatus {
 }
 
 struct Port {
-    answer: watch::Sender<HealthStatus>,
+    reply: watch::Sender<HealthStatus>,
     stop: CancellationToken,
 }
 
@@ -60,19 +60,19 @@ impl Server {
             }
             keep
         });
-        for (number, answer) in wanted {
+        for (number, reply) in wanted {
             if let Some(port) = self.ports.get(&number) {
-                port.answer.send_replace(answer);
+                port.reply.send_replace(reply);
                 continue;
             }
-            let (answer, statuses) = watch::channel(answer);
+            let (reply, statuses) = watch::channel(reply);
             let stop = self.shutdown.child_token();
             let listener = http::bind(SocketAddr::from((self.address, number)));
             let proxy = self.proxy.clone();
             http::serve(listener, &self.tasks, &stop, move |_| {
                 response(&statuses.borrow(), proxy.is_healthy())
             });
-            self.ports.insert(number, Port { answer, stop });
+            self.ports.insert(number, Port { reply, stop });
         }
     }
 }

@@ -60,8 +60,8 @@ impl Allocations {
 
     fn infeasible(&self, amount: &Resources) -> Option<String> {
         let all = [("memory", amount.memory, self.memory), ("cpu", amount.milli_cpu, self.milli_cpu)];
-        let (name, asked, there) = all.into_iter().find(|(_, asked, there)| asked > there)?;
-        Some(format!("Node didn't have enough capacity: {name}, requested: {asked}, capacity: {there}"))
+        let (name, requested, there) = all.into_iter().find(|(_, requested, there)| requested > there)?;
+        Some(format!("Node didn't have enough capacity: {name}, requested: {requested}, capacity: {there}"))
     }
 
     /// Why the requests do not fit beside the other pods. A pod may always keep its current allocation.
@@ -75,12 +75,12 @@ impl Allocations {
             ("cpu", amount.milli_cpu, has.milli_cpu, others.milli_cpu, self.milli_cpu),
             ("memory", amount.memory, has.memory, others.memory, self.memory),
         ];
-        let mut short = all
-            .into_iter()
-            .filter(|(_, asked, has, used, there)| asked > has && asked.saturating_add(*used) > *there);
-        let (name, asked, _, used, there) = short.next()?;
+        let mut short = all.into_iter().filter(|(_, requested, has, used, there)| {
+            requested > has && requested.saturating_add(*used) > *there
+        });
+        let (name, requested, _, used, there) = short.next()?;
         Some(format!(
-            "Node didn't have enough resource: {name}, requested: {asked}, used: {used}, capacity: {there}"
+            "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {there}"
         ))
     }
 
@@ -179,37 +179,37 @@ mod tests {
 
     #[test]
     fn released_resources_go_to_deferred_resizes() {
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let notes = told.clone();
+        let reported = Arc::new(Mutex::new(Vec::new()));
+        let notes = reported.clone();
         let ledger = AllocationManager::new(1000, 1 << 30, move |uid: &str| {
             notes.lock().expect("fine").push(uid.to_owned())
         });
-        let told = || std::mem::take(&mut *told.lock().expect("fine"));
+        let reported = || std::mem::take(&mut *reported.lock().expect("fine"));
         for (uid, amount) in [("a", 400), ("b", 100), ("c", 100), ("d", 300)] {
             ledger.record(uid, cpu(amount));
         }
         assert_eq!(ledger.request_resize("b", resize(200, 0)), ResizeOutcome::TooEarly);
         ledger.open(["b".to_owned()]);
-        assert_eq!(told(), ["b"]);
+        assert_eq!(reported(), ["b"]);
         assert_eq!(ledger.request_resize("b", resize(200, 0)), ResizeOutcome::Granted);
         let full = "Node didn't have enough resource: cpu, requested: 400, used: 900, capacity: 1000";
         assert_eq!(ledger.request_resize("c", resize(400, 0)), ResizeOutcome::Deferred(full.to_owned()));
         assert!(matches!(ledger.request_resize("b", resize(500, 9)), ResizeOutcome::Deferred(_)));
         let never = "Node didn't have enough capacity: cpu, requested: 1001, capacity: 1000";
         assert_eq!(ledger.request_resize("a", resize(1001, 0)), ResizeOutcome::Infeasible(never.to_owned()));
-        assert_eq!(told(), [""; 0]);
+        assert_eq!(reported(), [""; 0]);
         ledger.release("a");
-        assert_eq!(told(), ["b"], "the more important one, and then there is no room for the other");
+        assert_eq!(reported(), ["b"], "the more important one, and then there is no room for the other");
         assert_eq!(ledger.request_resize("b", resize(500, 9)), ResizeOutcome::Granted, "it has it already");
         assert_eq!(
             ledger.request_resize("d", resize(100, 0)),
             ResizeOutcome::Granted,
             "less is always granted"
         );
-        assert_eq!(told(), ["c"]);
+        assert_eq!(reported(), ["c"]);
         ledger.cancel_resize("c");
         ledger.release("b");
-        assert_eq!(told(), [""; 0]);
+        assert_eq!(reported(), [""; 0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use component::informer::{Change, Informer};
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
-use pod_rules::local_path::{self, FOLDER, Removal, removal_key};
+use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
 use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
@@ -53,11 +53,11 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, pat
 }
 
 async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
-    let mut answers: BTreeMap<String, String> = BTreeMap::new();
+    let mut responses: BTreeMap<String, String> = BTreeMap::new();
     let said = paths.storage_dir().to_string_lossy().into_owned();
-    if local_path::folder(node) != Some(said.as_str()) {
+    if local_path::directory(node) != Some(said.as_str()) {
         remember(paths).map_err(Error::Record)?;
-        answers.insert(FOLDER.to_owned(), said);
+        responses.insert(DIRECTORY.to_owned(), said);
     }
     let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
     let volumes: Vec<String> = wanted.map(|(volume, _)| volume.to_owned()).collect();
@@ -67,15 +67,15 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
         let (directories, key) = (paths.all_storage_dirs(), removal_key(&volume));
         let removal = move || directories.iter().try_for_each(|directory| remove(directory, &volume));
         match tokio::task::spawn_blocking(removal).await.map_err(io::Error::other)? {
-            Ok(()) => drop(answers.insert(key, Removal::Done.as_str().to_owned())),
+            Ok(()) => drop(responses.insert(key, Removal::Done.as_str().to_owned())),
             Err(error) => outcome = Err(error.into()),
         }
     }
-    if answers.is_empty() {
+    if responses.is_empty() {
         return outcome;
     }
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": answers}});
+    let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": responses}});
     let api: Api<Node> = Api::all(context.client.clone());
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
     outcome
@@ -94,17 +94,17 @@ fn remember(paths: &Paths) -> io::Result<()> {
 }
 
 /// Removes the directory of this volume and nothing else.
-fn remove(folder: &Path, volume: &str) -> io::Result<()> {
-    let entries = match std::fs::read_dir(folder) {
+fn remove(directory: &Path, volume: &str) -> io::Result<()> {
+    let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        if name.to_str().is_some_and(|name| local_path::is_folder_of(name, volume)) {
+        if name.to_str().is_some_and(|name| local_path::is_directory_of(name, volume)) {
             host::remove::remove_tree(&entry.path())?;
-            tracing::info!(folder = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
+            tracing::info!(directory = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
         }
     }
     Ok(())
@@ -127,17 +127,17 @@ mod tests {
 
     #[test]
     fn only_the_directories_of_the_volume_are_removed() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         for name in ["pvc-1_default_a", "pvc-11_default_b", "pvc-2_default_pvc-1", "pvc-1"] {
-            std::fs::create_dir_all(folder.path().join(name).join("data")).expect("a folder");
+            std::fs::create_dir_all(directory.path().join(name).join("data")).expect("a folder");
         }
         for volume in ["pvc-1", "..", ""] {
-            remove(folder.path(), volume).expect("removed");
+            remove(directory.path(), volume).expect("removed");
         }
-        let left = std::fs::read_dir(folder.path()).expect("still there");
+        let left = std::fs::read_dir(directory.path()).expect("still there");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
         assert_eq!(left, ["pvc-1", "pvc-11_default_b", "pvc-2_default_pvc-1"]);
-        remove(&folder.path().join("none"), "pvc-1").expect("nothing to do");
+        remove(&directory.path().join("none"), "pvc-1").expect("nothing to do");
     }
 }

@@ -108,7 +108,7 @@ pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBu
     let below = path.strip_prefix(UPSTREAM_ROOT).ok()?;
     // Some drivers mount the whole root. If that is also our data directory, it has symlinks to these directories.
     let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
-    let known = PLUGIN_DIRS.iter().any(|folder| below.starts_with(folder));
+    let known = PLUGIN_DIRS.iter().any(|directory| below.starts_with(directory));
     (whole || known).then(|| agent_dir_in(data_dir).join(below))
 }
 

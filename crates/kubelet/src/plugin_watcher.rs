@@ -62,14 +62,14 @@ impl PluginWatcher {
         registry: &Path,
         known: &mut BTreeMap<Socket, DropGuard>,
     ) -> std::io::Result<()> {
-        for folder in PLUGIN_DIRS {
-            host::files::make_dir(&self.paths.agent_dir().join(folder), 0o750)?;
-            let there = self.paths.data_dir.join(folder);
+        for directory in PLUGIN_DIRS {
+            host::files::make_dir(&self.paths.agent_dir().join(directory), 0o750)?;
+            let there = self.paths.data_dir.join(directory);
             if is_upstream_root(&self.paths.data_dir) && !there.exists() {
-                std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
+                std::os::unix::fs::symlink(Path::new("agent").join(directory), there)?;
             }
         }
-        let mut folder = Watch::of_sockets(registry)?;
+        let mut directory = Watch::of_sockets(registry)?;
         loop {
             let there = sockets(registry)?;
             known.retain(|socket, _| there.contains(socket));
@@ -80,7 +80,7 @@ impl PluginWatcher {
                     stop.drop_guard()
                 });
             }
-            folder.changed().await?;
+            directory.changed().await?;
         }
     }
 
@@ -141,8 +141,8 @@ impl PluginWatcher {
             error: known.as_ref().err().cloned().unwrap_or_default(),
         };
         let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
-        let told: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
-        told.map_err(|error| error.to_string())?;
+        let reported: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
+        reported.map_err(|error| error.to_string())?;
         known
     }
 }

@@ -93,8 +93,8 @@ pub(crate) fn full_name(pod: &Pod) -> String {
 
 /// The pod's termination grace period. A deletion can shorten it.
 pub(crate) fn grace_period(pod: &Pod) -> Duration {
-    let asked = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
-    let seconds = asked.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE_SECONDS);
+    let requested = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
+    let seconds = requested.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE_SECONDS);
     // Upstream's minimum is one second.
     clamped_seconds(seconds.max(1))
 }

@@ -40,7 +40,7 @@ struct PendingRequest {
 #[derive(Debug, Clone, Default)]
 struct Entry {
     issued: Option<IssuedCertificate>,
-    asked: Option<PendingRequest>,
+    requested: Option<PendingRequest>,
 }
 
 /// A pod and its projection.
@@ -67,21 +67,21 @@ impl PodCertificateManager {
         let what = serde_json::to_string(wanted).map_err(|error| error.to_string())?;
         let key = (uid(pod).to_owned(), what);
         let now = context.clock.now();
-        let Entry { issued, asked } = self.lock().get(&key).cloned().unwrap_or_default();
+        let Entry { issued, requested } = self.lock().get(&key).cloned().unwrap_or_default();
         if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
             return Ok(issued.clone());
         }
         let place = Requester { context, node, pod, wanted };
-        let fresh = match place.asked(asked).await {
-            Ok((asked, request)) => {
-                self.lock().entry(key.clone()).or_default().asked = Some(asked.clone());
-                place.answer(asked, request).await
+        let fresh = match place.requested(requested).await {
+            Ok((requested, request)) => {
+                self.lock().entry(key.clone()).or_default().requested = Some(requested.clone());
+                place.reply(requested, request).await
             }
             Err(error) => Err(error),
         };
         match fresh {
             Ok(fresh) => {
-                self.lock().insert(key, Entry { issued: Some(fresh.clone()), asked: None });
+                self.lock().insert(key, Entry { issued: Some(fresh.clone()), requested: None });
                 Ok(fresh)
             }
             Err(error) => match issued.filter(|issued| issued.expires > now) {
@@ -112,14 +112,14 @@ impl Requester<'_> {
     }
 
     /// The earlier request if it still exists, or else a new one.
-    async fn asked(
+    async fn requested(
         &self,
         before: Option<PendingRequest>,
     ) -> Result<(PendingRequest, PodCertificateRequest), String> {
-        if let Some(asked) = before
-            && let Some(request) = self.api().get_opt(&asked.name).await.map_err(text)?
+        if let Some(requested) = before
+            && let Some(request) = self.api().get_opt(&requested.name).await.map_err(text)?
         {
-            return Ok((asked, request));
+            return Ok((requested, request));
         }
         let key = KeyPair::generate_for(algorithm(&self.wanted.key_type)?).map_err(text)?;
         let request = self.request(&key).await?;
@@ -168,20 +168,21 @@ impl Requester<'_> {
     }
 
     /// Waits a limited time for the signer's decision.
-    async fn answer(
+    async fn reply(
         &self,
-        asked: PendingRequest,
+        requested: PendingRequest,
         request: PodCertificateRequest,
     ) -> Result<IssuedCertificate, String> {
         let signer = &self.wanted.signer_name;
         let answered = tokio::time::timeout(REQUEST_TIMEOUT, self.answered(request)).await;
-        let late = |_| format!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", asked.name);
+        let late =
+            |_| format!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", requested.name);
         let request = answered.map_err(late)??;
         if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
             return Err(format!(
                 "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
-                asked.name
+                requested.name
             ));
         }
         let status = request.status.unwrap_or_default();
@@ -193,10 +194,10 @@ impl Requester<'_> {
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
             return Err(format!(
                 "PodCertificateRequest {:?} has no validity period in its status",
-                asked.name
+                requested.name
             ));
         };
-        Ok(IssuedCertificate { key: asked.key, chain, renew_at: renew_at.0, expires: expires.0 })
+        Ok(IssuedCertificate { key: requested.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
     async fn answered(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {

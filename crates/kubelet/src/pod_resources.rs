@@ -27,9 +27,9 @@ pub(crate) fn service(
             let pod_resources = workers.active().iter().map(|pod| of_pod(devices, dra, pod)).collect();
             ready(Ok(ListPodResourcesResponse { pod_resources }))
         })
-        .unary("/v1.PodResourcesLister/Get", move |asked: GetPodResourcesRequest| {
+        .unary("/v1.PodResourcesLister/Get", move |requested: GetPodResourcesRequest| {
             let (devices, dra, workers) = &one;
-            let GetPodResourcesRequest { pod_name, pod_namespace } = asked;
+            let GetPodResourcesRequest { pod_name, pod_namespace } = requested;
             let mut pods = workers.active().into_iter();
             let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
             let detail = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));

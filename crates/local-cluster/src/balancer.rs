@@ -136,7 +136,7 @@ async fn check_health(server: Arc<Server>) -> Result<()> {
     loop {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;
         let state = match tokio::time::timeout(HEALTH_CHECK_TIMEOUT, client.send(request)).await {
-            Ok(Ok(answer)) if answer.status().is_success() => Health::Ready,
+            Ok(Ok(reply)) if reply.status().is_success() => Health::Ready,
             Ok(Ok(_)) => Health::Unready,
             Ok(Err(_)) | Err(_) => Health::Unreachable,
         };

@@ -132,8 +132,8 @@ mod tests {
             "node-1=https://172.30.0.2:2380,node-2=https://172.30.0.3:2380,node-3=https://172.30.0.4:2380";
         assert!(words.starts_with("etcd --name node-2 ") && words.contains(all), "{words}");
         assert!(words.contains("--client-cert-auth --peer-client-cert-auth"), "{words}");
-        let asked = server_arguments(3, 1);
+        let requested = server_arguments(3, 1);
         let order = "https://172.30.0.3:2379,https://172.30.0.4:2379,https://172.30.0.2:2379";
-        assert_eq!(asked[1], order);
+        assert_eq!(requested[1], order);
     }
 }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 /// The provisioner's name, the same as in k3s.
 pub const PROVISIONER: &str = "rancher.io/local-path";
 /// The Node annotation with the base directory.
-pub const FOLDER: &str = "local-path.skiff.dev/folder";
+pub const DIRECTORY: &str = "local-path.skiff.dev/folder";
 /// The prefix of Node annotations that request the removal of a volume's directory.
 const REMOVAL: &str = "remove.local-path.skiff.dev/";
 const WANTED: &str = "wanted";
@@ -50,18 +50,18 @@ pub fn removals(node: &Node) -> impl Iterator<Item = (&str, Removal)> {
 }
 
 /// A node's base directory.
-pub fn folder(node: &Node) -> Option<&str> {
-    node.metadata.annotations.as_ref()?.get(FOLDER).map(String::as_str)
+pub fn directory(node: &Node) -> Option<&str> {
+    node.metadata.annotations.as_ref()?.get(DIRECTORY).map(String::as_str)
 }
 
 /// The name of a volume's directory. It includes the PVC's name so that users can find it.
-pub fn folder_name(volume: &str, namespace: &str, claim: &str) -> String {
+pub fn directory_name(volume: &str, namespace: &str, claim: &str) -> String {
     format!("{volume}_{namespace}_{claim}")
 }
 
 /// Whether a directory belongs to a volume. API names contain no underscore.
-pub fn is_folder_of(folder: &str, volume: &str) -> bool {
-    !volume.is_empty() && folder.split_once('_').is_some_and(|(name, _)| name == volume)
+pub fn is_directory_of(directory: &str, volume: &str) -> bool {
+    !volume.is_empty() && directory.split_once('_').is_some_and(|(name, _)| name == volume)
 }
 
 #[cfg(test)]
@@ -72,19 +72,19 @@ mod tests {
     #[test]
     fn node_annotations_show_directory_and_removals() {
         let node: Node = serde_json::from_value(json!({"metadata": {"annotations": {
-            FOLDER: "/d", "a/b": "c", removal_key("v1"): "wanted", removal_key("v2"): "done"}}}))
+            DIRECTORY: "/d", "a/b": "c", removal_key("v1"): "wanted", removal_key("v2"): "done"}}}))
         .expect("a node");
-        assert_eq!(folder(&node), Some("/d"));
+        assert_eq!(directory(&node), Some("/d"));
         let found: Vec<_> = removals(&node).collect();
         assert_eq!(found, [("v1", Removal::Wanted), ("v2", Removal::Done)]);
     }
 
     #[test]
     fn a_directory_belongs_to_one_volume() {
-        let name = folder_name("pvc-1", "default", "data");
-        assert!(is_folder_of(&name, "pvc-1"));
+        let name = directory_name("pvc-1", "default", "data");
+        assert!(is_directory_of(&name, "pvc-1"));
         for other in ["pvc-", "pvc-11", "", "pvc-1_default"] {
-            assert!(!is_folder_of(&name, other), "{other}");
+            assert!(!is_directory_of(&name, other), "{other}");
         }
     }
 }

@@ -165,11 +165,11 @@ impl Status {
         let stage = kind.main_file(&steps::read(data_dir)?).stage;
         let mut response = None;
         if always || stage != Stage::Stable {
-            let asked = match Session::open(data_dir) {
+            let requested = match Session::open(data_dir) {
                 Ok(session) if session.is_running() => session.call(Action::Status(kind)).await.map(Some),
                 other => other.map(|_| None),
             };
-            response = asked.unwrap_or_else(|error| {
+            response = requested.unwrap_or_else(|error| {
                 tracing::warn!("cannot get the server's status: {error:#}");
                 None
             });

@@ -371,7 +371,7 @@ impl Runner {
 
     /// Records the event, and writes the condition if it changed.
     fn report(&mut self, mut report: Report) {
-        self.tell(&report);
+        self.publish(&report);
         if let Some(claim) = report.release.take() {
             let (writer, pod) = (self.claim_writer.clone(), report.pending.pod.clone());
             self.requests.spawn(async move {
@@ -383,7 +383,7 @@ impl Runner {
         }
     }
 
-    fn tell(&self, report: &Report) {
+    fn publish(&self, report: &Report) {
         self.event(
             &report.pending,
             &report.pending.pod,
@@ -394,8 +394,8 @@ impl Runner {
     }
 
     /// Records an event about a pod, from the profile of the pending pod.
-    fn event(&self, asked: &PendingPod, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
-        if let Some(recorder) = self.recorders.get(&asked.profile.name) {
+    fn event(&self, requested: &PendingPod, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
+        if let Some(recorder) = self.recorders.get(&requested.profile.name) {
             recorder.event(&reference(about), kind, reason, text);
         }
     }
@@ -403,7 +403,7 @@ impl Runner {
     /// Reports the pod and deletes its victims. The nominated node is written first, so a later leader knows the
     /// preemptor.
     fn preempt(&mut self, report: Report, victims: Vec<Victim>, node: &str) {
-        self.tell(&report);
+        self.publish(&report);
         let note = format!("Preempted by pod {} on node {node}", report.pending.uid());
         let mut there = Vec::new();
         for victim in victims {
@@ -632,7 +632,7 @@ async fn evict(client: kube::Client, victim: &Victim, by: &str, now: &Time) -> k
         Patch::Strategic(json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}}));
     match api.patch_status(&victim.key.name, &PatchParams::default(), &patch).await {
         Err(error) if gone(&error) => return Ok(()),
-        told => drop(told?),
+        reported => drop(reported?),
     }
     let preconditions = Preconditions { uid: Some(victim.uid.clone()), resource_version: None };
     match api.delete(&victim.key.name, &DeleteParams::default().preconditions(preconditions)).await {

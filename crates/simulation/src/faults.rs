@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use apiserver::ApiServer;
-use apiserver::types::{Body as AnswerBody, UserInfo};
+use apiserver::types::{Body as ReplyBody, UserInfo};
 use http::{Method, Request, Response};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, StreamBody};
@@ -139,7 +139,7 @@ impl Network {
         user: UserInfo,
         request: Request<Body>,
         alive: &CancellationToken,
-    ) -> Result<Response<AnswerBody>, Unreachable> {
+    ) -> Result<Response<ReplyBody>, Unreachable> {
         let (server, faults, cut) = self.route(caller).ok_or(Unreachable)?;
         if *caller == Caller::Administrator {
             return Ok(server.call(user, request).await);
@@ -159,7 +159,7 @@ impl Network {
             return self.die(name, alive);
         }
         let sabotage = self.state().sabotage.clone();
-        let answer = match sabotage.filter(|_| matches!(caller, Caller::Component(_))) {
+        let response = match sabotage.filter(|_| matches!(caller, Caller::Component(_))) {
             Some(sabotage) => sabotage.call(&server, user, request).await,
             None => server.call(user, request).await,
         };
@@ -169,7 +169,7 @@ impl Network {
         if cut.is_cancelled() || (write && happens(faults.lose)) {
             return Err(Unreachable);
         }
-        Ok(DelayedBody::answer(answer, self.clone(), cut))
+        Ok(DelayedBody::reply(response, self.clone(), cut))
     }
 
     /// The server, the faults and the token that signals a partition; `None` if the server is unreachable.
@@ -183,7 +183,7 @@ impl Network {
         Some((state.server.clone()?, state.faults, streams))
     }
 
-    fn die(&self, name: &str, alive: &CancellationToken) -> Result<Response<AnswerBody>, Unreachable> {
+    fn die(&self, name: &str, alive: &CancellationToken) -> Result<Response<ReplyBody>, Unreachable> {
         alive.cancel();
         // The receiver is gone while the cluster shuts down.
         if self.dead.send(name.to_owned()).is_err() {
@@ -203,7 +203,7 @@ impl Network {
 
 /// A response body whose frames arrive late but in order. It ends when its node is partitioned.
 struct DelayedBody {
-    inner: AnswerBody,
+    inner: ReplyBody,
     network: Network,
     cut: Pin<Box<dyn Future<Output = ()> + Send>>,
     waiting: VecDeque<(Instant, Frame<bytes::Bytes>)>,
@@ -214,12 +214,8 @@ struct DelayedBody {
 
 impl DelayedBody {
     /// Applies delays and partitions to a response.
-    fn answer(
-        answer: Response<AnswerBody>,
-        network: Network,
-        cut: CancellationToken,
-    ) -> Response<AnswerBody> {
-        let (head, inner) = answer.into_parts();
+    fn reply(response: Response<ReplyBody>, network: Network, cut: CancellationToken) -> Response<ReplyBody> {
+        let (head, inner) = response.into_parts();
         if inner.size_hint().exact().is_some() {
             // A response that is not a stream arrives at once or not at all.
             return Response::from_parts(head, inner);

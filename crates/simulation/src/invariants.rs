@@ -43,7 +43,7 @@ impl Invariants {
         } else if key.starts_with("/registry/pods/") {
             self.pod(key, object);
         } else if let Some(what) = self.volumes.see(key, object) {
-            self.tell(what);
+            self.report(what);
         }
     }
 
@@ -62,26 +62,26 @@ impl Invariants {
         let (uid, node) = (text(&pod["metadata"]["uid"]), text(&pod["spec"]["nodeName"]));
         let comes = before.as_ref().is_none_or(|before| before.uid != uid);
         if let Some(before) = before.filter(|before| before.uid == uid && before.node != node) {
-            self.tell(format!("{key} went from {} to {node:?}", before.node));
+            self.report(format!("{key} went from {} to {node:?}", before.node));
         }
         let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
         if node.is_empty() || ended {
             return;
         }
         if let Some(what) = self.volumes.placed(key, &pod["spec"], &node).filter(|_| comes) {
-            self.tell(what);
+            self.report(what);
         }
         let takes = takes(&pod["spec"]);
         let taken = self.taken.entry(node.clone()).or_default();
         *taken = taken.plus(takes, 1);
         let (taken, has) = (*taken, self.allocatable.get(&node).copied());
         if let Some(has) = has.filter(|has| !taken.fits(*has)) {
-            self.tell(format!("{node} has {has:?} and its pods take {taken:?} with {key}"));
+            self.report(format!("{node} has {has:?} and its pods take {taken:?} with {key}"));
         }
         self.placed.insert(key.to_owned(), BoundPod { uid, node, takes });
     }
 
-    fn tell(&mut self, what: String) {
+    fn report(&mut self, what: String) {
         self.broken.get_or_insert(what);
     }
 }

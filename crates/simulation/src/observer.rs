@@ -38,8 +38,8 @@ const KEY_PREFIXES: &[(&str, &str)] = &[
 /// A key of the store, with the kind as scenarios name it.
 fn by_kind(key: &str) -> Cow<'_, str> {
     let Some(rest) = key.strip_prefix("/registry/") else { return key.into() };
-    let found = KEY_PREFIXES.iter().find_map(|(folder, kind)| {
-        let below = rest.strip_prefix(folder).filter(|below| below.starts_with('/'))?;
+    let found = KEY_PREFIXES.iter().find_map(|(directory, kind)| {
+        let below = rest.strip_prefix(directory).filter(|below| below.starts_with('/'))?;
         Some(format!("/registry/{kind}{below}"))
     });
     found.map_or(Cow::Borrowed(key), Cow::Owned)

@@ -151,13 +151,13 @@ impl Run {
     async fn wait(&mut self, time: Duration, condition: &Condition) -> Result<(), String> {
         let deadline = tokio::time::Instant::now() + time;
         let mut watched = self.watched(condition);
-        let mut judged = self.cluster.observe(|observer| watched.evaluate(observer));
-        while !judged.0 {
+        let mut evaluated = self.cluster.observe(|observer| watched.evaluate(observer));
+        while !evaluated.0 {
             if !self.change_before(deadline).await? {
-                return Err(format!("not within {time:?}: {condition:?}; {}", judged.1));
+                return Err(format!("not within {time:?}: {condition:?}; {}", evaluated.1));
             }
             if self.cluster.observe(|observer| watched.follow(observer)) {
-                judged = self.cluster.observe(|observer| watched.evaluate(observer));
+                evaluated = self.cluster.observe(|observer| watched.evaluate(observer));
             }
         }
         Ok(())

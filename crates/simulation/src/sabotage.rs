@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use apiserver::ApiServer;
-use apiserver::types::{Body as AnswerBody, UserInfo};
+use apiserver::types::{Body as ReplyBody, UserInfo};
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use kube::client::Body;
@@ -30,7 +30,7 @@ impl Sabotage {
         server: &Arc<ApiServer>,
         user: UserInfo,
         request: Request<Body>,
-    ) -> Response<AnswerBody> {
+    ) -> Response<ReplyBody> {
         let (mut head, body) = request.into_parts();
         let mut body = body.collect().await.expect("a body in memory has no errors").to_bytes();
         let path = head.uri.path();

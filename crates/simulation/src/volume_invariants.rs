@@ -67,7 +67,7 @@ mod tests {
         assert!(
             invariants
                 .placed("/registry/pods/default/p", &pod, "n1")
-                .is_some_and(|told| told.contains("before c"))
+                .is_some_and(|reported| reported.contains("before c"))
         );
         let claim = json!({"metadata": {"annotations": {BOUND: "yes"}}, "spec": {"volumeName": "v"}});
         assert_eq!(invariants.see("/registry/persistentvolumeclaims/default/c", Some(&claim)), None);

@@ -5,7 +5,7 @@ use apiserver::Explain;
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::Value;
-use why::{Error, ObjectQuery, ask, troubled};
+use why::{Error, ObjectQuery, explain_object, troubled};
 
 /// Serves `kubectl get why`.
 #[derive(Debug)]
@@ -18,14 +18,14 @@ impl Explain for Explainer {
         namespace: &'a str,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Value>, ApiError>> {
-        Box::pin(async move { answer(&client, namespace, name).await.map_err(refusal) })
+        Box::pin(async move { reply(&client, namespace, name).await.map_err(refusal) })
     }
 }
 
-async fn answer(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
+async fn reply(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
     if let Some((kind, object)) = name.split_once('.') {
         let question = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
-        return Ok(vec![ask(client, namespace, &question).await?.to_object(namespace)]);
+        return Ok(vec![explain_object(client, namespace, &question).await?.to_object(namespace)]);
     }
     if !name.is_empty() {
         return Err(Error::Malformed(name.to_owned()));

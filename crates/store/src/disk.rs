@@ -263,8 +263,8 @@ mod tests {
 
     #[test]
     fn a_directory_has_one_holder_and_is_free_after_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let disk = FileDisk::new(folder.path().join("a/b")).expect("made");
+        let directory = tempfile::tempdir().expect("a folder");
+        let disk = FileDisk::new(directory.path().join("a/b")).expect("made");
         let mut lock = disk.lock().expect("free");
         lock.mark_used();
         match disk.lock() {

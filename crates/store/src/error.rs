@@ -10,18 +10,18 @@ const WAY_BACK: &str = "`skiff store repair` keeps all intact objects and lists 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The requested revision has been compacted.
-    #[error("revision {asked} has been compacted; the oldest is {oldest}")]
+    #[error("revision {requested} has been compacted; the oldest is {oldest}")]
     Compacted {
         /// The requested revision.
-        asked: Revision,
+        requested: Revision,
         /// The oldest revision that can be read.
         oldest: Revision,
     },
     /// The requested revision does not exist yet.
-    #[error("revision {asked} is in the future; the current revision is {current}")]
+    #[error("revision {requested} is in the future; the current revision is {current}")]
     Future {
         /// The requested revision.
-        asked: Revision,
+        requested: Revision,
         /// The current revision.
         current: Revision,
     },

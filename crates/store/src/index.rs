@@ -176,10 +176,10 @@ impl Index {
     /// Whether the state at this revision can be read, and everything after it be watched.
     pub(crate) fn readable(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.compacted {
-            return Err(StoreError::Compacted { asked: revision, oldest: self.compacted });
+            return Err(StoreError::Compacted { requested: revision, oldest: self.compacted });
         }
         if revision > self.revision {
-            return Err(StoreError::Future { asked: revision, current: self.revision });
+            return Err(StoreError::Future { requested: revision, current: self.revision });
         }
         Ok(())
     }

@@ -65,11 +65,11 @@ fn create(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
 
 /// Complete and durable under its name, or not there: a lost key is lost data.
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    let folder = match path.parent() {
+    let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    fs::create_dir_all(folder)?;
+    fs::create_dir_all(directory)?;
     let mut temporary = PathBuf::from(path);
     temporary.as_mut_os_string().push(".tmp");
     let mut options = OpenOptions::new();
@@ -77,7 +77,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
-    File::open(folder)?.sync_all()
+    File::open(directory)?.sync_all()
 }
 
 fn format(key: &EncryptionKey) -> String {
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn a_key_is_made_once_for_its_owner_alone() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("cred/encryption-key");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("cred/encryption-key");
         let made = load(&path).expect("made");
         let again = load(&path).expect("read");
         assert_eq!((made.keys[0].id, made.keys[0].secret), (again.keys[0].id, again.keys[0].secret));
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_right_is_refused_without_showing_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("key");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("key");
         load(&path).expect("made");
         let good = fs::read_to_string(&path).expect("read");
         for bad in ["", "# none\n", "12 abcd\n", &good.replace(' ', "x"), &good[..good.len() - 3]] {

@@ -128,9 +128,9 @@ struct Offset(Revision);
 
 impl Offset {
     /// The copy's revision for a read.
-    fn inner(self, asked: Revision) -> Result<Revision, StoreError> {
-        let inner = asked.checked_sub(self.0).filter(|inner| *inner > 0);
-        inner.ok_or(StoreError::Compacted { asked, oldest: self.0 + 1 })
+    fn inner(self, requested: Revision) -> Result<Revision, StoreError> {
+        let inner = requested.checked_sub(self.0).filter(|inner| *inner > 0);
+        inner.ok_or(StoreError::Compacted { requested, oldest: self.0 + 1 })
     }
 
     fn item(self, item: Item) -> Item {
@@ -139,11 +139,11 @@ impl Offset {
 
     fn error(self, error: StoreError) -> StoreError {
         match error {
-            StoreError::Compacted { asked, oldest } => {
-                StoreError::Compacted { asked: asked + self.0, oldest: oldest + self.0 }
+            StoreError::Compacted { requested, oldest } => {
+                StoreError::Compacted { requested: requested + self.0, oldest: oldest + self.0 }
             }
-            StoreError::Future { asked, current } => {
-                StoreError::Future { asked: asked + self.0, current: current + self.0 }
+            StoreError::Future { requested, current } => {
+                StoreError::Future { requested: requested + self.0, current: current + self.0 }
             }
             other => other,
         }

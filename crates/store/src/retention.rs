@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_expires_no_sooner_than_asked_and_not_much_later() {
+    fn history_expires_no_sooner_than_requested_and_not_much_later() {
         const KEEP: Duration = Duration::from_secs(160);
         let mut marks = RevisionSamples::default();
         let mut compacted = 0;

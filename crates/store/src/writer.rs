@@ -188,14 +188,14 @@ impl Writer {
         let index = self.shared.read();
         let (first, mut decided) = (index.revision() + 1, Group::new(&index, &self.cipher));
         decided.admission = admission;
-        let answers = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
+        let responses = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
         if let Some((space, admission)) = space.as_mut().zip(decided.admission.as_ref()) {
             space.admitted(admission);
         }
         let effects = decided.into_effects();
         drop(index);
         if effects.is_empty() {
-            return answers;
+            return responses;
         }
         let count = u32::try_from(effects.len()).expect("groups are small");
         let is_full = |appended: &Result<(), StoreError>| matches!(appended, Err(StoreError::DiskFull(_)));
@@ -217,7 +217,7 @@ impl Writer {
                 effects.into_iter().for_each(|ops| index.apply(ops));
                 drop(index);
                 self.shared.changed();
-                answers
+                responses
             }
             Err(error) => {
                 let error = self.failed(error);
@@ -240,7 +240,7 @@ impl Writer {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<(), StoreError> {
         let mut index = self.shared.write();
         if revision > index.revision() {
-            return Err(StoreError::Future { asked: revision, current: index.revision() });
+            return Err(StoreError::Future { requested: revision, current: index.revision() });
         }
         index.compact(revision);
         drop(index);

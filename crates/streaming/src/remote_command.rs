@@ -53,8 +53,8 @@ impl Streams {
 
     /// The requested ones among `channels`.
     fn among(self, channels: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
-        let asked = [self.stdin, self.stdout, self.stderr, true, self.tty];
-        channels.into_iter().filter(|channel| asked[usize::from(*channel)]).collect()
+        let requested = [self.stdin, self.stdout, self.stderr, true, self.tty];
+        channels.into_iter().filter(|channel| requested[usize::from(*channel)]).collect()
     }
 
     fn open(self, into: &mut BytesMut) {
@@ -112,10 +112,10 @@ struct KubeletState {
 pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_kubelet, to_kubelet) = tokio::io::split(kubelet);
-    let (tell, heard) = watch::channel(KubeletState::default());
+    let (report, heard) = watch::channel(KubeletState::default());
     let ended = tokio::select! {
         ended = inputs(&mut from_client, to_kubelet, heard, streams) => ended,
-        ended = outputs(from_kubelet, &mut to_client, tell, streams) => ended.map_err(FrameError::Io),
+        ended = outputs(from_kubelet, &mut to_client, report, streams) => ended.map_err(FrameError::Io),
     };
     websocket::close(from_client, to_client, ended).await;
 }
@@ -166,7 +166,7 @@ async fn inputs(
 async fn outputs(
     from: ReadHalf<Stream>,
     to: &mut websocket::Sender,
-    tell: watch::Sender<KubeletState>,
+    report: watch::Sender<KubeletState>,
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
@@ -176,7 +176,7 @@ async fn outputs(
     tokio::pin!(begin);
     // Clients wait for an initial empty message.
     to.send(&[&[open.first().copied().unwrap_or(STATUS)]]).await?;
-    let (mut told, mut why) =
+    let (mut reported, mut why) =
         (false, "the connection to the kubelet closed before the command exited".to_owned());
     while !open.is_empty() {
         let frame = tokio::select! {
@@ -194,7 +194,7 @@ async fn outputs(
         match frame {
             Some(Ok(Frame::Reply(stream))) => {
                 untaken.remove(&stream);
-                tell.send_if_modified(|heard| {
+                report.send_if_modified(|heard| {
                     untaken.is_empty() && !std::mem::replace(&mut heard.begun, true)
                 });
             }
@@ -202,7 +202,7 @@ async fn outputs(
                 let Some(channel) = channel(stream) else { continue };
                 if !bytes.is_empty() {
                     to.send(&[&[channel], &bytes]).await?;
-                    told |= channel == STATUS;
+                    reported |= channel == STATUS;
                 }
                 if last {
                     open.remove(&channel);
@@ -213,7 +213,7 @@ async fn outputs(
                     open.remove(&channel);
                 }
             }
-            Some(Ok(Frame::Ping(id))) => tell.send_modify(|heard| heard.ping = Some(id)),
+            Some(Ok(Frame::Ping(id))) => report.send_modify(|heard| heard.ping = Some(id)),
             Some(Err(error)) => {
                 why = error.to_string();
                 break;
@@ -221,7 +221,7 @@ async fn outputs(
             None => break,
         }
     }
-    if !told {
+    if !reported {
         to.send(&[&[STATUS], &ApiError::internal(why).to_bytes()]).await?;
     }
     Ok(())
@@ -264,8 +264,8 @@ mod tests {
     }
 
     /// The short messages that a client receives, with their channels, and the close reason.
-    fn told(mut bytes: &[u8]) -> String {
-        let mut told = String::new();
+    fn reported(mut bytes: &[u8]) -> String {
+        let mut reported = String::new();
         while let [code, length, rest @ ..] = bytes {
             let (length, rest) = match (length, rest) {
                 (126, [high, low, rest @ ..]) => (usize::from(u16::from_be_bytes([*high, *low])), rest),
@@ -275,15 +275,15 @@ mod tests {
             bytes = rest;
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             match (code, payload) {
-                (0x82, [channel, said @ ..]) => told.push_str(&format!("{channel}:{} ", text(said))),
+                (0x82, [channel, said @ ..]) => reported.push_str(&format!("{channel}:{} ", text(said))),
                 (0x88, [high, low, why @ ..]) => {
                     let code = u16::from_be_bytes([*high, *low]);
-                    told.push_str(format!("{code} {}", text(why)).trim_end());
+                    reported.push_str(format!("{code} {}", text(why)).trim_end());
                 }
-                _ => told.push_str(&format!("{code:x}:{} ", text(payload))),
+                _ => reported.push_str(&format!("{code:x}:{} ", text(payload))),
             }
         }
-        told
+        reported
     }
 
     struct Case {
@@ -294,7 +294,7 @@ mod tests {
         awaited: &'static str,
         /// What the kubelet then says, before it hangs up.
         kubelet: Vec<(u32, &'static str, bool)>,
-        told: String,
+        reported: String,
     }
 
     async fn converse(case: Case) {
@@ -325,11 +325,11 @@ mod tests {
         let user = async {
             client.write_all(&case.client.concat()).await.expect("input");
             let (from, _to) = tokio::io::split(client);
-            told(&all(from).await)
+            reported(&all(from).await)
         };
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), streams);
-        let ((), (), told) = tokio::join!(carrying, node, user);
-        assert_eq!(told, case.told);
+        let ((), (), reported) = tokio::join!(carrying, node, user);
+        assert_eq!(reported, case.reported);
     }
 
     #[tokio::test(start_paused = true)]
@@ -349,21 +349,21 @@ mod tests {
                     (5, "", true),
                     (7, success, true),
                 ],
-                told: format!("1: 1:out 2:err 3:{success} 1000"),
+                reported: format!("1: 1:out 2:err 3:{success} 1000"),
             },
             Case {
                 streams: TERMINAL,
                 client: vec![message(RESIZE, b"{}"), message(STDERR, b"?"), message(CLOSE, &[STDOUT])],
                 awaited: "9:{} ",
                 kubelet: vec![(3, "$ ", false), (1, "?", false), (99, "?", false), (7, success, false)],
-                told: format!("1: 1:$  3:{success} 1000"),
+                reported: format!("1: 1:$  3:{success} 1000"),
             },
             Case {
                 streams: Streams::default(),
                 client: vec![message(STDIN, b"nobody asked")],
                 awaited: "",
                 kubelet: vec![],
-                told: format!("3: 3:{lost} 1000"),
+                reported: format!("3: 3:{lost} 1000"),
             },
         ];
         for case in table {
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_that_do_not_keep_to_the_protocol_are_told() {
+    async fn protocol_violations_get_an_error() {
         let table = [
             (message(9, b"?"), "1002 unknown channel"),
             (message(CLOSE, &[9]), "1002 unknown channel"),
@@ -394,11 +394,11 @@ mod tests {
             };
             let user = async {
                 client.write_all(&sent).await.expect("input");
-                told(&all(client).await)
+                reported(&all(client).await)
             };
             let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
-            let ((), (), told) = tokio::join!(carrying, node, user);
-            assert_eq!(told, format!("1: {wanted}"));
+            let ((), (), reported) = tokio::join!(carrying, node, user);
+            assert_eq!(reported, format!("1: {wanted}"));
         }
     }
 
@@ -407,7 +407,7 @@ mod tests {
         let ((client, of_client), (_kubelet, of_kubelet)) =
             (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
-        let ((), told) = tokio::join!(carrying, async { told(&all(client).await) });
-        assert!(told.contains("timed out waiting for the kubelet to accept the streams"), "{told}");
+        let ((), reported) = tokio::join!(carrying, async { reported(&all(client).await) });
+        assert!(reported.contains("timed out waiting for the kubelet to accept the streams"), "{reported}");
     }
 }

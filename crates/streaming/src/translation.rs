@@ -79,7 +79,7 @@ impl Translation {
     ///
     /// # Errors
     /// The kubelet upgraded to another protocol.
-    pub fn answer(&self, headers: &mut HeaderMap) -> Result<(), ApiError> {
+    pub fn reply(&self, headers: &mut HeaderMap) -> Result<(), ApiError> {
         if headers.get(UPGRADE).is_none_or(|protocol| protocol != SPDY) {
             return Err(ApiError::internal("unable to upgrade: missing upgrade headers in response"));
         }

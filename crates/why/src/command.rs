@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
-use crate::query::{ObjectQuery, ask, survey};
+use crate::query::{ObjectQuery, explain_object, survey};
 use crate::reader::{self, Error};
 
 /// Flags of `skiff why`.
@@ -69,7 +69,7 @@ pub fn print(output: &str) -> Result<()> {
 }
 
 async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> Result<String, Error> {
-    let explanation = match ask(client, namespace, &ObjectQuery::parse(object)?).await {
+    let explanation = match explain_object(client, namespace, &ObjectQuery::parse(object)?).await {
         Err(error) if error.is_not_found() => {
             require_namespace(client, namespace).await?;
             return Err(error);

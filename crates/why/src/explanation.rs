@@ -150,11 +150,11 @@ impl Explanation {
     }
 
     /// Converts it to an API object in the requested namespace.
-    pub fn to_object(&self, asked: &str) -> Value {
+    pub fn to_object(&self, requested: &str) -> Value {
         json!({
             "apiVersion": "why.skiff.dev/v1",
             "kind": "Explanation",
-            "metadata": {"name": format!("{}.{}", self.kind.to_lowercase(), self.name), "namespace": asked},
+            "metadata": {"name": format!("{}.{}", self.kind.to_lowercase(), self.name), "namespace": requested},
             "object": {"apiVersion": self.api_version, "kind": self.kind, "namespace": self.namespace, "name": self.name},
             "state": self.state,
             "causes": self.causes,

@@ -1,6 +1,6 @@
 //! The rules behind `skiff why`: the chain of causes that keeps an object from its desired state, with suggested fixes.
 //!
-//! Rules are pure functions of a [`ClusterSnapshot`]. [`ask`] reads it with the user's own permissions, so an
+//! Rules are pure functions of a [`ClusterSnapshot`]. [`explain_object`] reads it with the user's own permissions, so an
 //! explanation reveals nothing that the user may not read. A rule refers to an object outside the snapshot with a
 //! placeholder, which `follow` replaces. Only the standard API is needed, and nothing is ever changed.
 
@@ -29,7 +29,7 @@ mod workloads;
 
 pub use explanation::{Cause, Explanation};
 pub use kubeconfig::{KubeconfigFlags, Session};
-pub use query::{ObjectQuery, ask, troubled};
+pub use query::{ObjectQuery, explain_object, troubled};
 pub use reader::{Error, ResourcePath, discover, read};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

@@ -28,7 +28,7 @@ pub fn problems(node: &Node) -> Vec<Cause> {
         "Ready" => condition.status != "True",
         _ => condition.status == "True",
     });
-    let told = problems.map(|condition| {
+    let reported = problems.map(|condition| {
         let message = condition.message.as_deref().unwrap_or_default();
         match (condition.type_.as_str(), condition.status.as_str()) {
             ("Ready", "Unknown") => Cause::new(format!("its kubelet has stopped reporting: {message}"))
@@ -41,5 +41,5 @@ pub fn problems(node: &Node) -> Vec<Cause> {
             (kind, _) => Cause::new(format!("{kind}: {message}")),
         }
     });
-    told.collect()
+    reported.collect()
 }

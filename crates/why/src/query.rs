@@ -63,7 +63,11 @@ impl ObjectQuery {
 ///
 /// # Errors
 /// The kind or object does not exist, or the user may not read it.
-pub async fn ask(client: &Client, namespace: &str, query: &ObjectQuery) -> Result<Explanation, Error> {
+pub async fn explain_object(
+    client: &Client,
+    namespace: &str,
+    query: &ObjectQuery,
+) -> Result<Explanation, Error> {
     if let Some(wrong) = names::is_path_segment(&query.name).into_iter().next() {
         return Err(Error::Name(query.name.clone(), wrong));
     }

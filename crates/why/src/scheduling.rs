@@ -295,10 +295,10 @@ fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<S
         let text: FormatAmount<'_> = if name.starts_with("hugepages-") { &bytes } else { &plain };
         all.push((name.clone(), *amount, most(&free), text));
     }
-    let short = all.into_iter().filter(|(_, asked, free, _)| *asked > 0 && asked > free);
+    let short = all.into_iter().filter(|(_, requested, free, _)| *requested > 0 && requested > free);
     short
-        .map(|(name, asked, free, text)| {
-            format!("insufficient {name}: {} requested, {} free", text(asked), text(free))
+        .map(|(name, requested, free, text)| {
+            format!("insufficient {name}: {} requested, {} free", text(requested), text(free))
         })
         .collect()
 }

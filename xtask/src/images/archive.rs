@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_folder_gives_the_same_layer_and_nothing_of_the_machine() {
+    fn the_same_directory_gives_the_same_layer_and_nothing_of_the_machine() {
         let directory = std::env::temp_dir().join(format!("skiff-archive-{}", std::process::id()));
         fs::create_dir_all(directory.join("etc")).unwrap();
         fs::write(directory.join("etc/b"), "b").unwrap();

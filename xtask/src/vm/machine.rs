@@ -123,8 +123,8 @@ mod tests {
         for (lines, expected) in cases {
             let mut report = Report::default();
             lines.iter().for_each(|line| report.read(line));
-            let judged = report.evaluate().map_or_else(|error| error.to_string(), |()| "well".to_owned());
-            assert_eq!(judged, expected, "{lines:?}");
+            let evaluated = report.evaluate().map_or_else(|error| error.to_string(), |()| "well".to_owned());
+            assert_eq!(evaluated, expected, "{lines:?}");
         }
     }
 }

@@ -31,7 +31,7 @@ pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 /// The client that speaks ARP itself.
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Whatever is waited for happens within this time, on a slow machine too.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to wait for an ARP reply.
 const ANSWER: Duration = Duration::from_millis(400);
 
@@ -173,9 +173,9 @@ impl Lan {
     pub async fn stop(&mut self, node: &str) {
         let Running { task, tasks, shutdown, .. } = self.running.remove(node).expect("it runs");
         shutdown.cancel();
-        timeout(PATIENCE, task).await.expect("it ends").expect("it ends well");
+        timeout(TIMEOUT, task).await.expect("it ends").expect("it ends well");
         tasks.close();
-        timeout(PATIENCE, tasks.wait()).await.expect("nothing of it is left");
+        timeout(TIMEOUT, tasks.wait()).await.expect("nothing of it is left");
     }
 
     /// A client whose requests fail while the control plane is away.
@@ -250,8 +250,8 @@ impl Lan {
         let listening = async {
             loop {
                 let packet = self.client.receive().await.expect("a link");
-                let told = packet.operation == Operation::Reply && packet.target == asker;
-                if told && packet.sender.address == ADDRESS && !found.contains(&packet.sender.mac) {
+                let reported = packet.operation == Operation::Reply && packet.target == asker;
+                if reported && packet.sender.address == ADDRESS && !found.contains(&packet.sender.mac) {
                     found.push(packet.sender.mac);
                 }
             }
@@ -304,6 +304,6 @@ impl Lan {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+        timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
     }
 }

@@ -176,7 +176,7 @@ fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     }
 }
 
-fn answer(request: &Value) -> Option<&str> {
+fn reply(request: &Value) -> Option<&str> {
     let conditions = request.pointer("/status/conditions")?.as_array()?;
     let given = conditions.iter().find(|condition| condition["status"] == "True")?;
     given["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
@@ -207,7 +207,7 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     let same = new.get("status") == old.get("status");
     let others = || status.entries().any(|(field, value)| field != "conditions" && !value.is_empty());
-    match (answer(old), answer(new)) {
+    match (reply(old), reply(new)) {
         (Some(_), _) if !same => {
             let why = "immutable after PodCertificateRequest is issued, denied, or failed";
             status.invalid_as(e, OMITTED, why);
@@ -246,10 +246,11 @@ fn issued(status: &At, spec: &At, e: &mut Errors) {
         return chain.invalid(e, "intermediate certificate does not parse as valid X.509");
     }
     let request = STANDARD.decode(spec.get("stubPKCS10Request").text()).unwrap_or_default();
-    let asked = X509CertificationRequest::from_der(&request);
-    let asked = asked
-        .is_ok_and(|(_, asked)| asked.certification_request_info.subject_pki.raw == leaf.public_key().raw);
-    if !asked {
+    let requested = X509CertificationRequest::from_der(&request);
+    let requested = requested.is_ok_and(|(_, requested)| {
+        requested.certification_request_info.subject_pki.raw == leaf.public_key().raw
+    });
+    if !requested {
         return chain.invalid(e, "leaf certificate was not issued to the requested public key");
     }
     let validity = leaf.validity();

@@ -148,11 +148,11 @@ fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut E
     let limit = limits.key(name);
     let overcommit_ok = is_native(name) && !name.starts_with(HUGE_PAGES);
     match (parse(request), parse(&limit)) {
-        (Some(asked), Some(most)) if !overcommit_ok && asked != most => {
+        (Some(requested), Some(most)) if !overcommit_ok && requested != most => {
             let detail = format!("must be equal to {name} limit of {}", shown(&limit));
             requests.invalid_as(e, shown(request), detail);
         }
-        (Some(asked), Some(most)) if asked > most => {
+        (Some(requested), Some(most)) if requested > most => {
             let detail = format!("must be less than or equal to {name} limit of {}", shown(&limit));
             requests.invalid_as(e, shown(request), detail);
         }

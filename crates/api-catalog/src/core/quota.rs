@@ -264,12 +264,12 @@ fn order(limit: &At, name: &str, e: &mut Errors) {
         }
     }
     let overcommits = resources::is_native(name) && !name.starts_with("hugepages-");
-    if let (Some(most), Some(asked)) = (amount("default"), amount("defaultRequest"))
+    if let (Some(most), Some(requested)) = (amount("default"), amount("defaultRequest"))
         && !overcommits
-        && most != asked
+        && most != requested
     {
-        let detail = format!("default value {most} must equal to defaultRequest value {asked} in {name}");
-        limit.get("defaultRequest").key(name).invalid_as(e, asked.to_string(), detail);
+        let detail = format!("default value {most} must equal to defaultRequest value {requested} in {name}");
+        limit.get("defaultRequest").key(name).invalid_as(e, requested.to_string(), detail);
     }
 }
 

@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1024, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn values_are_judged_as_the_book_says(schema in schema(), value in value()) {
+    fn validation_matches_the_reference(schema in schema(), value in value()) {
         let definition = of_spec(&schema);
         let wrong = said(&definition.storage().resource, &json!({"spec": value}), None);
         prop_assert_eq!(wrong.is_empty(), is_valid(&schema, &value), "{:?}", wrong);

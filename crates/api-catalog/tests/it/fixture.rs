@@ -8,10 +8,12 @@ use api_machinery::resource::Resource;
 use serde_json::{Map, Value};
 
 /// All files of a folder of fixtures, by name.
-pub fn files(folder: &str) -> Vec<(String, String)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder);
-    let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(&folder).expect("fixtures").map(|entry| entry.expect("fixture").path()).collect();
+pub fn files(directory: &str) -> Vec<(String, String)> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(directory);
+    let mut paths: Vec<PathBuf> = std::fs::read_dir(&directory)
+        .expect("fixtures")
+        .map(|entry| entry.expect("fixture").path())
+        .collect();
     paths.sort();
     let name = |path: &Path| path.file_name().expect("named").to_string_lossy().into_owned();
     paths.iter().map(|path| (name(path), std::fs::read_to_string(path).expect("readable"))).collect()

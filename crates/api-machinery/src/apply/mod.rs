@@ -157,18 +157,18 @@ impl From<ApplyError> for ApiError {
             }
             ApplyError::HasManagedFields => ApiError::bad_request(text),
             ApplyError::Conflicts(conflicts) => {
-                let mut answer = ApiError::new(Reason::Conflict, text);
+                let mut response = ApiError::new(Reason::Conflict, text);
                 for (manager, paths) in conflicts {
                     for field in paths {
                         let message = format!("conflict with {manager}");
-                        answer = answer.with_cause(Cause {
+                        response = response.with_cause(Cause {
                             reason: "FieldManagerConflict".to_owned(),
                             message,
                             field,
                         });
                     }
                 }
-                answer
+                response
             }
         }
     }
@@ -477,8 +477,8 @@ fn refuse(
             return Ok(());
         }
     }
-    let told = conflicts.into_iter().map(|(entry, fields)| (entry.shown(), fields.paths()));
-    Err(ApplyError::Conflicts(told.collect()))
+    let reported = conflicts.into_iter().map(|(entry, fields)| (entry.shown(), fields.paths()));
+    Err(ApplyError::Conflicts(reported.collect()))
 }
 
 fn named(object: &Value, api_version: &str) -> String {

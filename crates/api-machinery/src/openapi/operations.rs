@@ -40,7 +40,7 @@ struct Operation {
     /// The definition of the body, and whether it must be there.
     body: Option<(String, bool)>,
     /// The definition of the response; `None` for plain text.
-    answer: Option<String>,
+    reply: Option<String>,
     codes: &'static [(&'static str, &'static str)],
 }
 
@@ -171,7 +171,7 @@ impl OperationBuilder<'_> {
             patches: if self.resource.defined.is_some() { &CUSTOM_PATCH_TYPES } else { &PATCH_TYPES },
             parameters: Vec::new(),
             body: None,
-            answer: Some(self.resource.definition.to_string()),
+            reply: Some(self.resource.definition.to_string()),
             codes: OK,
         }
     }
@@ -180,7 +180,7 @@ impl OperationBuilder<'_> {
         Operation {
             description: format!("list or watch objects of kind {}", self.resource.kind),
             parameters: WATCH.iter().chain(&SELECTION).collect(),
-            answer: Some(list_name(self.resource)),
+            reply: Some(list_name(self.resource)),
             ..self.operation("get", "list", "list", suffix)
         }
     }
@@ -205,7 +205,7 @@ impl OperationBuilder<'_> {
                 description: format!("delete collection of {kind}"),
                 parameters: DELETE.iter().chain(&SELECTION).collect(),
                 body: self.options_body(),
-                answer: Some(format!("{META}.Status")),
+                reply: Some(format!("{META}.Status")),
                 ..self.operation("delete", "deletecollection", "deleteCollection", "")
             });
         }
@@ -225,7 +225,7 @@ impl OperationBuilder<'_> {
                 description: format!("delete {} {kind}", article(kind)),
                 parameters: DELETE.iter().collect(),
                 body: self.options_body(),
-                answer: Some(format!("{META}.Status")),
+                reply: Some(format!("{META}.Status")),
                 codes: OK_ACCEPTED,
                 ..self.operation("delete", "delete", "delete", "")
             });
@@ -238,11 +238,11 @@ impl OperationBuilder<'_> {
         let of = if suffix.is_empty() { String::new() } else { format!("{} of ", suffix.to_lowercase()) };
         let make = |method, action, words: &str| {
             let operation = self.operation(method, action, words, suffix);
-            let answer = Some(definition.to_owned());
+            let reply = Some(definition.to_owned());
             Operation {
                 description: format!("{words} {of}the specified {}", self.resource.kind),
                 kind: kind.clone().unwrap_or_else(|| operation.kind.clone()),
-                answer,
+                reply,
                 ..operation
             }
         };
@@ -288,13 +288,13 @@ impl OperationBuilder<'_> {
                 kind,
                 parameters: WRITE.iter().collect(),
                 body: definition.clone().filter(|_| !plain).map(|definition| (definition, true)),
-                answer: definition,
+                reply: definition,
                 codes: OK_CREATED_ACCEPTED,
                 ..self.operation("post", if plain { "connect" } else { "post" }, "create", &suffix)
             });
         }
         if plain {
-            operations.iter_mut().for_each(|operation| operation.answer = None);
+            operations.iter_mut().for_each(|operation| operation.reply = None);
         }
         operations
     }
@@ -381,7 +381,7 @@ impl Operation {
     }
 
     fn produces(&self) -> Vec<&'static str> {
-        match (&self.answer, self.action) {
+        match (&self.reply, self.action) {
             (None, _) => vec!["text/plain"],
             (_, "list") => MEDIA_TYPES.iter().chain(&WATCH_TYPES[..1]).copied().collect(),
             _ => MEDIA_TYPES.to_vec(),
@@ -398,7 +398,7 @@ impl Operation {
         parameters.extend(self.parameters.iter().map(|parameter| parameter.to_v2()));
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.answer_schema(Style::V2, wanted);
+            let schema = self.response_schema(Style::V2, wanted);
             responses.insert((*code).to_owned(), json!({"description": description, "schema": schema}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));
@@ -428,7 +428,7 @@ impl Operation {
         }
         let mut responses = Map::new();
         for (code, description) in self.codes {
-            let schema = self.answer_schema(Style::V3, wanted);
+            let schema = self.response_schema(Style::V3, wanted);
             let content: Map<String, Value> = self
                 .produces()
                 .iter()
@@ -441,8 +441,8 @@ impl Operation {
         Value::Object(out)
     }
 
-    fn answer_schema(&self, style: Style, wanted: &mut BTreeSet<String>) -> Value {
-        match &self.answer {
+    fn response_schema(&self, style: Style, wanted: &mut BTreeSet<String>) -> Value {
+        match &self.reply {
             Some(name) => reference(name, style, wanted),
             None => json!({"type": "string"}),
         }

@@ -51,7 +51,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     let Some(object) = request.object.as_deref().filter(|_| request.resource.group == GROUP) else {
         return Ok(());
     };
-    let Some(path) = asked_for(request, object) else { return Ok(()) };
+    let Some(path) = requested_by(request, object) else { return Ok(()) };
     let namespace = lookup.get("", "namespaces", "", &request.info.namespace).await?;
     if namespace.is_some_and(|namespace| meta::label(&namespace, LABEL) == Some("true")) {
         return Ok(());
@@ -64,7 +64,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
 }
 
 /// The fields that request admin access, or allocate it for the first time.
-fn asked_for(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
+fn requested_by(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
     let exactly = |request: &Value| request["exactly"]["adminAccess"] == true;
     let allocated = |result: &Value| result["adminAccess"] == true;
     let results =

@@ -33,7 +33,7 @@ fn complete(pod: &mut Value, range: &Value) {
         requests.extend(amounts::read(limit.get("defaultRequest")));
         limits.extend(amounts::read(limit.get("default")));
     }
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for (list, word) in CONTAINERS {
         let containers =
             pod.get_mut("spec").and_then(|spec| spec.get_mut(list)).and_then(Value::as_array_mut);
@@ -42,13 +42,13 @@ fn complete(pod: &mut Value, range: &Value) {
             for (side, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
                 let set = fill(container, side, defaults);
                 if !set.is_empty() {
-                    told.push(format!("{} {what} for {word} {name}", set.join(", ")));
+                    reported.push(format!("{} {what} for {word} {name}", set.join(", ")));
                 }
             }
         }
     }
-    if !told.is_empty() {
-        meta::set_annotation(pod, ANNOTATION, &format!("LimitRanger plugin set: {}", told.join("; ")));
+    if !reported.is_empty() {
+        meta::set_annotation(pod, ANNOTATION, &format!("LimitRanger plugin set: {}", reported.join("; ")));
     }
 }
 
@@ -107,12 +107,12 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
             "Container" => {
                 for container in CONTAINERS.iter().flat_map(|(list, _)| items(spec(pod), list)) {
                     let (requests, limits) = (Side::Requests.of(container), Side::Limits.of(container));
-                    judge("Container", limit, &requests, &limits, &mut found);
+                    evaluate("Container", limit, &requests, &limits, &mut found);
                 }
             }
             "Pod" => {
                 let sum = |side| amounts::of_pod(pod, side);
-                judge("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut found);
+                evaluate("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut found);
             }
             _ => {}
         }
@@ -131,7 +131,9 @@ fn of_claim(claim: &Value, range: &Value) -> Vec<String> {
             let usage = format!("maximum {name} usage per {kind} is {most}");
             match requests.get(&name) {
                 None => found.push(format!("{usage}.  No request is specified")),
-                Some(asked) if *asked > most => found.push(format!("{usage}, but request is {asked}")),
+                Some(requested) if *requested > most => {
+                    found.push(format!("{usage}, but request is {requested}"))
+                }
                 Some(_) => {}
             }
         }
@@ -139,7 +141,7 @@ fn of_claim(claim: &Value, range: &Value) -> Vec<String> {
     found
 }
 
-fn judge(kind: &str, limit: &Value, requests: &Amounts, limits: &Amounts, found: &mut Vec<String>) {
+fn evaluate(kind: &str, limit: &Value, requests: &Amounts, limits: &Amounts, found: &mut Vec<String>) {
     for (name, least) in amounts::read(limit.get("min")) {
         found.extend(too_little(kind, &name, least, requests.get(&name), limits.get(&name)));
     }

@@ -272,11 +272,11 @@ mod tests {
         };
         let kind = resource("", "Pod", "pods", Scope::Namespaced);
         let mut write = Write::new(Operation::Create, kind, "a", Some(pod()), None);
-        let answer = match validating {
+        let response = match validating {
             true => admission.check(&write.request()).await,
             false => admission.admit(&mut write.request()).await,
         };
-        answer.err().map(|error| error.message().to_owned()).unwrap_or_default()
+        response.err().map(|error| error.message().to_owned()).unwrap_or_default()
     }
 
     #[tokio::test(start_paused = true)]
@@ -296,10 +296,10 @@ mod tests {
             ("RuntimeClass \"vm\" not found", runtime.clone()),
         ];
         let mut there = Vec::new();
-        for (want, mended) in mutating {
+        for (want, fixed) in mutating {
             let found = said(&there, false).await;
             assert!(found.contains(want), "{found} instead of {want}");
-            there.push(mended);
+            there.push(fixed);
         }
         assert_eq!(said(&there, false).await, "");
         let range =

@@ -221,9 +221,9 @@ async fn eviction(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_
 }
 
 fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let asked = super::name(request);
-    if asked != node {
-        return refuse(request, format_args!("node {node:?} is not allowed to modify node {asked:?}"));
+    let requested = super::name(request);
+    if requested != node {
+        return refuse(request, format_args!("node {node:?} is not allowed to modify node {requested:?}"));
     }
     let Some(new) = request.object.as_deref() else { return Ok(()) };
     let old = request.old.unwrap_or(&Value::Null);
@@ -371,8 +371,8 @@ async fn audience(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let spec = request.object.as_deref().map_or(&Value::Null, references::spec);
-    let asked: Vec<&str> = items(spec, "audiences").filter_map(Value::as_str).collect();
-    let audience = match asked[..] {
+    let requested: Vec<&str> = items(spec, "audiences").filter_map(Value::as_str).collect();
+    let audience = match requested[..] {
         [] => "",
         [audience] => audience,
         _ => return refuse(request, "node may only request 0 or 1 audiences"),

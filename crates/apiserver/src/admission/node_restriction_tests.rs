@@ -244,14 +244,14 @@ async fn a_node_and_certificates_of_pods() {
             "serviceAccountUID": "s", "nodeName": "a", "nodeUID": "n",
         });
         let spec = api_machinery::patch::merge::apply(&spec, &changes);
-        let asked = json!({"metadata": {"name": "r", "namespace": "x"}, "spec": spec});
+        let requested = json!({"metadata": {"name": "r", "namespace": "x"}, "spec": spec});
         let kind = resource(
             "certificates.k8s.io",
             "PodCertificateRequest",
             "podcertificaterequests",
             Scope::Namespaced,
         );
-        let write = Write::new(Operation::Create, kind, "x", Some(asked), None).by(node_user());
+        let write = Write::new(Operation::Create, kind, "x", Some(requested), None).by(node_user());
         let refused = refusal(&lookup, write).await;
         match expected {
             None => assert_eq!(refused, None, "{changes}"),

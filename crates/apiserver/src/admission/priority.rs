@@ -48,12 +48,14 @@ struct Resolved {
 
 async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().and_then(|pod| pod.get("spec")) else { return Ok(()) };
-    let asked = text(spec, "/priorityClassName").to_owned();
+    let requested = text(spec, "/priorityClassName").to_owned();
     let given = spec.get("priority").and_then(Value::as_i64);
     let given_policy = spec.get("preemptionPolicy").and_then(Value::as_str).map(str::to_owned);
-    let resolved = match resolve(lookup, &asked).await? {
+    let resolved = match resolve(lookup, &requested).await? {
         Some(resolved) => resolved,
-        None => return Err(forbidden(request, format_args!("no PriorityClass with name {asked} was found"))),
+        None => {
+            return Err(forbidden(request, format_args!("no PriorityClass with name {requested} was found")));
+        }
     };
     if let Some(given) = given.filter(|given| *given != resolved.priority) {
         return Err(forbidden(
@@ -83,11 +85,11 @@ async fn create(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Resu
 }
 
 /// The named class or else the default; `None` if the named one does not exist.
-async fn resolve(lookup: &dyn Lookup, asked: &str) -> Result<Option<Resolved>, ApiError> {
-    let class = if asked.is_empty() {
+async fn resolve(lookup: &dyn Lookup, requested: &str) -> Result<Option<Resolved>, ApiError> {
+    let class = if requested.is_empty() {
         default_class(lookup).await?
     } else {
-        let found = lookup.get(GROUP, CLASSES, "", asked).await?;
+        let found = lookup.get(GROUP, CLASSES, "", requested).await?;
         if found.is_none() {
             return Ok(None);
         }

@@ -18,8 +18,8 @@ impl Availability {
         Availability { available: false, reason, message }
     }
 
-    pub fn asked(answer: Result<(), String>) -> Availability {
-        match answer {
+    pub fn requested(response: Result<(), String>) -> Availability {
+        match response {
             Ok(()) => {
                 Availability { available: true, reason: "Passed", message: "all checks passed".to_owned() }
             }
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_objects_tell() {
+    fn what_objects_report() {
         let service = |port: u16| {
             Some(json!({"spec": {"type": "ClusterIP", "ports": [{"name": "https", "port": port}]}}))
         };
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn conditions_are_written_when_they_change() {
         let mut registration = json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}});
-        let failed = |why: &str| Availability::asked(Err(why.to_owned()));
+        let failed = |why: &str| Availability::requested(Err(why.to_owned()));
         let first = failed("no").conditions(&registration, "1").expect("new");
         assert_eq!(first[1]["lastTransitionTime"], "1");
         registration["status"]["conditions"] = first;
@@ -169,7 +169,7 @@ mod tests {
             (&second[1]["lastTransitionTime"], &second[1]["message"]),
             (&json!("1"), &json!("still no"))
         );
-        let third = Availability::asked(Ok(())).conditions(&registration, "3").expect("better");
+        let third = Availability::requested(Ok(())).conditions(&registration, "3").expect("better");
         let passed = json!({"type": "Available", "status": "True", "lastTransitionTime": "3", "reason": "Passed",
             "message": "all checks passed"});
         assert_eq!(third, json!([{"type": "Other", "status": "True"}, passed]));

@@ -112,10 +112,10 @@ impl Controller {
         while self.tasks.try_join_next().is_some() {}
         let remotes = self.prober.index.all();
         // A recreated APIService starts without earlier results.
-        let is_there = |asked: &RemoteApiService| {
-            remotes.iter().any(|remote| remote.uid == asked.uid && remote.spec == asked.spec)
+        let is_there = |requested: &RemoteApiService| {
+            remotes.iter().any(|remote| remote.uid == requested.uid && remote.spec == requested.spec)
         };
-        self.probes.retain(|_, (asked, _)| is_there(asked));
+        self.probes.retain(|_, (requested, _)| is_there(requested));
         for remote in remotes {
             if self.probes.contains_key(&*remote.name) {
                 continue;
@@ -207,7 +207,7 @@ impl AvailabilityProber {
                     self.note(&remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
                     verdict
                 }
-                None => Availability::asked(self.probe(&remote).await),
+                None => Availability::requested(self.probe(&remote).await),
             };
             if verdict.available {
                 backoff.reset();
@@ -230,10 +230,10 @@ impl AvailabilityProber {
 
     /// Fetches and records a backend's discovery documents.
     async fn probe(&self, remote: &RemoteApiService) -> Result<(), String> {
-        let answer = remote.get(&self.backends, &remote.path()).await;
-        let Ok(list) = answer else {
+        let response = remote.get(&self.backends, &remote.path()).await;
+        let Ok(list) = response else {
             self.note(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
-            return answer.map(drop);
+            return response.map(drop);
         };
         // A backend with an invalid document is still available.
         let list = serde_json::from_slice(&list).unwrap_or(Value::Null);
@@ -278,7 +278,7 @@ impl AvailabilityProber {
     async fn send(&self, method: &str, path: &str, object: &Value) -> Result<bool, kube::Error> {
         match self.context.client.request::<Value>(loopback::send(method, path, object)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(false),
-            answer => answer.map(|_| true),
+            reply => reply.map(|_| true),
         }
     }
 }

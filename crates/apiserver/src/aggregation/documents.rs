@@ -162,9 +162,9 @@ async fn own_part(
 pub async fn foreign(client: &BackendClient, all: &[Arc<RemoteApiService>]) -> Value {
     let mut whole = json!({"paths": {}, "definitions": {}});
 
-    let asked = all.iter().filter(|remote| remote.unavailable.is_none());
-    let asked: Vec<_> = asked.map(|remote| own_part(client, remote)).collect();
-    for part in join_all(asked).await.into_iter().flatten() {
+    let requested = all.iter().filter(|remote| remote.unavailable.is_none());
+    let requested: Vec<_> = requested.map(|remote| own_part(client, remote)).collect();
+    for part in join_all(requested).await.into_iter().flatten() {
         add(&mut whole, part);
     }
     whole

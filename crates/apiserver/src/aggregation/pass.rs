@@ -11,7 +11,7 @@ use super::client::BackendClient;
 use super::remote::RemoteApiService;
 use crate::body::held;
 use crate::exchange::Exchanged;
-use crate::proxy::{answer, carry, headers, take_upgrade, unreachable};
+use crate::proxy::{carry, headers, reply, take_upgrade, unreachable};
 use crate::types::{Body, PeerAddress, Permit, RequestBody, RequestInfo, UserInfo};
 
 /// The timeout for the response headers of a watch or an upgrade.
@@ -53,7 +53,7 @@ pub async fn pass(
     if let (Some(client), Some(backend)) = (client, upgraded) {
         let carrying = carry(client, backend, permit, None);
         backends.lifecycle.spawn_until_shutdown(carrying);
-        return Ok(answer(response, &[], None));
+        return Ok(reply(response, &[], None));
     }
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
     if redirects || (upgrading && status.as_u16() < 400) {
@@ -65,5 +65,5 @@ pub async fn pass(
     }
     // A watch does not count against the in-flight limit while it streams.
     let permit = (!long).then_some(permit);
-    Ok(answer(response, &[], None).map(|body| held(body, permit)))
+    Ok(reply(response, &[], None).map(|body| held(body, permit)))
 }

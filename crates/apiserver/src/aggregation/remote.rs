@@ -131,7 +131,7 @@ impl RemoteApiService {
         let url = self.backend.as_ref().map(|backend| backend.endpoint.url.trim_end_matches('/'));
         let url = format!("{}{path}", url.unwrap_or("https://"));
         let failed = |why: &str| format!("failing or missing response from {url}: {why}");
-        let asking = async {
+        let requesting = async {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
             let mut request = Request::new(full(Bytes::new()));
@@ -139,20 +139,20 @@ impl RemoteApiService {
             *request.headers_mut() = headers;
             let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
             let sent = self.send(client, user, request, DISCOVERY_TIMEOUT).await;
-            let answer = sent.map_err(|why| failed(&format!("Get \"{url}\": {why}")))?.response;
-            let status = answer.status();
+            let response = sent.map_err(|why| failed(&format!("Get \"{url}\": {why}")))?.response;
+            let status = response.status();
             if !status.is_success() {
                 return Err(failed(&format!("bad status from {url}: {}", status.as_u16())));
             }
             client
                 .routes
                 .responses
-                .read(answer.into_body(), MAX_RESPONSE_BYTES)
+                .read(response.into_body(), MAX_RESPONSE_BYTES)
                 .await
                 .map_err(|error| failed(&error.to_string()))
         };
-        let asked = tokio::time::timeout(DISCOVERY_TIMEOUT, asking).await;
-        asked.unwrap_or_else(|_| Err(format!("timed out waiting for {url}")))
+        let requested = tokio::time::timeout(DISCOVERY_TIMEOUT, requesting).await;
+        requested.unwrap_or_else(|_| Err(format!("timed out waiting for {url}")))
     }
 }
 

@@ -26,7 +26,7 @@ struct Impersonation {
 
 impl Impersonation {
     fn of(headers: &HeaderMap) -> Result<Option<Impersonation>, ApiError> {
-        let mut asked = Impersonation::default();
+        let mut requested = Impersonation::default();
         let mut parts = 0;
         for (name, value) in headers {
             let Some(part) = name.as_str().strip_prefix("impersonate-") else { continue };
@@ -35,26 +35,26 @@ impl Impersonation {
             let text = text.to_owned();
             parts += 1;
             match part {
-                "user" => asked.user = text,
-                "uid" => asked.uid = text,
-                "group" => asked.groups.push(text),
+                "user" => requested.user = text,
+                "uid" => requested.uid = text,
+                "group" => requested.groups.push(text),
                 _ => {
                     let Some(key) = name.as_str().strip_prefix(EXTRA) else { continue };
                     let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
-                    asked.extra.entry(key).or_default().push(text);
+                    requested.extra.entry(key).or_default().push(text);
                 }
             }
         }
         if parts > MAX_PARTS {
             return Err(ApiError::bad_request("too many impersonation headers"));
         }
-        if asked == Impersonation::default() {
+        if requested == Impersonation::default() {
             return Ok(None);
         }
-        if asked.user.is_empty() {
+        if requested.user.is_empty() {
             return Err(ApiError::bad_request("requested impersonation without impersonating a user"));
         }
-        Ok(Some(asked))
+        Ok(Some(requested))
     }
 
     /// Namespace and name, if the user is a service account.
@@ -111,22 +111,21 @@ pub async fn apply(
     headers: &HeaderMap,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    let Some(asked) = Impersonation::of(headers).transpose() else { return Ok(user) };
+    let Some(requested) = Impersonation::of(headers).transpose() else { return Ok(user) };
     telemetry::impersonating(&user);
-    let asked = asked?;
-    for right in asked.rights() {
+    let requested = requested?;
+    for right in requested.rights() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
             authorizer.explain(&user, &right).await?
         {
-            tracing::warn!(user = user.name, impersonated = asked.user, "rejected impersonation");
-            let identity =
-                serde_json::json!({"username": asked.user, "uid": asked.uid, "groups": asked.groups});
+            tracing::warn!(user = user.name, impersonated = requested.user, "rejected impersonation");
+            let identity = serde_json::json!({"username": requested.user, "uid": requested.uid, "groups": requested.groups});
             telemetry::annotate("authentication.skiff.dev/denied-impersonation", &identity.to_string());
             return Err(forbidden(&user, &right, &reason));
         }
     }
-    tracing::info!(user = user.name, impersonated = asked.user, "impersonation");
-    Ok(asked.into_user())
+    tracing::info!(user = user.name, impersonated = requested.user, "impersonation");
+    Ok(requested.into_user())
 }
 
 #[cfg(test)]
@@ -135,7 +134,7 @@ mod tests {
     use http::HeaderValue;
     use http::header::HeaderName;
 
-    fn asked(pairs: &[(&'static str, &'static str)]) -> Result<Option<Impersonation>, ApiError> {
+    fn requested(pairs: &[(&'static str, &'static str)]) -> Result<Option<Impersonation>, ApiError> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).expect("a header"));
@@ -152,7 +151,7 @@ mod tests {
             ("impersonate-uid", "7"),
             ("impersonate-extra-acme.com%2fscope", "x"),
         ];
-        let found = asked(&parts).expect("well formed").expect("something");
+        let found = requested(&parts).expect("well formed").expect("something");
         let rights: Vec<String> = found
             .rights()
             .iter()
@@ -173,16 +172,19 @@ mod tests {
 
     #[test]
     fn special_users() {
-        let account = asked(&[("impersonate-user", "system:serviceaccount:ns:sa")])
+        let account = requested(&[("impersonate-user", "system:serviceaccount:ns:sa")])
             .expect("well formed")
             .expect("something");
         assert_eq!(account.rights()[0].namespace, "ns");
         assert!(account.into_user().groups.contains(&"system:serviceaccounts:ns".to_owned()));
-        let nobody = asked(&[("impersonate-user", ANONYMOUS)]).expect("well formed").expect("something");
+        let nobody = requested(&[("impersonate-user", ANONYMOUS)]).expect("well formed").expect("something");
         assert_eq!(nobody.into_user().groups, [UNAUTHENTICATED]);
-        let accented = asked(&[("impersonate-user", "oidc:zoë")]).expect("UTF-8").expect("something");
+        let accented = requested(&[("impersonate-user", "oidc:zoë")]).expect("UTF-8").expect("something");
         assert_eq!(accented.user, "oidc:zoë");
-        assert_eq!(asked(&[]).expect("well formed"), None);
-        assert_eq!(asked(&[("impersonate-group", "system:masters")]).map_err(|error| error.code()), Err(400));
+        assert_eq!(requested(&[]).expect("well formed"), None);
+        assert_eq!(
+            requested(&[("impersonate-group", "system:masters")]).map_err(|error| error.code()),
+            Err(400)
+        );
     }
 }

@@ -456,8 +456,8 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_ask_for_certificates_of_pods() {
-        let asked = json!({"metadata": {"name": "pcr", "namespace": "x"}, "spec": {"nodeName": "a"}});
-        let objects = [("certificates.k8s.io", "podcertificaterequests", asked)];
+        let requested = json!({"metadata": {"name": "pcr", "namespace": "x"}, "spec": {"nodeName": "a"}});
+        let objects = [("certificates.k8s.io", "podcertificaterequests", requested)];
         let authorizer = NodeAuthorizer::new(Objects::of(&objects));
         let node = UserInfo::new("system:node:a", &[NODES]);
         for (text, want) in [

@@ -239,8 +239,8 @@ mod tests {
             ("get - - - /healthz", "get /healthz/etcd", false),
             ("get - - - /healthz", "post /healthz", false),
         ];
-        for (held, asked, want) in table {
-            assert_eq!(rule(held).allows(&info(asked)), want, "{held}: {asked}");
+        for (held, requested, want) in table {
+            assert_eq!(rule(held).allows(&info(requested)), want, "{held}: {requested}");
         }
     }
 

@@ -239,10 +239,10 @@ impl WriteOptions {
         let manager = query.get("fieldManager").unwrap_or_default();
         manager_is_fine(manager, &mut errors);
         let dry_run = dry_run(query.all("dryRun"), &mut errors);
-        let asked = query.get("fieldValidation").unwrap_or_default();
-        let field_validation = FieldValidation::parse(asked).unwrap_or_else(|| {
+        let requested = query.get("fieldValidation").unwrap_or_default();
+        let field_validation = FieldValidation::parse(requested).unwrap_or_else(|| {
             let path = Path::new("fieldValidation");
-            errors.not_supported(&path, asked, &["", "Ignore", "Strict", "Warn"]);
+            errors.not_supported(&path, requested, &["", "Ignore", "Strict", "Warn"]);
             FieldValidation::Warn
         });
         if errors.is_empty() {

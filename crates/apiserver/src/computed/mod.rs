@@ -22,7 +22,7 @@ pub(crate) use self::usage::ResourceMetrics;
 use crate::call::ResourceCall;
 use crate::call::query::ListOptions;
 use crate::memory::{MemoryBudgets, Tenant};
-use crate::registry::{Answer, Page};
+use crate::registry::{Page, Reply};
 use crate::storage::encode;
 use crate::storage_keys;
 use crate::watch::{Cached, Selection};
@@ -47,15 +47,19 @@ struct ComputeRequest<'a> {
 
 /// Group, plural name and computation of each resource.
 const COMPUTATIONS: [(&str, &str, Computation); 4] = [
-    ("", "componentstatuses", |asked| components::statuses(&asked.sources.components).boxed()),
-    ("metrics.k8s.io", "nodes", |asked| usage::of_nodes(&asked.sources.metrics, asked.selection).boxed()),
-    ("metrics.k8s.io", "pods", |asked| usage::of_pods(&asked.sources.metrics, asked.selection).boxed()),
-    ("why.skiff.dev", "explanations", |asked| explanations(asked).boxed()),
+    ("", "componentstatuses", |requested| components::statuses(&requested.sources.components).boxed()),
+    ("metrics.k8s.io", "nodes", |requested| {
+        usage::of_nodes(&requested.sources.metrics, requested.selection).boxed()
+    }),
+    ("metrics.k8s.io", "pods", |requested| {
+        usage::of_pods(&requested.sources.metrics, requested.selection).boxed()
+    }),
+    ("why.skiff.dev", "explanations", |requested| explanations(requested).boxed()),
 ];
 
-async fn explanations(asked: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
-    let explain = asked.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
-    explain.explain((asked.client)(), &asked.call.namespace, &asked.call.info.name).await
+async fn explanations(requested: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
+    let explain = requested.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
+    explain.explain((requested.client)(), &requested.call.namespace, &requested.call.info.name).await
 }
 
 fn computation(group: &str, plural: &str) -> Option<Computation> {
@@ -68,7 +72,7 @@ pub(crate) async fn read(
     sources: &ComputedResources,
     call: &ResourceCall,
     client: &(dyn Fn() -> kube::Client + Sync),
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let (group, plural) = call.names();
     let computation = computation(group, plural).ok_or_else(ApiError::no_such_path)?;
     let selection = call.selection()?;
@@ -94,9 +98,9 @@ pub(crate) async fn read(
     if lists {
         let bytes = objects.iter().map(|object| object.size() + size_of::<Cached>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);
-        return Ok(Answer::list(Page { claim, ..Page::whole(objects, 0) }));
+        return Ok(Reply::list(Page { claim, ..Page::whole(objects, 0) }));
     }
-    objects.pop().map(Answer::object).ok_or_else(|| call.not_found())
+    objects.pop().map(Reply::object).ok_or_else(|| call.not_found())
 }
 
 #[cfg(test)]

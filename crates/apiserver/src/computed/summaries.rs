@@ -87,7 +87,7 @@ impl SummaryCache {
     fn entry_of(&self, node: &str) -> CachedSummary {
         let now = Instant::now();
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, (asked, _)| now.duration_since(*asked) < CACHE_TTL);
+        known.retain(|_, (requested, _)| now.duration_since(*requested) < CACHE_TTL);
         known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default())).1.clone()
     }
 
@@ -98,10 +98,11 @@ impl SummaryCache {
         nodes: BTreeSet<String>,
     ) -> BTreeMap<String, Arc<Summary>> {
         // Boxed, or the compiler cannot prove that the future is `Send`.
-        let asking: Vec<BoxFuture<'_, _>> =
+        let requesting: Vec<BoxFuture<'_, _>> =
             nodes.into_iter().map(|node| self.of_node(kubelets, node).boxed()).collect();
-        let answers: Vec<_> = stream::iter(asking).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
-        answers.into_iter().flatten().collect()
+        let responses: Vec<_> =
+            stream::iter(requesting).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+        responses.into_iter().flatten().collect()
     }
 
     async fn of_node(&self, kubelets: &KubeletClient, node: String) -> Option<(String, Arc<Summary>)> {

@@ -27,7 +27,7 @@ struct ConversionKey {
 
 enum Slot {
     /// In progress, by the request with this number.
-    Asked(u64),
+    Requested(u64),
     Known(Arc<Cached>),
 }
 
@@ -55,21 +55,21 @@ impl Default for ConversionCache {
 
 /// Held by the request that performs a conversion. Dropping it lets another request take over.
 struct ConversionGuard<'a> {
-    answers: &'a ConversionCache,
+    replies: &'a ConversionCache,
     number: u64,
     questions: Vec<ConversionKey>,
 }
 
 impl Drop for ConversionGuard<'_> {
     fn drop(&mut self) {
-        let mut places = self.answers.lock();
+        let mut places = self.replies.lock();
         for question in &self.questions {
-            if matches!(places.all.get(question), Some(Slot::Asked(number)) if *number == self.number) {
+            if matches!(places.all.get(question), Some(Slot::Requested(number)) if *number == self.number) {
                 places.all.remove(question);
             }
         }
         drop(places);
-        self.answers.changed.notify_waiters();
+        self.replies.changed.notify_waiters();
     }
 }
 
@@ -85,7 +85,7 @@ impl ConversionCache {
         definition: u64,
         version: &str,
         objects: &[Arc<Cached>],
-        ask: impl Fn(Vec<Arc<Cached>>) -> A,
+        send_request: impl Fn(Vec<Arc<Cached>>) -> A,
     ) -> Result<Vec<Arc<Cached>>, ApiError> {
         let version: Arc<str> = version.into();
         let question = |object: &Arc<Cached>| ConversionKey {
@@ -97,15 +97,15 @@ impl ConversionCache {
         let mut batch = Batch {
             questions: objects.iter().map(question).collect(),
             found: vec![None; objects.len()],
-            answers: self,
+            replies: self,
             objects,
         };
         let (turn, own, others) = batch.begin();
-        batch.fill(&own, &ask).await?;
+        batch.fill(&own, &send_request).await?;
         drop(turn);
         self.settled(&batch.questions, &others).await;
         let left = batch.missing();
-        batch.fill(&left, &ask).await?;
+        batch.fill(&left, &send_request).await?;
         Ok(batch.found.into_iter().flatten().collect())
     }
 
@@ -113,7 +113,7 @@ impl ConversionCache {
     async fn settled(&self, questions: &[ConversionKey], others: &[(usize, u64)]) {
         loop {
             let changed = self.changed.notified();
-            let is_open = |(at, by): &(usize, u64)| matches!(self.lock().all.get(&questions[*at]), Some(Slot::Asked(number)) if number == by);
+            let is_open = |(at, by): &(usize, u64)| matches!(self.lock().all.get(&questions[*at]), Some(Slot::Requested(number)) if number == by);
             if !others.iter().any(is_open) {
                 return;
             }
@@ -140,7 +140,7 @@ impl ConversionCache {
 
 /// The conversions that one request needs.
 struct Batch<'a> {
-    answers: &'a ConversionCache,
+    replies: &'a ConversionCache,
     objects: &'a [Arc<Cached>],
     questions: Vec<ConversionKey>,
     found: Vec<Option<Arc<Cached>>>,
@@ -150,26 +150,26 @@ impl<'a> Batch<'a> {
     /// Takes the cached results, claims the unclaimed conversions, and returns the owners of the rest.
     fn begin(&mut self) -> (ConversionGuard<'a>, Vec<usize>, Vec<(usize, u64)>) {
         let (mut own, mut others) = (Vec::new(), Vec::new());
-        let mut places = self.answers.lock();
+        let mut places = self.replies.lock();
         places.askers += 1;
         let number = places.askers;
         for (at, question) in self.questions.iter().enumerate() {
             match places.all.get(question) {
                 Some(Slot::Known(object)) => self.found[at] = Some(object.clone()),
-                Some(Slot::Asked(by)) => others.push((at, *by)),
+                Some(Slot::Requested(by)) => others.push((at, *by)),
                 None => {
-                    places.all.insert(question.clone(), Slot::Asked(number));
+                    places.all.insert(question.clone(), Slot::Requested(number));
                     own.push(at);
                 }
             }
         }
         let questions = own.iter().map(|at| self.questions[*at].clone()).collect();
-        (ConversionGuard { answers: self.answers, number, questions }, own, others)
+        (ConversionGuard { replies: self.replies, number, questions }, own, others)
     }
 
     /// The objects that are still unconverted after another look at the cache.
     fn missing(&mut self) -> Vec<usize> {
-        let places = self.answers.lock();
+        let places = self.replies.lock();
         for (question, found) in self.questions.iter().zip(&mut self.found) {
             if let (None, Some(Slot::Known(object))) = (&found, places.all.get(question)) {
                 *found = Some(object.clone());
@@ -181,14 +181,14 @@ impl<'a> Batch<'a> {
     async fn fill<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
         &mut self,
         places: &[usize],
-        ask: impl Fn(Vec<Arc<Cached>>) -> A,
+        send_request: impl Fn(Vec<Arc<Cached>>) -> A,
     ) -> Result<(), ApiError> {
         if places.is_empty() {
             return Ok(());
         }
-        let answered = ask(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
+        let answered = send_request(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
         for (at, object) in places.iter().zip(answered) {
-            self.answers.keep(&self.questions[*at], &object);
+            self.replies.keep(&self.questions[*at], &object);
             self.found[*at] = Some(object);
         }
         Ok(())
@@ -204,23 +204,23 @@ mod tests {
     }
 
     /// A webhook that takes a second and uppercases its input; it fails for `bad`.
-    async fn ask(
-        answers: &ConversionCache,
-        asked: &Mutex<Vec<String>>,
+    async fn send_request(
+        responses: &ConversionCache,
+        requested: &Mutex<Vec<String>>,
         definition: u64,
         names: &[&str],
     ) -> String {
         let objects: Vec<_> = names.iter().map(|name| object(name, 7)).collect();
         let webhook = async |objects: Vec<Arc<Cached>>| {
             let names: Vec<&str> = objects.iter().map(|object| &*object.key).collect();
-            asked.lock().expect("no panic").push(names.join("+"));
+            requested.lock().expect("no panic").push(names.join("+"));
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             if names.contains(&"bad") {
                 return Err(ApiError::internal("no"));
             }
             Ok(names.iter().map(|name| object(&name.to_uppercase(), 7)).collect())
         };
-        match answers.get(definition, "v2", &objects, webhook).await {
+        match responses.get(definition, "v2", &objects, webhook).await {
             Ok(found) => found.iter().map(|object| &*object.key).collect::<Vec<_>>().join(" "),
             Err(_) => "failed".to_owned(),
         }
@@ -228,36 +228,45 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_conversions_are_shared() {
-        let (answers, asked) = (ConversionCache::default(), Mutex::default());
-        let seen = || std::mem::take(&mut *asked.lock().expect("no panic"));
-        let ask = |definition, names| ask(&answers, &asked, definition, names);
-        let all = tokio::join!(ask(1, &["a", "b"]), ask(1, &["b", "c"]), ask(1, &["c", "a"]));
+        let (replies, requested) = (ConversionCache::default(), Mutex::default());
+        let seen = || std::mem::take(&mut *requested.lock().expect("no panic"));
+        let send_request = |definition, names| send_request(&replies, &requested, definition, names);
+        let all = tokio::join!(
+            send_request(1, &["a", "b"]),
+            send_request(1, &["b", "c"]),
+            send_request(1, &["c", "a"])
+        );
         assert_eq!(all, ("A B".to_owned(), "B C".to_owned(), "C A".to_owned()));
         assert_eq!(seen(), ["a+b", "c"]);
-        assert_eq!(ask(1, &["c", "d", "a"]).await, "C D A");
-        assert_eq!(ask(2, &["a"]).await, "A", "another definition may have it otherwise");
+        assert_eq!(send_request(1, &["c", "d", "a"]).await, "C D A");
+        assert_eq!(send_request(2, &["a"]).await, "A", "another definition may have it otherwise");
         assert_eq!(seen(), ["d", "a"]);
 
         let begun = tokio::time::Instant::now();
-        let all = tokio::join!(ask(1, &["bad"]), ask(1, &["bad"]), ask(1, &["bad", "a"]));
+        let all = tokio::join!(
+            send_request(1, &["bad"]),
+            send_request(1, &["bad"]),
+            send_request(1, &["bad", "a"])
+        );
         assert_eq!(all, ("failed".to_owned(), "failed".to_owned(), "failed".to_owned()));
         assert_eq!((seen().len(), begun.elapsed().as_secs()), (3, 2), "nobody waits for one after the other");
         {
-            let gone = ask(1, &["e"]);
+            let gone = send_request(1, &["e"]);
             assert!(tokio::time::timeout(std::time::Duration::ZERO, gone).await.is_err());
         }
-        assert_eq!(ask(1, &["e"]).await, "E");
+        assert_eq!(send_request(1, &["e"]).await, "E");
         assert_eq!(seen(), ["e", "e"], "who went away is not waited for");
     }
 
     #[tokio::test(start_paused = true)]
     async fn old_conversions_are_evicted() {
-        let (answers, asked) = (ConversionCache { room: 4, ..ConversionCache::default() }, Mutex::default());
+        let (replies, requested) =
+            (ConversionCache { room: 4, ..ConversionCache::default() }, Mutex::default());
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
-            ask(&answers, &asked, 1, &names).await;
+            send_request(&replies, &requested, 1, &names).await;
         }
-        assert_eq!(*asked.lock().expect("no panic"), ["a", "b", "c", "a"]);
-        let places = answers.lock();
+        assert_eq!(*requested.lock().expect("no panic"), ["a", "b", "c", "a"]);
+        let places = replies.lock();
         assert_eq!((places.all.len(), places.known.len(), places.bytes), (2, 2, 4));
     }
 }

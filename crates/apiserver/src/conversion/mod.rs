@@ -214,9 +214,9 @@ impl Converter {
                 }
             }
             Conversion::Webhook(webhook) => {
-                let asked: Vec<&Value> = others.iter().map(|at| &objects[*at]).collect();
-                let from = format!("{}, Kind={}", meta::api_version(asked[0]), into.kind);
-                let converted = Box::pin(self.call_webhook(webhook, call, &asked, &wanted)).await;
+                let requested: Vec<&Value> = others.iter().map(|at| &objects[*at]).collect();
+                let from = format!("{}, Kind={}", meta::api_version(requested[0]), into.kind);
+                let converted = Box::pin(self.call_webhook(webhook, call, &requested, &wanted)).await;
                 let converted = converted.map_err(|why| {
                     ApiError::new(Reason::Unknown, format!("conversion webhook for {from} {why}"))
                         .with_code(500)
@@ -247,9 +247,9 @@ impl Converter {
         // A watch lasts for longer than any request.
         let left = call.deadline.saturating_duration_since(Instant::now());
         let timeout = if call.info.verb == "watch" { WEBHOOK_TIMEOUT } else { WEBHOOK_TIMEOUT.min(left) };
-        let answer = webhook::post(&self.routes, endpoint, body.to_string().into_bytes(), timeout).await;
-        let answer = answer.map_err(|error| failed(&error))?;
-        let converted = read(&answer, review, &uid).map_err(|why| failed(&why))?;
+        let response = webhook::post(&self.routes, endpoint, body.to_string().into_bytes(), timeout).await;
+        let response = response.map_err(|error| failed(&error))?;
+        let converted = read(&response, review, &uid).map_err(|why| failed(&why))?;
         if converted.len() != objects.len() {
             return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
         }
@@ -304,16 +304,16 @@ fn prune(value: &mut Value, resource: &Resource) {
 }
 
 fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let mut answer = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
+    let mut reply = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
     if review.ends_with("/v1") {
-        let (version, kind) = (meta::api_version(&answer), meta::kind(&answer));
+        let (version, kind) = (meta::api_version(&reply), meta::kind(&reply));
         if (version, kind) != (review, REVIEW) {
             return Err(format!(
                 "expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}"
             ));
         }
     }
-    let response = &mut answer["response"];
+    let response = &mut reply["response"];
     if !response.is_object() {
         return Err("no response provided".to_owned());
     }

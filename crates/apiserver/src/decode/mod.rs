@@ -122,7 +122,7 @@ pub fn object(
     let value = typed(resource, value).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
-    warnings.extend(validation.judge(findings, kind, version)?);
+    warnings.extend(validation.evaluate(findings, kind, version)?);
     telemetry::request_object(&value, &|object| {
         // No memory is reserved for larger defaults yet.
         if size_of_defaults(resource, object, SMALL_DEFAULTS_BYTES) <= SMALL_DEFAULTS_BYTES {
@@ -146,7 +146,7 @@ pub fn structured(
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
     let (value, findings) = pruned(resource, value)?;
-    warnings.extend(validation.judge(findings, &resource.kind, &resource.version)?);
+    warnings.extend(validation.evaluate(findings, &resource.kind, &resource.version)?);
     checked(resource, value)
 }
 

@@ -57,7 +57,7 @@ pub async fn post(
     timeout: Duration,
 ) -> Result<Bytes, CallError> {
     let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
-    let asking = async {
+    let requesting = async {
         let stream = connect(routes, endpoint).await.map_err(transport)?;
         let mut request = Request::post(&endpoint.path_and_query)
             .header(
@@ -81,8 +81,8 @@ pub async fn post(
             ReadError::Error(error) => error,
         })
     };
-    let answer = tokio::time::timeout(timeout, asking).await;
-    answer.map_err(|_| transport(DEADLINE_EXCEEDED.to_owned()))?
+    let reply = tokio::time::timeout(timeout, requesting).await;
+    reply.map_err(|_| transport(DEADLINE_EXCEEDED.to_owned()))?
 }
 
 /// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.

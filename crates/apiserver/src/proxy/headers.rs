@@ -108,7 +108,7 @@ fn drop_token(headers: &mut HeaderMap) {
 }
 
 /// The headers of a response, as they are forwarded.
-pub fn of_answer(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
+pub fn of_response(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
     let protocol = headers.get(UPGRADE).cloned().filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
     drop_hop_by_hop(&mut headers);
     for name in CORS {
@@ -221,8 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn answers_say_what_is_theirs() {
-        let answer = || {
+    fn response_headers_are_filtered() {
+        let reply = || {
             headers(&[
                 ("connection", "upgrade, close, x-own"),
                 ("x-own", "1"),
@@ -233,9 +233,9 @@ mod tests {
                 ("transfer-encoding", "chunked"),
             ])
         };
-        let passed = text(&of_answer(answer(), StatusCode::OK));
+        let passed = text(&of_response(reply(), StatusCode::OK));
         assert_eq!(passed, ["set-cookie: a=b", "set-cookie: c=d"]);
-        let passed = text(&of_answer(answer(), StatusCode::SWITCHING_PROTOCOLS));
+        let passed = text(&of_response(reply(), StatusCode::SWITCHING_PROTOCOLS));
         assert_eq!(
             passed,
             ["connection: Upgrade", "set-cookie: a=b", "set-cookie: c=d", "upgrade: websocket"]
@@ -263,9 +263,9 @@ mod tests {
             ("", ""),
         ];
         for (location, wanted) in table {
-            let mut answer = headers(&[("location", location)]);
-            redirects.rewrite(&mut answer);
-            assert_eq!(answer[LOCATION], wanted, "{location}");
+            let mut response = headers(&[("location", location)]);
+            redirects.rewrite(&mut response);
+            assert_eq!(response[LOCATION], wanted, "{location}");
         }
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::body::full;
 use crate::call::ResourceCall;
-use crate::registry::Answer;
+use crate::registry::Reply;
 use crate::storage::StorageBackend;
 use crate::types::Body;
 use crate::watch::Cached;
@@ -28,7 +28,7 @@ pub(crate) async fn log(
     backend: &StorageBackend,
     kubelets: &KubeletClient,
     call: &ResourceCall,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
     let pod = match backend.store.get(&call.store_key()).await {
         Ok(found) => found.map(|item| Arc::new(Cached::new(&call.key(), item.value, item.mod_revision))),
@@ -44,7 +44,7 @@ pub(crate) async fn log(
     let container = container(call, &pod)?;
     if crate::references::node_name(&pod).is_empty() {
         let empty = http::Response::new(full(Bytes::new()));
-        return Ok(Answer::whole(empty).with_code(StatusCode::NO_CONTENT));
+        return Ok(Reply::whole(empty).with_code(StatusCode::NO_CONTENT));
     }
     let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
@@ -55,20 +55,20 @@ pub(crate) async fn log(
     );
     let request = Request::get(&path).header(HOST, &kubelet.node).header(ACCEPT, "*/*");
     let request = request.body(full(Bytes::new())).map_err(ApiError::internal)?;
-    let answer = kubelets.send(&kubelet, request).await.map_err(|error| {
+    let response = kubelets.send(&kubelet, request).await.map_err(|error| {
         let text = format!("Get \"https://{}{path}\": {error}", kubelet.socket());
         ApiError::new(Reason::Unknown, text).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
     })?;
-    pass_on(&kubelet, &call.info.name, answer.response).await.map(Answer::whole)
+    pass_on(&kubelet, &call.info.name, response.response).await.map(Reply::whole)
 }
 
 /// Forwards a kubelet's response. Redirects are refused, and errors become a `Status`.
 async fn pass_on(
     kubelet: &KubeletAddress,
     pod: &str,
-    answer: Response<Body>,
+    reply: Response<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let (parts, body) = answer.into_parts();
+    let (parts, body) = reply.into_parts();
     if parts.status.is_redirection() || parts.status.is_informational() {
         return Err(kubelet.redirected(parts.status));
     }

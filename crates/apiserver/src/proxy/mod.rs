@@ -98,11 +98,11 @@ pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Respons
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
         if let Some(translation) = &translation {
-            translation.answer(response.headers_mut())?;
+            translation.reply(response.headers_mut())?;
         }
         let carrying = carry(client, backend, permit, translation);
         proxy.lifecycle.spawn_until_shutdown(carrying);
-        return Ok(answer(response, &warnings, None));
+        return Ok(reply(response, &warnings, None));
     }
     refuse(&target, status, upgrading)?;
     let path = call.info.path.as_str();
@@ -114,7 +114,7 @@ pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Respons
     if !stream && parts.method != Method::HEAD {
         response = html::rewrite_links(response, &redirects).await?;
     }
-    Ok(answer(response, &warnings, Some(redirects)).map(|body| held(body, permit)))
+    Ok(reply(response, &warnings, Some(redirects)).map(|body| held(body, permit)))
 }
 
 /// Runs admission for the CONNECT operation and returns its warnings.
@@ -244,7 +244,7 @@ fn refuse(target: &Target, status: StatusCode, upgrading: bool) -> Result<(), Ap
 }
 
 /// Prepares a backend's response for the client.
-pub(crate) fn answer(
+pub(crate) fn reply(
     response: Response<Body>,
     warnings: &[String],
     redirects: Option<headers::Redirects<'_>>,
@@ -252,7 +252,7 @@ pub(crate) fn answer(
     let (mut parts, body) = response.into_parts();
     // The HTTP version of the backend does not concern the client.
     parts.version = Version::default();
-    parts.headers = headers::of_answer(parts.headers, parts.status);
+    parts.headers = headers::of_response(parts.headers, parts.status);
     if let Some(redirects) = redirects {
         redirects.rewrite(&mut parts.headers);
     }

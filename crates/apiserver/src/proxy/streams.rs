@@ -66,10 +66,11 @@ pub(super) async fn of(
         format!("/portForward/{namespace}/{name}")
     } else {
         let container = encode(&container(call, &pod)?);
-        for (field, asked) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
+        for (field, requested) in
+            [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
         {
             if query.flag(field) {
-                pairs.push((asked, "1".to_owned()));
+                pairs.push((requested, "1".to_owned()));
             }
         }
         if call.info.subresource == "exec" {

@@ -11,10 +11,10 @@ use api_machinery::structural::FieldValidation;
 use api_machinery::{decode as format, meta};
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, current};
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
+use super::reply::Reply;
 use super::update::{self, Change};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
@@ -28,14 +28,14 @@ pub async fn apply(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse_patch(&call.query, true)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let applied = read(call, &lens, body, options.field_validation, warnings)?;
     let owner = FieldManager::of(registry, call, &lens, &options.manager);
-    let told = warnings.len();
+    let reported = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
-        warnings.truncate(told);
+        warnings.truncate(reported);
         let changed = to_existing(registry, call, &lens, &owner, &applied, &options, warnings).await;
         match changed {
             Err(error)
@@ -62,7 +62,7 @@ async fn to_existing(
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let change = Change {
         call,
         lens,
@@ -73,7 +73,7 @@ async fn to_existing(
     };
     let wanted = |old: &Value| wanted(call, owner, Some(old), applied, options.forced());
     let changed = change.run(registry, warnings, &wanted).await?;
-    update::answer(registry, call, lens, changed.into_object()).await
+    update::reply(registry, call, lens, changed.into_object()).await
 }
 
 async fn to_new(
@@ -83,7 +83,7 @@ async fn to_new(
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let wanted = wanted(call, owner, None, applied, options.forced())?;
     update::create_instead(registry, call, wanted, options, warnings).await
 }
@@ -127,7 +127,7 @@ fn read(
         )));
     }
     let resource = &*call.resource;
-    warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
+    warnings.extend(validation.evaluate(decoded.findings, &resource.kind, &resource.version)?);
     let mut applied = decoded.value;
     decode::must_be_object(&applied)?;
     body.check_size(&applied)?;
@@ -152,9 +152,9 @@ fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), 
         let core = if sent.contains('/') { "" } else { "/" };
         return Err(ApiError::bad_request(format!("invalid object type: {core}{sent}, Kind={sent_kind}")));
     }
-    let (name, asked) = (meta::name(applied), &call.info.name);
-    if !name.is_empty() && name != asked {
-        return Err(update::other_name(name, asked));
+    let (name, requested) = (meta::name(applied), &call.info.name);
+    if !name.is_empty() && name != requested {
+        return Err(update::other_name(name, requested));
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::answer::Answer;
 use super::changes;
 use super::context::{MAX_ATTEMPTS, Registry};
+use super::reply::Reply;
 use super::states::States;
 use crate::admission::topology_labels;
 use crate::call::query::WriteOptions;
@@ -39,7 +39,7 @@ pub async fn bind(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut binding = decode::untyped(body)?;
     let kind = (meta::api_version(&binding), meta::kind(&binding));
@@ -51,11 +51,11 @@ pub async fn bind(
     }
     let name = match (call.info.name.as_str(), meta::name(&binding)) {
         ("", name) => name.to_owned(),
-        (asked, "") => asked.to_owned(),
-        (asked, name) if asked == name => name.to_owned(),
-        (asked, name) => {
+        (requested, "") => requested.to_owned(),
+        (requested, name) if requested == name => name.to_owned(),
+        (requested, name) => {
             return Err(ApiError::bad_request(format!(
-                "name in URL does not match name in Binding object: {asked} and {name}"
+                "name in URL does not match name in Binding object: {requested} and {name}"
             )));
         }
     };
@@ -70,7 +70,7 @@ pub async fn bind(
     pod.stored = registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
     pod.resource = pod.stored.clone();
     store(registry, &pod, &binding, options.dry_run).await?;
-    Ok(Answer::created())
+    Ok(Reply::created())
 }
 
 /// Writes a binding into its pod, retrying on conflicts.

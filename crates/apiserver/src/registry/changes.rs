@@ -9,8 +9,8 @@ use http::header::USER_AGENT;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::context::Registry;
+use super::reply::Reply;
 use crate::authz::node::NODES;
 use crate::call::ResourceCall;
 use crate::history::{HistoryQuery, ObjectChange};
@@ -76,7 +76,7 @@ pub fn record(
 }
 
 /// Serves the history of an object.
-pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let (group, plural) = call.names();
     let history =
         registry.history.as_ref().ok_or_else(|| ApiError::bad_request("this server keeps no history"))?;
@@ -98,7 +98,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
-    history.read(query).await.map(Answer::json)
+    history.read(query).await.map(Reply::json)
 }
 
 /// A permission in a namespace does not extend to an earlier namespace of the same name, which may have been another

@@ -9,11 +9,11 @@ use api_machinery::{meta, normalize};
 use http::StatusCode;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::replicas::{CreateRequest, PreparedObject};
+use super::reply::Reply;
 use super::{changes, intake, quota, sections, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
@@ -49,7 +49,7 @@ pub async fn create(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let owner = FieldManager::of(registry, call, &Lens::Main, &options.manager);
     let (manager, second) = owner.name_and_second();
@@ -78,7 +78,7 @@ pub async fn create(
         }
     };
     let made = create_prepared(registry, call, prepared, &options, warnings).await?;
-    Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
+    Ok(Reply::object(made.into()).with_code(StatusCode::CREATED))
 }
 
 /// Creates the decoded object of an apply or of a PUT to a new name.

@@ -13,9 +13,9 @@ use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry};
 use super::delete_options::{DeleteOptions, Policy};
+use super::reply::Reply;
 use super::states::States;
 use super::{changes, sections, unreadable};
 use crate::allocation;
@@ -33,7 +33,7 @@ pub async fn delete(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     warnings.extend(propagation_warning(call, &options));
     let (removed, object) = match delete_object(registry, call, &options, warnings).await {
@@ -45,11 +45,11 @@ pub async fn delete(
     if removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
             .map_err(ApiError::internal)?;
-        return Ok(Answer::value(success(call, &value)));
+        return Ok(Reply::value(success(call, &value)));
     }
     let accepted = !removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok(Answer::object(object.into()).with_code(code))
+    Ok(Reply::object(object.into()).with_code(code))
 }
 
 pub fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<String> {
@@ -235,13 +235,13 @@ fn clean_up_first(object: &mut Value, cleanup: Option<&str>) {
 }
 
 /// Sets the garbage collector's finalizer for the propagation policy.
-fn set_propagation(object: &mut Value, asked: Option<Policy>, default: Propagation) {
+fn set_propagation(object: &mut Value, requested: Option<Policy>, default: Propagation) {
     if default == Propagation::Unsupported {
         return;
     }
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
     let has = |finalizers: &[String], name: &str| finalizers.iter().any(|finalizer| finalizer == name);
-    let policy = asked.unwrap_or_else(|| match default {
+    let policy = requested.unwrap_or_else(|| match default {
         _ if has(&finalizers, ORPHAN) => Policy::Orphan,
         _ if has(&finalizers, FOREGROUND) => Policy::Foreground,
         Propagation::Orphan => Policy::Orphan,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use api_machinery::partial;
 use api_machinery::status::{ApiError, Reason};
 
-use super::answer::{Answer, Page};
 use super::context::Registry;
 use super::delete::{delete_object, propagation_warning};
 use super::delete_options::DeleteOptions;
 use super::intake::STORED_COPIES;
+use super::reply::{Page, Reply};
 use crate::call::ResourceCall;
 use crate::decode::Body;
 use crate::memory::{Reservation, Tenant, estimate};
@@ -32,7 +32,7 @@ pub async fn delete_collection(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
     let (selection, memory, tenant) = (call.selection()?, &registry.memory, Tenant::of(&call.user));
@@ -70,7 +70,7 @@ pub async fn delete_collection(
         warnings.insert(0, ABRIDGED.to_owned());
     }
     let page = Page { claim: Some(claim), ..Page::whole(deleted, revision) };
-    read_error.map_or_else(|| Ok(Answer::list(page)), Err)
+    read_error.map_or_else(|| Ok(Reply::list(page)), Err)
 }
 
 /// An object with only what identifies it.

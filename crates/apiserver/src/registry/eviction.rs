@@ -9,12 +9,12 @@ use api_machinery::status::{ApiError, Cause};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, SERVER_FIELD_MANAGER, current, status_of};
 use super::create::DesiredObject;
 use super::delete::delete_object;
 use super::delete_options::DeleteOptions;
 use super::field_manager::FieldManager;
+use super::reply::Reply;
 use super::update::Change;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
@@ -29,7 +29,7 @@ pub async fn evict(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut eviction = decode::untyped(body)?;
     if !matches!(meta::kind(&eviction), "" | "Eviction") {
@@ -53,7 +53,7 @@ pub async fn evict(
             return Err(ApiError::stale("", "pods", &call.info.name));
         }
     }
-    Ok(Answer::created())
+    Ok(Reply::created())
 }
 
 /// Checks the pod's budget and deletes the pod. Returns `false` if the pod changed meanwhile.
@@ -240,8 +240,8 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
     }
-    let told = budget.pointer("/status/disruptedPods").and_then(Value::as_object);
-    if told.is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
+    let reported = budget.pointer("/status/disruptedPods").and_then(Value::as_object);
+    if reported.is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {

@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use super::answer::{Answer, Page};
 use super::context::Registry;
+use super::reply::{Page, Reply};
 use crate::authz::node::NODES;
 use crate::call::ResourceCall;
 use crate::call::query::{ListOptions, Match};
@@ -90,7 +90,7 @@ fn cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>,
     registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)
 }
 
-pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let options = ListOptions::parse(&call.query, false)?;
     let selection = call.selection()?;
     let mut list = List { registry, call, selection, limit: options.limit };
@@ -122,7 +122,7 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
     if !call.accepts_placeholders() {
         page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
     }
-    Ok(Answer::list(page).with_warnings(freshness.warnings()))
+    Ok(Reply::list(page).with_warnings(freshness.warnings()))
 }
 
 struct List<'a> {
@@ -236,7 +236,7 @@ impl List<'_> {
     }
 }
 
-pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let options = ListOptions::parse(&call.query, true)?;
     let selection = call.selection()?;
     let all = &registry.cache;
@@ -267,7 +267,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Answer, A
         placeholders: call.accepts_placeholders(),
         timeout: Duration::from_secs(seconds),
     };
-    Ok(Answer::watch(plan).with_warnings(freshness.warnings()))
+    Ok(Reply::watch(plan).with_warnings(freshness.warnings()))
 }
 
 fn start(initial: Option<bool>) -> Start {

@@ -3,7 +3,6 @@
 //! The rules of a kind come from its catalog entry. Only subresources with a protocol of their own (binding, eviction,
 //! token) have a file; there is no handler per kind.
 
-mod answer;
 mod apply;
 mod binding;
 mod changes;
@@ -21,6 +20,7 @@ mod patch;
 mod quota;
 mod replace;
 mod replicas;
+mod reply;
 mod review;
 mod schema_types;
 mod sections;
@@ -33,17 +33,17 @@ mod validate;
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 
-pub use self::answer::{Answer, Content, Page};
 pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;
 pub use self::intake::receive;
+pub use self::reply::{Content, Page, Reply};
 use crate::call::{Lens, ResourceCall, query};
 use crate::decode::Body;
 use crate::storage::store_error;
 use crate::watch::Freshness;
 
-pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("", "list") => {
             let _span = crate::telemetry::span("Store list");
@@ -58,11 +58,11 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, Ap
     }
 }
 
-async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Answer, ApiError> {
-    let asked = query::resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
+async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Reply, ApiError> {
+    let requested = query::resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
     let mut freshness = Freshness::Newest;
     let _span = crate::telemetry::span("Store get");
-    let object = match (asked, registry.cache.resource(&call.stored)) {
+    let object = match (requested, registry.cache.resource(&call.stored)) {
         // Any state that is not older than the requested one will do, so the cache can serve it.
         (Some(revision), Some(cache)) => {
             registry.cache.reach(revision).await?;
@@ -82,10 +82,10 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
     let object = object.ok_or_else(|| call.not_found())?;
     object.require_readable(&call.stored)?;
     if lens.is_whole() {
-        return Ok(Answer::object(object).with_warnings(freshness.warnings()));
+        return Ok(Reply::object(object).with_warnings(freshness.warnings()));
     }
     let value = registry.converter.value(call, &object).await?;
-    Ok(Answer::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
+    Ok(Reply::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
 }
 
 /// Serves a create, update, patch or delete. Large and rare futures are boxed.
@@ -96,7 +96,7 @@ pub async fn write(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     if call.resource.storage == Storage::Review {
         return Box::pin(review::review(registry, call, body, warnings)).await;
     }

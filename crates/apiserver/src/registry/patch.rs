@@ -15,12 +15,12 @@ use api_machinery::structural::FieldValidation;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::apply;
 use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
-use super::update::{Change, Edit, answer};
+use super::reply::Reply;
+use super::update::{Change, Edit, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body, redact};
@@ -48,7 +48,7 @@ pub async fn patch(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     decode::audit_patch(body, if body.media == apply::MEDIA { Format::Yaml } else { Format::Json });
     if body.media == apply::MEDIA {
         return Box::pin(apply::apply(registry, call, body, warnings)).await;
@@ -69,7 +69,7 @@ pub async fn patch(
     let patching = Patching { call, lens: &lens, read, unknown: Mutex::default() };
     let changed = change.edit(registry, warnings, &patching).await;
     warnings.extend(patching.unknown.into_inner().unwrap_or_else(PoisonError::into_inner));
-    answer(registry, call, &lens, changed?.into_object()).await
+    reply(registry, call, &lens, changed?.into_object()).await
 }
 
 /// A patch as the edit of an update.
@@ -157,7 +157,7 @@ impl ParsedPatch {
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
         if let Lens::Scale(_) = lens {
-            self.judge(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
+            self.evaluate(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
             return self.patch.apply(&view, &SchemaRef::any());
         }
         let shown = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
@@ -173,7 +173,7 @@ impl ParsedPatch {
         }
         let (pruned, unknown) = decode::pruned(&call.resource, patched)?;
         let findings = self.findings.iter().cloned().chain(unknown).collect();
-        self.judge(call, findings, &shown, schema, warnings)?;
+        self.evaluate(call, findings, &shown, schema, warnings)?;
         match decode::typed(&call.resource, pruned) {
             Ok(patched) => Ok(call.to_stored(patched)),
             Err(why) => Err(self.invalid(call, &shown, schema, why)),
@@ -196,7 +196,7 @@ impl ParsedPatch {
     }
 
     /// Applies `fieldValidation` to the findings in the patch and its result: warnings, or upstream's 422.
-    fn judge(
+    fn evaluate(
         &self,
         call: &ResourceCall,
         findings: Vec<String>,

@@ -7,11 +7,11 @@ use api_machinery::structural::FieldValidation;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::context::Registry;
 use super::create::DesiredObject;
 use super::field_manager::FieldManager;
-use super::update::{Change, Edit, answer, create_instead, other_name};
+use super::reply::Reply;
+use super::update::{Change, Edit, create_instead, other_name, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -32,7 +32,7 @@ pub async fn replace(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let is_reducible = lens.is_whole() && body.is_json() && !telemetry::wants(audit::Level::Request);
@@ -58,7 +58,7 @@ pub async fn replace(
             }
             Box::pin(create_instead(registry, call, sent.into(), &options, warnings)).await
         }
-        changed => answer(registry, call, &lens, changed?.into_object()).await,
+        changed => reply(registry, call, &lens, changed?.into_object()).await,
     }
 }
 
@@ -110,14 +110,14 @@ impl Edit for Replacement<'_> {
 }
 
 fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
-    let (sent, asked) = (meta::name(object), &call.info.name);
+    let (sent, requested) = (meta::name(object), &call.info.name);
     if sent.is_empty() {
         return Err(ApiError::bad_request(format!(
-            "the name of the object ({asked} based on URL) was undeterminable: name must be provided"
+            "the name of the object ({requested} based on URL) was undeterminable: name must be provided"
         )));
     }
-    if sent != asked {
-        return Err(other_name(sent, asked));
+    if sent != requested {
+        return Err(other_name(sent, requested));
     }
     Ok(())
 }

@@ -6,11 +6,11 @@ use api_machinery::status::ApiError;
 use http::StatusCode;
 use serde_json::json;
 
-use super::answer::Answer;
 use super::context::{Registry, current};
 use super::create;
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
+use super::reply::Reply;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
@@ -20,7 +20,7 @@ pub async fn review(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     if call.resource.group.is_empty() && call.resource.plural == "bindings" {
         return super::binding::bind(registry, call, body, warnings).await;
     }
@@ -57,7 +57,7 @@ pub async fn review(
                 serde_json::from_str(&owners.json).map_err(ApiError::internal)?
         }
     }
-    Ok(Answer::value(object).with_code(StatusCode::CREATED))
+    Ok(Reply::value(object).with_code(StatusCode::CREATED))
 }
 
 pub async fn token(
@@ -65,7 +65,7 @@ pub async fn token(
     call: &ResourceCall,
     body: &Body,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut request = decode::untyped(body)?;
     let kind = (meta::api_version(&request), meta::kind(&request));
@@ -88,5 +88,5 @@ pub async fn token(
     meta::set_namespace(&mut request, meta::namespace(&account));
     let now = registry.clock.now_rfc3339();
     meta::set_text(&mut request, "creationTimestamp", &now);
-    Ok(Answer::value(request).with_code(StatusCode::CREATED))
+    Ok(Reply::value(request).with_code(StatusCode::CREATED))
 }

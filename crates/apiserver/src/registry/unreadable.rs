@@ -2,9 +2,9 @@
 
 use api_machinery::status::{self, ApiError};
 
-use super::answer::Answer;
 use super::context::Registry;
 use super::delete_options::DeleteOptions;
+use super::reply::Reply;
 use crate::authz;
 use crate::call::ResourceCall;
 use crate::storage::{self, Committed, store_error};
@@ -20,7 +20,7 @@ pub async fn delete(
     call: &ResourceCall,
     options: &DeleteOptions,
     read_error: ApiError,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let key = call.store_key();
     let item =
         registry.backend.store.get(&key).await.map_err(store_error)?.ok_or_else(|| call.not_found())?;
@@ -39,7 +39,7 @@ pub async fn delete(
         tracing::warn!(key, user = call.user.name, "deleted an unreadable object");
     }
     let warning = "the object is unreadable, so its deletion skips finalizers and admission".to_owned();
-    Ok(Answer::value(status::success(read_error.details())).with_warnings(vec![warning]))
+    Ok(Reply::value(status::success(read_error.details())).with_warnings(vec![warning]))
 }
 
 /// Fails if a resource is unknown only because its CRD or APIService is unreadable. A 404 would report its objects as deleted.

@@ -14,12 +14,12 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::answer::Answer;
 use super::context::{MAX_ATTEMPTS, Registry, names_revision};
 use super::create::{self, DesiredObject};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
+use super::reply::Reply;
 use super::sections::{self, Known};
 use super::states::States;
 use super::{changes, intake, storable, validate};
@@ -123,16 +123,16 @@ impl Changed {
     }
 }
 
-pub async fn answer(
+pub async fn reply(
     registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
     object: Cached,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     if lens.is_whole() {
-        return Ok(Answer::object(object.into()));
+        return Ok(Reply::object(object.into()));
     }
-    Ok(Answer::value(lens.view(&*registry.converter.value(call, &object).await?).into_owned()))
+    Ok(Reply::value(lens.view(&*registry.converter.value(call, &object).await?).into_owned()))
 }
 
 /// Creates the missing object of a PUT or an apply, which also requires the `create` permission.
@@ -142,7 +142,7 @@ pub async fn create_instead(
     wanted: DesiredObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Answer, ApiError> {
+) -> Result<Reply, ApiError> {
     let DesiredObject { mut object, owners } = wanted;
     if names_revision(&object) {
         return Err(call.not_found());
@@ -158,12 +158,12 @@ pub async fn create_instead(
     meta::set_name(&mut object, &call.info.name);
     let wanted = DesiredObject { object, owners };
     let made = create::create_object(registry, call, wanted, options, warnings).await?;
-    Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
+    Ok(Reply::object(made.into()).with_code(StatusCode::CREATED))
 }
 
-pub fn other_name(sent: &str, asked: &str) -> ApiError {
+pub fn other_name(sent: &str, requested: &str) -> ApiError {
     ApiError::bad_request(format!(
-        "the name of the object ({sent}) does not match the name on the URL ({asked})"
+        "the name of the object ({sent}) does not match the name on the URL ({requested})"
     ))
 }
 

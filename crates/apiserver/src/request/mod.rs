@@ -41,7 +41,7 @@ use crate::memory::{ConnectionAccount, Tenant};
 use crate::metrics::with_webhook_time;
 use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
-use crate::registry::{self, Answer, Registry};
+use crate::registry::{self, Registry, Reply};
 use crate::response::{self, Responder, encode, websocket};
 use crate::telemetry::{self, Telemetry};
 use crate::types::{
@@ -203,8 +203,8 @@ impl RequestHandler {
     ) -> Result<Response<Body>, ApiError> {
         state.warnings.extend(call.deprecation.clone());
         let upgrade = websocket::Upgrade::of(&call, parts)?;
-        let answer = self.read(&call).await?;
-        let response = response::send(&self.responder, &call, answer, permit).await?;
+        let reply = self.read(&call).await?;
+        let response = response::send(&self.responder, &call, reply, permit).await?;
         Ok(match upgrade {
             Some(upgrade) => {
                 upgrade.accept(&self.lifecycle, response.map(|body| held(body, state.upgrade.clone())))
@@ -230,8 +230,8 @@ impl RequestHandler {
             let (written, in_webhooks) =
                 with_webhook_time(pin!(registry::write(&this.registry, &call, &body, &mut warnings))).await;
             let outcome = match written {
-                Ok(answer) => {
-                    Ok(response::send(&this.responder, &call, answer.with_warnings(warnings), permit).await?)
+                Ok(reply) => {
+                    Ok(response::send(&this.responder, &call, reply.with_warnings(warnings), permit).await?)
                 }
                 Err(error) => {
                     // The client may have disconnected.
@@ -262,7 +262,7 @@ impl RequestHandler {
         Ok(user)
     }
 
-    async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Answer, ApiError> {
+    async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Reply, ApiError> {
         if call.resource.storage == Storage::Computed {
             computed::read(&self.computed, call, &|| self.new_client(call.user.clone(), true)).await
         } else if call.info.subresource == "log" {

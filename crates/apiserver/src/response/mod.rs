@@ -38,7 +38,7 @@ use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
 use crate::lifecycle::Lifecycle;
 use crate::memory::{MemoryBudgets, Tenant};
-use crate::registry::{Answer, Content};
+use crate::registry::{Content, Reply};
 use crate::types::{Body, Permit};
 use crate::watch::{Cache, Cached, WatchPlan, watch_body};
 
@@ -69,10 +69,10 @@ impl Responder {
 pub async fn send(
     responder: &Responder,
     call: &ResourceCall,
-    answer: Answer,
+    reply: Reply,
     permit: Permit,
 ) -> Result<Response<Body>, ApiError> {
-    let Answer { code, warnings, what } = answer;
+    let Reply { code, warnings, what } = reply;
     let mut permit = Some(permit);
     let mut response = match what {
         Content::Object(object) => {

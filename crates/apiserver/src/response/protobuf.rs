@@ -156,7 +156,7 @@ mod tests {
         }));
         for object in objects.iter().chain(&objects) {
             let (value, mut item) = (object.value().expect("decoded"), BytesMut::new());
-            assert_eq!(protobuf.response(object), api_protobuf::answer(&value).ok());
+            assert_eq!(protobuf.response(object), api_protobuf::reply(&value).ok());
             protobuf.write_item(object, &mut item).expect("encoded");
             assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));
             assert_eq!(protobuf.item_size(object), Some(item.len()));

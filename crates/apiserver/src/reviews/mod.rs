@@ -15,7 +15,7 @@ use crate::authz::{Authorizer, Verdict};
 use crate::references::text;
 use crate::types::{RequestInfo, UserInfo};
 
-pub async fn answer(
+pub async fn reply(
     authenticator: &Authenticator,
     authorizer: &Authorizer,
     user: &UserInfo,
@@ -38,8 +38,8 @@ pub async fn answer(
         "SelfSubjectAccessReview" => access(authorizer, user, review).await,
         "SubjectAccessReview" => access(authorizer, &subject(review), review).await,
         "LocalSubjectAccessReview" => {
-            let asked = text(review, "/spec/resourceAttributes/namespace");
-            if asked != namespace {
+            let requested = text(review, "/spec/resourceAttributes/namespace");
+            if requested != namespace {
                 let why = format!("spec.resourceAttributes.namespace must match namespace: {namespace}");
                 return Err(ApiError::bad_request(why));
             }
@@ -64,7 +64,7 @@ fn subject(review: &Value) -> UserInfo {
     }
 }
 
-fn asked(review: &Value) -> RequestInfo {
+fn requested(review: &Value) -> RequestInfo {
     if let Some(other) = review.pointer("/spec/nonResourceAttributes").filter(|value| value.is_object()) {
         return RequestInfo {
             verb: text(other, "/verb").to_owned(),
@@ -121,7 +121,7 @@ fn label_selector(selector: &Value) -> String {
 }
 
 async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
-    let (allowed, denied, reason, error) = match authorizer.explain(user, &asked(review)).await? {
+    let (allowed, denied, reason, error) = match authorizer.explain(user, &requested(review)).await? {
         Verdict::Allow(reason) => (true, false, reason, None),
         Verdict::NoOpinion(reason) => (false, false, reason, None),
         Verdict::Deny(reason) => (false, true, reason, None),

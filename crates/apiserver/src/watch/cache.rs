@@ -504,12 +504,11 @@ fn is_person(user: &UserInfo) -> bool {
 }
 
 /// Upstream's error for a resource version in the future.
-fn too_large(asked: u64, current: u64) -> ApiError {
-    ApiError::timeout(format_args!("Too large resource version: {asked}, current: {current}"), 1).with_cause(
-        Cause {
+fn too_large(requested: u64, current: u64) -> ApiError {
+    ApiError::timeout(format_args!("Too large resource version: {requested}, current: {current}"), 1)
+        .with_cause(Cause {
             reason: "ResourceVersionTooLarge".to_owned(),
             message: "Too large resource version".to_owned(),
             field: String::new(),
-        },
-    )
+        })
 }

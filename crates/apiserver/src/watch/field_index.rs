@@ -84,10 +84,10 @@ impl FieldIndices {
         before: Option<&Arc<Cached>>,
         now: Option<&Arc<Cached>>,
     ) {
-        let patience = MIN_UNUSED_CHANGES.max(2 * total);
+        let timeout = MIN_UNUSED_CHANGES.max(2 * total);
         self.0.retain(|attribute, index| {
             index.unasked += 1;
-            if index.unasked > patience {
+            if index.unasked > timeout {
                 return false;
             }
             let value = now.and_then(|now| attribute.of(resource, now));

@@ -34,7 +34,7 @@ pub struct Found {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooOld {
     /// The requested revision.
-    pub asked: u64,
+    pub requested: u64,
     /// The oldest one that can be watched from.
     pub oldest: u64,
 }
@@ -252,7 +252,9 @@ impl ResourceCache {
         let mut inner = self.lock();
         let interest = inner.interest(&self.resource, selection);
         let missed = match from {
-            Some(from) if from < inner.oldest => return Err(TooOld { asked: from, oldest: inner.oldest }),
+            Some(from) if from < inner.oldest => {
+                return Err(TooOld { requested: from, oldest: inner.oldest });
+            }
             Some(from) => {
                 let start = inner.history.events.partition_point(|event| event.revision <= from);
                 inner.history.first + start as u64..inner.history.next()
@@ -482,7 +484,7 @@ impl Subscription {
         if !self.missed.is_empty() {
             let most = most.min(usize::try_from(self.missed.end - self.missed.start).unwrap_or(usize::MAX));
             let Some(events) = inner.history.read(self.missed.start, most, bytes) else {
-                return Next::Lost(TooOld { asked: self.changed, oldest: inner.oldest });
+                return Next::Lost(TooOld { requested: self.changed, oldest: inner.oldest });
             };
             self.missed.start += events.len() as u64;
             self.changed = events.last().map_or(self.changed, |last| last.revision);
@@ -494,7 +496,7 @@ impl Subscription {
         }
         let Some(events) = channel.ring.read(self.next, most, bytes) else {
             let oldest = channel.ring.events.front().map_or(inner.changed, |event| event.revision);
-            return Next::Lost(TooOld { asked: self.changed, oldest });
+            return Next::Lost(TooOld { requested: self.changed, oldest });
         };
         self.next += events.len() as u64;
         if let Some(last) = events.last() {

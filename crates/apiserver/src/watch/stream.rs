@@ -123,7 +123,7 @@ pub(crate) fn watch_body(
 
 /// The ERROR event that tells a client to list again.
 fn error_frame(lost: TooOld) -> Bytes {
-    frame_of(&ApiError::too_old_resource_version(lost.asked, lost.oldest))
+    frame_of(&ApiError::too_old_resource_version(lost.requested, lost.oldest))
 }
 
 fn frame_of(error: &ApiError) -> Bytes {

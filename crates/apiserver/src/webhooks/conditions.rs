@@ -65,13 +65,13 @@ impl<'a> Input<'a> {
 /// The resolved authorization checks, and the first unresolved one.
 #[derive(Default)]
 pub struct AuthorizerChecks {
-    answers: Vec<(Attributes, Decision)>,
+    replies: Vec<(Attributes, Decision)>,
     open: RefCell<Option<Attributes>>,
 }
 
 impl Authorizer for AuthorizerChecks {
     fn authorize(&self, question: &Attributes) -> Decision {
-        if let Some((_, decision)) = self.answers.iter().find(|(known, _)| known == question) {
+        if let Some((_, decision)) = self.replies.iter().find(|(known, _)| known == question) {
             return decision.clone();
         }
         self.open.borrow_mut().get_or_insert_with(|| question.clone());
@@ -83,28 +83,28 @@ impl Authorizer for AuthorizerChecks {
 pub async fn evaluate<T>(
     gate: &dyn Gate,
     input: &Input<'_>,
-    judge: impl Fn(&AuthorizerChecks) -> T,
+    evaluate: impl Fn(&AuthorizerChecks) -> T,
 ) -> Result<T, ApiError> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     loop {
-        let (verdict, open) = attempt(&judge, &mut answers);
+        let (verdict, open) = attempt(&evaluate, &mut responses);
         let Some(question) = open else { return Ok(verdict) };
-        if answers.len() >= MAX_AUTHORIZER_CHECKS {
+        if responses.len() >= MAX_AUTHORIZER_CHECKS {
             return Err(ApiError::internal("too many authorization checks in one expression"));
         }
         let decision = authorize_check(gate, input.user, &question).await;
-        answers.push((question, decision));
+        responses.push((question, decision));
     }
 }
 
 /// One evaluation, with its first unresolved check.
 fn attempt<T>(
-    judge: &impl Fn(&AuthorizerChecks) -> T,
-    answers: &mut Vec<(Attributes, Decision)>,
+    evaluate: &impl Fn(&AuthorizerChecks) -> T,
+    replies: &mut Vec<(Attributes, Decision)>,
 ) -> (T, Option<Attributes>) {
-    let known = AuthorizerChecks { answers: std::mem::take(answers), open: RefCell::default() };
-    let verdict = judge(&known);
-    *answers = known.answers;
+    let known = AuthorizerChecks { replies: std::mem::take(replies), open: RefCell::default() };
+    let verdict = evaluate(&known);
+    *replies = known.replies;
     (verdict, known.open.into_inner())
 }
 

@@ -165,9 +165,9 @@ impl MatchCriteria {
     }
 
     fn named(&self, rules: &[Rule], catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
-        let asked = subject.resource();
-        if rules.iter().any(|rule| rule.matches(subject, asked)) {
-            return Some(asked.clone());
+        let requested = subject.resource();
+        if rules.iter().any(|rule| rule.matches(subject, requested)) {
+            return Some(requested.clone());
         }
         if self.exact || rules.is_empty() {
             return None;

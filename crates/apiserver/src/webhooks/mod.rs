@@ -56,7 +56,7 @@ pub struct Mutation<'a> {
     policies: Option<Mutations>,
     hooks: Arc<[Hook]>,
     /// Called webhooks that want reinvocation and have seen the current object.
-    asked: BTreeSet<usize>,
+    requested: BTreeSet<usize>,
     again: BTreeSet<usize>,
     output: Option<Value>,
     /// 1 during reinvocation.
@@ -79,8 +79,8 @@ impl<'a> Mutation<'a> {
             return Ok(None);
         }
         let policies = policies.map(Mutations::of);
-        let (hooks, asked, again) = (hooks.unwrap_or_default(), BTreeSet::new(), BTreeSet::new());
-        Ok(Some(Mutation { dynamic, admission, policies, hooks, asked, again, output: None, round: 0 }))
+        let (hooks, requested, again) = (hooks.unwrap_or_default(), BTreeSet::new(), BTreeSet::new());
+        Ok(Some(Mutation { dynamic, admission, policies, hooks, requested, again, output: None, round: 0 }))
     }
 
     /// Runs all policies and webhooks. Returns whether one changed the object.
@@ -113,7 +113,7 @@ impl<'a> Mutation<'a> {
         }
         self.round = 1;
         if object.as_deref() != self.output.as_ref() {
-            self.again.append(&mut self.asked);
+            self.again.append(&mut self.requested);
         }
         for index in 0..self.hooks.len() {
             if self.again.contains(&index) {
@@ -137,12 +137,12 @@ impl<'a> Mutation<'a> {
             return Ok(false);
         };
         let started = Instant::now();
-        let asked =
+        let requested =
             call_webhook(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
-        record_call(self.admission.operation, hook, true, &asked, started);
+        record_call(self.admission.operation, hook, true, &requested, started);
         add_webhook_time(started);
         let invocation = Invocation { hook, round: self.round, index };
-        let changed = match asked {
+        let changed = match requested {
             CallOutcome::Allowed(patch) => {
                 let changed = change(self.dynamic, hook, &subject, &form, &patch, object).await;
                 changed.inspect(|_| invocation.patched(&patch))
@@ -156,10 +156,10 @@ impl<'a> Mutation<'a> {
         invocation.mutated(matches!(changed, Ok(true)));
         let changed = changed?;
         if changed {
-            self.again.append(&mut self.asked);
+            self.again.append(&mut self.requested);
         }
         if hook.reinvoke {
-            self.asked.insert(index);
+            self.requested.insert(index);
         }
         Ok(changed)
     }
@@ -202,13 +202,13 @@ pub async fn validate(
     }
     let subject = Subject::new(admission, object);
     // Boxed: the future is large, and most writes match no webhook.
-    let asking = async {
+    let requesting = async {
         if let Some(policies) = policies {
             policies::validate(dynamic, &policies, &subject, object, warnings).await?;
         }
         validate_by_webhooks(dynamic, &hooks.unwrap_or_default(), &subject, object, warnings).await
     };
-    Box::pin(asking).await
+    Box::pin(requesting).await
 }
 
 async fn validate_by_webhooks(
@@ -225,19 +225,19 @@ async fn validate_by_webhooks(
         }
     }
     let started = Instant::now();
-    let asking = matched.iter().map(|(hook, form)| async move {
+    let requesting = matched.iter().map(|(hook, form)| async move {
         let mut said = Vec::new();
-        let asked = call_webhook(dynamic, hook, subject, form, object, false, &mut said).await;
-        record_call(subject.operation(), hook, false, &asked, started);
-        (asked, said)
+        let requested = call_webhook(dynamic, hook, subject, form, object, false, &mut said).await;
+        record_call(subject.operation(), hook, false, &requested, started);
+        (requested, said)
     });
-    let answers = join_all(asking).await;
+    let responses = join_all(requesting).await;
     add_webhook_time(started);
-    for (_, said) in &answers {
+    for (_, said) in &responses {
         said.iter().for_each(|warning| warn(warnings, warning));
     }
-    for (index, ((hook, _), (asked, _))) in matched.iter().zip(answers).enumerate() {
-        match asked {
+    for (index, ((hook, _), (requested, _))) in matched.iter().zip(responses).enumerate() {
+        match requested {
             CallOutcome::Allowed(_) => {}
             CallOutcome::Denied(error) => return Err(error),
             CallOutcome::Failed(why) => {
@@ -263,8 +263,8 @@ async fn matching_resource(
         return Ok(Some(form));
     }
     let input = Input::new(&dynamic.converter, subject, &form, object).await?;
-    let judge = |known: &AuthorizerChecks| hook.conditions.judge(&input.variables(known));
-    match conditions::evaluate(&*dynamic.gate, &input, judge).await? {
+    let evaluate = |known: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(known));
+    match conditions::evaluate(&*dynamic.gate, &input, evaluate).await? {
         Verdict::Matches => Ok(Some(form)),
         Verdict::Excluded(_) => Ok(None),
         Verdict::Failed(_) if hook.ignores_failure => Ok(None),
@@ -306,19 +306,19 @@ async fn call_webhook(
         span.set_text("webhook", &hook.name);
     }
     let timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
-    let answer = match webhook::post(&dynamic.routes, &hook.endpoint, body, timeout).await {
-        Ok(answer) => answer,
+    let response = match webhook::post(&dynamic.routes, &hook.endpoint, body, timeout).await {
+        Ok(response) => response,
         Err(error) => return CallOutcome::Failed(format!("failed to call webhook: {error}")),
     };
-    let answer = match review::read(&answer, version, &uid, &hook.name, mutating) {
-        Ok(answer) => answer,
+    let response = match review::read(&response, version, &uid, &hook.name, mutating) {
+        Ok(response) => response,
         Err(error) => return CallOutcome::Failed(error.to_string()),
     };
-    for (key, value) in &answer.audit_annotations {
+    for (key, value) in &response.audit_annotations {
         annotations::provided(&hook.name, key, value);
     }
-    answer.warnings.iter().for_each(|warning| warn(warnings, warning));
-    match answer.verdict {
+    response.warnings.iter().for_each(|warning| warn(warnings, warning));
+    match response.verdict {
         Ok(patch) => CallOutcome::Allowed(patch),
         Err(error) => CallOutcome::Denied(error),
     }

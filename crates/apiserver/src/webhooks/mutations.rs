@@ -29,7 +29,7 @@ type Key = (String, String, Option<(String, String)>);
 pub struct Mutations {
     policies: Arc<[BoundPolicy]>,
     /// The invocations that want reinvocation after a change.
-    asked: BTreeSet<Key>,
+    requested: BTreeSet<Key>,
     output: Option<Value>,
     /// Whether one of them has changed it.
     changed: bool,
@@ -71,7 +71,7 @@ impl<'p> Failure<'p> {
 
 impl Mutations {
     pub fn of(policies: Arc<[BoundPolicy]>) -> Mutations {
-        Mutations { policies, asked: BTreeSet::new(), output: None, changed: false }
+        Mutations { policies, requested: BTreeSet::new(), output: None, changed: false }
     }
 
     /// Applies all policies, or with `again` those that want reinvocation. Returns whether the object changed.
@@ -88,10 +88,10 @@ impl Mutations {
         let policies = self.policies.clone();
         let subject = Subject::new(admission, Some(object));
         let (invocations, mut failures) = invocations(dynamic, &policies, &subject, object).await;
-        let (before, mut asked) = (object.clone(), std::mem::take(&mut self.asked));
+        let (before, mut requested) = (object.clone(), std::mem::take(&mut self.requested));
         for invocation in &invocations {
             let key = invocation.key();
-            if again && !asked.contains(&key) {
+            if again && !requested.contains(&key) {
                 continue;
             }
             deadline(admission)?;
@@ -100,10 +100,10 @@ impl Mutations {
                 Err(whys) => failures.extend(whys.iter().map(|why| invocation.failure(why))),
             }
             if invocation.bound.reinvoke {
-                asked.insert(key);
+                requested.insert(key);
             }
         }
-        self.asked = asked;
+        self.requested = requested;
         refuse(&subject, object, &failures)?;
         self.changed = *object != before;
         self.output = Some(object.clone());
@@ -112,7 +112,7 @@ impl Mutations {
 
     /// Whether a policy that wants reinvocation has not seen the current object.
     pub fn is_outdated(&self, object: Option<&Value>) -> bool {
-        !self.asked.is_empty() && (self.changed || object != self.output.as_ref())
+        !self.requested.is_empty() && (self.changed || object != self.output.as_ref())
     }
 }
 
@@ -169,8 +169,8 @@ async fn invoke(
             input.namespace = namespace.clone();
             input.params = invocation.params.clone();
             if index == 0 {
-                let judge = |known: &AuthorizerChecks| policy.applies(&input.variables(known));
-                match conditions::evaluate(&*dynamic.gate, &input, judge).await? {
+                let evaluate = |known: &AuthorizerChecks| policy.applies(&input.variables(known));
+                match conditions::evaluate(&*dynamic.gate, &input, evaluate).await? {
                     Verdict::Matches => {}
                     Verdict::Excluded(_) => return Ok(Ok(())),
                     Verdict::Failed(why) => {
@@ -235,13 +235,13 @@ async fn apply_mutation(
 
 /// Fails with the first failure that is not ignored, with all of them as causes.
 fn refuse(subject: &Subject<'_>, object: &Value, failures: &[Failure<'_>]) -> Result<(), ApiError> {
-    let mut told = failures.iter().filter(|failure| !failure.bound.ignores_failure).peekable();
-    let Some(first) = told.peek() else { return Ok(()) };
+    let mut reported = failures.iter().filter(|failure| !failure.bound.ignores_failure).peekable();
+    let Some(first) = reported.peek() else { return Ok(()) };
     let forbidden = subject.forbidden(Some(object), "admission request denied by policy");
     let reason = first.reason.unwrap_or_else(|| forbidden.reason());
     let mut error = ApiError::new(reason, first.message.clone()).with_code(forbidden.code());
     error = error.with_details(forbidden.details().cloned().unwrap_or_default());
-    for failure in told {
+    for failure in reported {
         error = error.with_cause(Cause { message: failure.message.clone(), ..Cause::default() });
     }
     Err(error)

@@ -102,8 +102,8 @@ impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with one binding and one parameter.
     async fn by_binding(&mut self, binding: &Binding, input: &Input<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
-        let judge = |known: &AuthorizerChecks| bound.policy.judge(&input.variables(known));
-        let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, judge).await? else {
+        let evaluate = |known: &AuthorizerChecks| bound.policy.evaluate(&input.variables(known));
+        let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, evaluate).await? else {
             return Ok(());
         };
         for complaint in &findings.complaints {

@@ -110,7 +110,7 @@ struct ResponseStatus {
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct Reply {
     pub audit_annotations: BTreeMap<String, String>,
     pub warnings: Vec<String>,
     /// The patch of an allowed request, or the denial.
@@ -139,7 +139,7 @@ pub fn read(
     uid: &str,
     name: &str,
     mutating: bool,
-) -> Result<Answer, InvalidResponse> {
+) -> Result<Reply, InvalidResponse> {
     let malformed = |why: &dyn std::fmt::Display| {
         InvalidResponse::Malformed(format!("couldn't get version/kind; json parse error: {why}"))
     };
@@ -161,7 +161,7 @@ pub fn read(
     }
     let patch = patch(&response, version, mutating)?;
     let allowed = response.allowed.unwrap_or(false);
-    Ok(Answer {
+    Ok(Reply {
         audit_annotations: response.audit_annotations.unwrap_or_default(),
         warnings: response.warnings.unwrap_or_default(),
         verdict: if allowed { Ok(patch) } else { Err(denial(name, response.status.unwrap_or_default())) },
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn answer(response: Value, mutating: bool) -> Result<Answer, String> {
+    fn reply(response: Value, mutating: bool) -> Result<Reply, String> {
         let review =
             json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
         read(review.to_string().as_bytes(), Version::V1, "u", "w", mutating)
@@ -310,7 +310,7 @@ mod tests {
                 "unsupported patch type \"Merge\"".to_owned(),
             ),
         ] {
-            assert_eq!(answer(response.clone(), mutating).expect_err("none"), want, "{response}");
+            assert_eq!(reply(response.clone(), mutating).expect_err("none"), want, "{response}");
         }
         for bytes in
             ["", "[]", "{", "1", "null", "{\"response\": 1}", "{\"response\": {\"allowed\": \"yes\"}}"]
@@ -339,14 +339,14 @@ mod tests {
             (json!({"status": "Success", "code": 70_000}), 500, "", format!("{denied} without explanation")),
             (json!({"code": -1, "message": ""}), 400, "", format!("{denied} without explanation")),
         ] {
-            let answer = answer(json!({"uid": "u", "allowed": false, "status": status}), true).expect("read");
-            let error = answer.verdict.expect_err("denied");
+            let reply = reply(json!({"uid": "u", "allowed": false, "status": status}), true).expect("read");
+            let error = reply.verdict.expect_err("denied");
             assert_eq!((error.code(), error.reason().as_str(), error.message()), (code, reason, &*message));
         }
         let causes = json!([{"field": "spec.a", "message": "bad", "reason": "FieldValueInvalid"}]);
         let status = json!({"message": "no", "details": {"causes": causes, "retryAfterSeconds": 3}});
         let error =
-            answer(json!({"uid": "u", "status": status}), false).expect("read").verdict.expect_err("denied");
+            reply(json!({"uid": "u", "status": status}), false).expect("read").verdict.expect_err("denied");
         assert_eq!(error.to_value()["details"]["causes"], causes);
         assert_eq!(error.retry_after(), Some(3));
     }
@@ -397,9 +397,9 @@ mod tests {
             for byte in [0, b'"', b'{', b'[', b'9', b'-', b'\\', 0xff] {
                 let mut bytes = whole.clone();
                 bytes[at] = byte;
-                let answer = read(&bytes, Version::V1, "u", "w", true);
-                read_well += usize::from(answer.is_ok());
-                if let Ok(Answer { verdict: Ok(patch), .. }) = answer {
+                let reply = read(&bytes, Version::V1, "u", "w", true);
+                read_well += usize::from(reply.is_ok());
+                if let Ok(Reply { verdict: Ok(patch), .. }) = reply {
                     drop(patched("w", &patch, Some(&object)));
                 }
             }

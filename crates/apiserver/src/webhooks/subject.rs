@@ -59,7 +59,7 @@ impl<'a> Subject<'a> {
 
     /// Other resources with the same objects and the same subresource.
     pub fn other_forms(&self, catalog: &Catalog) -> &[Arc<Resource>] {
-        let (asked, stored, subresource) = (self.resource(), self.stored(), self.subresource());
+        let (requested, stored, subresource) = (self.resource(), self.stored(), self.subresource());
         self.others.get_or_init(|| {
             let same: Vec<&Arc<Resource>> = match self.admission.call.custom {
                 Some(_) => catalog.every_version(&stored.group, &stored.plural).collect(),
@@ -70,7 +70,7 @@ impl<'a> Subject<'a> {
                 }
             };
             let is_other =
-                |other: &Resource| (&other.group, &other.version) != (&asked.group, &asked.version);
+                |other: &Resource| (&other.group, &other.version) != (&requested.group, &requested.version);
             let fits = |other: &Resource| subresource.is_empty() || other.has_subresource(subresource);
             same.into_iter().filter(|other| is_other(other) && fits(other)).cloned().collect()
         })

@@ -42,8 +42,8 @@ async fn nothing_is_given_twice_and_everything_is_given() {
         let fixture = &fixture;
         async move { fixture.send("POST", SERVICES, Some(&service(name))).await }
     });
-    let answers = futures::future::join_all(made).await;
-    let (good, bad): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(code, _)| *code == 201);
+    let responses = futures::future::join_all(made).await;
+    let (good, bad): (Vec<_>, Vec<_>) = responses.into_iter().partition(|(code, _)| *code == 201);
     assert_eq!(good.len(), 20, "every port is given");
     let addresses: BTreeSet<&str> =
         good.iter().filter_map(|(_, made)| made["spec"]["clusterIP"].as_str()).collect();
@@ -74,9 +74,9 @@ async fn a_chosen_port_goes_to_one_of_those_who_want_it() {
         wanted["spec"]["ports"][0]["nodePort"] = 30007.into();
         async move { fixture.send("POST", SERVICES, Some(&wanted)).await }
     });
-    let answers = futures::future::join_all(made).await;
-    assert_eq!(answers.iter().filter(|(code, _)| *code == 201).count(), 1);
-    for (_, status) in answers.iter().filter(|(code, _)| *code != 201) {
+    let responses = futures::future::join_all(made).await;
+    assert_eq!(responses.iter().filter(|(code, _)| *code == 201).count(), 1);
+    for (_, status) in responses.iter().filter(|(code, _)| *code != 201) {
         let message = status["message"].as_str().expect("a message");
         assert!(
             message
@@ -198,14 +198,14 @@ async fn churn(servers: &[Arc<ApiServer>], seed: u64, steps: usize) {
         if chance.below(4) == 0 && kind != "ExternalName" {
             wanted["spec"]["clusterIP"] = format!("10.43.0.{}", 2 + chance.below(4)).into();
         }
-        let (code, answer) = match chance.below(8) {
+        let (code, reply) = match chance.below(8) {
             0 => call(server, "DELETE", &path, None).await,
             1..4 => call(server, "PUT", &path, Some(&wanted)).await,
             _ => call(server, "POST", SERVICES, Some(&wanted)).await,
         };
         // A full range and a failed disk both give 500.
-        assert!(matches!(code, 200 | 201 | 404 | 409 | 422 | 500), "{code} {answer}");
-        assert!(!answer["message"].as_str().is_some_and(|text| text.contains("unexpectedly")), "{answer}");
+        assert!(matches!(code, 200 | 201 | 404 | 409 | 422 | 500), "{code} {reply}");
+        assert!(!reply["message"].as_str().is_some_and(|text| text.contains("unexpectedly")), "{reply}");
     }
 }
 
@@ -280,7 +280,7 @@ async fn nothing_is_doubled_or_leaked_whatever_breaks() {
                 servers.push(server_with(&store, last, config.clone()).await);
             }
             // Whatever the last crash left is in order after the first comparison.
-            let mended = async {
+            let fixed = async {
                 loop {
                     let (held, claimed) = accounts(&servers[0], &store).await;
                     if held == claimed {
@@ -289,7 +289,7 @@ async fn nothing_is_doubled_or_leaked_whatever_breaks() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(60), mended).await.expect("claims are mended");
+            tokio::time::timeout(Duration::from_secs(60), fixed).await.expect("claims are mended");
 
             let users = |first: u64| {
                 (first..first + 6).map(|user| churn(&servers, seed * 1000 + round * 100 + user, 12))
@@ -347,15 +347,15 @@ async fn what_a_restart_finds() {
     assert_eq!(now["spec"]["clusterIPs"].as_array().map(Vec::len), Some(2));
 
     let mut events = second.watch("/api/v1/namespaces/default/events?watch=true").await;
-    let mut told = BTreeSet::new();
-    while told.len() < 3 {
+    let mut reported = BTreeSet::new();
+    while reported.len() < 3 {
         let event = events.next().await.expect("the watch goes on");
         let text =
             |pointer: &str| event.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-        told.insert(format!("{} {}", text("/object/involvedObject/name"), text("/object/reason")));
+        reported.insert(format!("{} {}", text("/object/involvedObject/name"), text("/object/reason")));
     }
     let expected = ["far ClusterIPNotAllocated", "far ClusterIPOutOfRange", "twin ClusterIPAlreadyAllocated"];
-    assert_eq!(told, expected.map(str::to_owned).into());
+    assert_eq!(reported, expected.map(str::to_owned).into());
     // Deleting one does not release the other's address.
     second.must("DELETE", &format!("{SERVICES}/twin"), None).await;
     assert_eq!(

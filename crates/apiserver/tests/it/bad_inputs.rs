@@ -107,9 +107,9 @@ async fn a_body_of_one_byte_more_than_three_mebibytes() {
         let victim = Victim::new(version).await;
         for (method, path, media) in Victim::writes() {
             let sending = victim.send(method, &path, media, vec![b' '; LIMIT + 1]);
-            let ((code, answer), held) = victim.harmless(sending).await;
+            let ((code, reply), held) = victim.harmless(sending).await;
             let message = "Request entity too large: limit is 3145728";
-            assert_eq!((code, &answer["message"]), (413, &json!(message)), "{method} {path} {media}");
+            assert_eq!((code, &reply["message"]), (413, &json!(message)), "{method} {path} {media}");
             assert!(held < 16 * MIB, "{held} bytes");
         }
         // One byte less is read.
@@ -139,8 +139,8 @@ async fn json_that_is_nested_one_and_a_half_million_deep() {
     for (method, path, media) in Victim::writes() {
         for body in &bodies {
             let sending = victim.send(method, &path, media, body.clone());
-            let ((code, answer), held) = victim.harmless(sending).await;
-            assert_eq!(code, 400, "{method} {path} {media} {} {answer}", &body[..20]);
+            let ((code, reply), held) = victim.harmless(sending).await;
+            assert_eq!(code, 400, "{method} {path} {media} {} {reply}", &body[..20]);
             assert!(held < 32 * MIB, "{held} bytes for {method} {media}");
         }
     }
@@ -166,9 +166,9 @@ async fn values_at_the_depth_limit_pass_every_stage() {
         "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io",
     ] {
         for path in [format!("{path}?includeObject=Object"), REVISIONS.to_owned()] {
-            let asked =
+            let requested =
                 Request::get(path.as_str()).header("accept", accept).body(Bytes::new()).expect("a request");
-            assert_eq!(victim.client.send(asked).await.status(), 200, "{accept} {path}");
+            assert_eq!(victim.client.send(requested).await.status(), 200, "{accept} {path}");
         }
     }
     let deeper = [
@@ -179,11 +179,11 @@ async fn values_at_the_depth_limit_pass_every_stage() {
     ];
     for (media, body, wanted) in deeper {
         let path = format!("{path}{}", if media == APPLY { "?fieldManager=m&force=true" } else { "" });
-        let (code, answer) = victim.send("PATCH", &path, media, body).await;
-        assert_eq!(code, wanted, "{media} {answer}");
+        let (code, reply) = victim.send("PATCH", &path, media, body).await;
+        assert_eq!(code, wanted, "{media} {reply}");
     }
-    let (code, answer) = victim.send("PATCH", &format!("{path}?fieldManager=m"), APPLY, revision(126)).await;
-    assert_eq!(code, 200, "{answer}");
+    let (code, reply) = victim.send("PATCH", &format!("{path}?fieldManager=m"), APPLY, revision(126)).await;
+    assert_eq!(code, 200, "{reply}");
     assert_eq!(victim.send("DELETE", &path, JSON, "").await.0, 200);
     victim.secured.stop().await;
 }
@@ -209,8 +209,8 @@ async fn a_yaml_alias_bomb() {
             Victim::writes().into_iter().filter(|(_, _, media)| media.contains("yaml"))
         {
             let sending = victim.send(method, &path, media, bomb.clone());
-            let ((code, answer), held) = victim.harmless(sending).await;
-            assert_eq!(code, 400, "{method} {media} {answer}");
+            let ((code, reply), held) = victim.harmless(sending).await;
+            assert_eq!(code, 400, "{method} {media} {reply}");
             assert!(held < 16 * MIB, "{held} bytes for {method} {media} {}", &bomb[..20]);
         }
     }
@@ -228,8 +228,8 @@ async fn yaml_of_three_million_brackets() {
             Victim::writes().into_iter().filter(|(_, _, media)| media.contains("yaml"))
         {
             let sending = victim.send(method, &path, media, body.clone());
-            let ((code, answer), held) = victim.harmless(sending).await;
-            assert_eq!(code, 400, "{method} {media} {answer}");
+            let ((code, reply), held) = victim.harmless(sending).await;
+            assert_eq!(code, 400, "{method} {media} {reply}");
             assert!(held < 64 * MIB, "{held} bytes for {method} {media}");
         }
     }
@@ -243,10 +243,10 @@ async fn json_patches_of_too_many_operations_and_of_copies_that_multiply() {
     let path = format!("{MAPS}/a");
     let test = json!({"op": "test", "path": "/kind", "value": "ConfigMap"});
     let many = Value::from(vec![test; 10_001]).to_string();
-    let ((code, answer), _) = victim.harmless(victim.send("PATCH", &path, JSON_PATCH, many)).await;
+    let ((code, reply), _) = victim.harmless(victim.send("PATCH", &path, JSON_PATCH, many)).await;
     let message =
         "Request entity too large: The allowed maximum operations in a JSON patch is 10000, got 10001";
-    assert_eq!((code, &answer["message"]), (413, &json!(message)));
+    assert_eq!((code, &reply["message"]), (413, &json!(message)));
 
     let copy = |at: usize| json!({"op": "copy", "from": "/data", "path": format!("/data/b{at}")});
     let doubling: Vec<Value> = (0..60).map(copy).collect();
@@ -255,9 +255,9 @@ async fn json_patches_of_too_many_operations_and_of_copies_that_multiply() {
         .extend((0..5000).map(|at| json!({"op": "copy", "from": "/data/a", "path": format!("/data/c{at}")})));
     for patch in [doubling, filling] {
         let sending = victim.send("PATCH", &path, JSON_PATCH, Value::from(patch).to_string());
-        let ((code, answer), held) = victim.harmless(sending).await;
-        let why = answer["details"]["causes"][0]["message"].as_str().unwrap_or_default();
-        assert!(code == 422 && why.starts_with("Unable to copy, the accumulated size increase"), "{answer}");
+        let ((code, reply), held) = victim.harmless(sending).await;
+        let why = reply["details"]["causes"][0]["message"].as_str().unwrap_or_default();
+        assert!(code == 422 && why.starts_with("Unable to copy, the accumulated size increase"), "{reply}");
         assert!(held < 64 * MIB, "{held} bytes");
     }
     victim.secured.stop().await;
@@ -280,8 +280,8 @@ async fn bodies_that_are_much_larger_as_values() {
     for (method, path, media) in Victim::writes().into_iter().filter(|(_, _, media)| untyped(media)) {
         for body in &bodies {
             let sending = victim.send(method, &path, media, body.clone());
-            let ((code, answer), held) = victim.harmless(sending).await;
-            assert!(matches!(code, 400 | 413 | 415 | 422), "{code} {method} {path} {answer}");
+            let ((code, reply), held) = victim.harmless(sending).await;
+            assert!(matches!(code, 400 | 413 | 415 | 422), "{code} {method} {path} {reply}");
             assert!(held < 80 * MIB, "{held} bytes for {method} {path} {media} {}", &body[..20]);
         }
     }
@@ -325,8 +325,8 @@ async fn paths_and_tokens_that_lead_elsewhere() {
     ] {
         for method in ["GET", "PUT", "DELETE"] {
             let body = if method == "PUT" { r#"{"metadata": {"name": "a"}}"# } else { "" };
-            let ((code, answer), _) = victim.harmless(victim.send(method, path, JSON, body)).await;
-            assert_eq!(code, 400, "{method} {path} {answer}");
+            let ((code, reply), _) = victim.harmless(victim.send(method, path, JSON, body)).await;
+            assert_eq!(code, 400, "{method} {path} {reply}");
         }
     }
     let first = victim.send("GET", &format!("{MAPS}?limit=1"), JSON, "").await.1;
@@ -348,23 +348,23 @@ async fn paths_and_tokens_that_lead_elsewhere() {
     ];
     for changes in forgeries {
         let path = format!("{MAPS}?continue={}", forged(token, changes.clone()));
-        let ((code, answer), _) = victim.harmless(victim.send("GET", &path, JSON, "")).await;
-        assert_eq!(code, 400, "{changes} {answer}");
-        assert!(!answer.to_string().contains("hidden"), "{answer}");
+        let ((code, reply), _) = victim.harmless(victim.send("GET", &path, JSON, "")).await;
+        assert_eq!(code, 400, "{changes} {reply}");
+        assert!(!reply.to_string().contains("hidden"), "{reply}");
     }
     // A start key without an object is valid, but only within this list.
     for start in ["a", "zzz", "secrets", "kube-system/hidden", "default/a"] {
         let path = format!("{MAPS}?continue={}", forged(token, json!({"start": start})));
-        let (_, answer) = victim.send("GET", &path, JSON, "").await;
-        assert!(!answer.to_string().contains("hidden"), "{start} {answer}");
+        let (_, reply) = victim.send("GET", &path, JSON, "").await;
+        assert!(!reply.to_string().contains("hidden"), "{start} {reply}");
     }
     for path in [
         "/api/v1/namespaces/kube-system/configmaps",
         "/api/v1/namespaces/default/secrets",
         "/api/v1/configmaps",
     ] {
-        let (code, answer) = victim.send("GET", &format!("{path}?continue={token}"), JSON, "").await;
-        assert_eq!(code, 400, "{path} {answer}");
+        let (code, reply) = victim.send("GET", &format!("{path}?continue={token}"), JSON, "").await;
+        assert_eq!(code, 400, "{path} {reply}");
     }
     victim.secured.stop().await;
 }
@@ -376,21 +376,21 @@ async fn objects_and_names_that_are_too_large_or_none() {
     let long = "a".repeat(254);
     for name in ["a\u{0}b", "a/b", "..", ".", "a..b", &long] {
         let object = json!({"metadata": {"name": name}}).to_string();
-        let ((code, answer), _) = victim.harmless(victim.send("POST", MAPS, JSON, object)).await;
+        let ((code, reply), _) = victim.harmless(victim.send("POST", MAPS, JSON, object)).await;
         assert_eq!(
-            (code, &answer["details"]["causes"][0]["field"]),
+            (code, &reply["details"]["causes"][0]["field"]),
             (422, &json!("metadata.name")),
-            "{answer}"
+            "{reply}"
         );
         let generated = json!({"metadata": {"generateName": format!("{name}/")}}).to_string();
-        let ((code, answer), _) = victim.harmless(victim.send("POST", MAPS, JSON, generated)).await;
-        assert_eq!(code, 422, "{answer}");
+        let ((code, reply), _) = victim.harmless(victim.send("POST", MAPS, JSON, generated)).await;
+        assert_eq!(code, 422, "{reply}");
     }
     for name in ["a%00b", "a%2fb", "..", "%2e", &long] {
         for method in ["GET", "DELETE"] {
             let path = format!("{MAPS}/{name}");
-            let ((code, answer), _) = victim.harmless(victim.send(method, &path, JSON, "")).await;
-            assert_eq!(code, 400, "{method} {path} {answer}");
+            let ((code, reply), _) = victim.harmless(victim.send(method, &path, JSON, "")).await;
+            assert_eq!(code, 400, "{method} {path} {reply}");
         }
     }
     let annotated =
@@ -404,20 +404,20 @@ async fn objects_and_names_that_are_too_large_or_none() {
         (secrets, secret(MIB + 1), 422),
     ] {
         let path = format!("{path}?dryRun=All");
-        let ((code, answer), _) = victim.harmless(victim.send("POST", &path, JSON, object.to_string())).await;
-        assert_eq!(code, wanted, "{path} {}", answer["message"]);
+        let ((code, reply), _) = victim.harmless(victim.send("POST", &path, JSON, object.to_string())).await;
+        assert_eq!(code, wanted, "{path} {}", reply["message"]);
     }
     victim.secured.stop().await;
 }
 
 /// Many lists of this, at once.
 async fn lists(fixture: &Fixture, accept: &str, count: usize) -> Vec<Response<apiserver::types::Body>> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..count {
         let request = Request::get("/api/v1/configmaps").header("accept", accept);
-        answers.push(fixture.call(request.body(Bytes::new()).expect("a request")).await);
+        responses.push(fixture.call(request.body(Bytes::new()).expect("a request")).await);
     }
-    answers
+    responses
 }
 
 /// 20.
@@ -425,7 +425,7 @@ async fn lists(fixture: &Fixture, accept: &str, count: usize) -> Vec<Response<ap
 async fn five_hundred_large_lists_at_once() {
     for accept in [JSON, YAML, "application/json;as=Table;v=v1;g=meta.k8s.io"] {
         let config = Config::default();
-        let patience = config.request_timeout;
+        let timeout = config.request_timeout;
         let fixture = Fixture::with(config, Arc::new(NoKubelets), SimDisk::new(1)).await;
         for number in 0..40 {
             let annotations = json!({"a": "x".repeat(200_000)});
@@ -435,14 +435,16 @@ async fn five_hundred_large_lists_at_once() {
         }
         let used = HEAP.current_usage();
         HEAP.reset_peak_usage();
-        let answers = lists(&fixture, accept, 500).await;
+        let responses = lists(&fixture, accept, 500).await;
         let held = HEAP.peak_usage().saturating_sub(used);
         assert!(held < 64 * MIB, "{held} bytes for {accept}");
         let (mut served, refused): (Vec<_>, Vec<_>) =
-            answers.into_iter().partition(|answer| answer.status() == 200);
+            responses.into_iter().partition(|response| response.status() == 200);
         assert_eq!((served.len(), refused.len()), (400, 100), "{accept}");
         assert!(
-            refused.iter().all(|answer| answer.status() == 429 && answer.headers()["retry-after"] == "1")
+            refused
+                .iter()
+                .all(|response| response.status() == 429 && response.headers()["retry-after"] == "1")
         );
         // Other requests and short lists are unaffected.
         fixture.must("GET", &format!("{MAPS}/large-1"), None).await;
@@ -454,9 +456,9 @@ async fn five_hundred_large_lists_at_once() {
             tokio::task::yield_now().await;
         }
         // A client that does not read cannot block others forever.
-        tokio::time::sleep(patience + Duration::from_secs(1)).await;
-        let answers = lists(&fixture, accept, 400).await;
-        assert!(answers.iter().all(|answer| answer.status() == 200), "{accept}");
+        tokio::time::sleep(timeout + Duration::from_secs(1)).await;
+        let responses = lists(&fixture, accept, 400).await;
+        assert!(responses.iter().all(|response| response.status() == 200), "{accept}");
         drop(served);
     }
 }

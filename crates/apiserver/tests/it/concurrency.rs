@@ -52,11 +52,11 @@ async fn patches_of_different_fields_all_land() {
         patch.headers_mut().insert("content-type", "application/merge-patch+json".parse().expect("a header"));
         read(fixture.call(patch).await).await
     };
-    let answers = futures::future::join_all((0..12).map(&patch)).await;
-    let landed = answers.iter().filter(|(code, _)| *code == 200).count();
+    let responses = futures::future::join_all((0..12).map(&patch)).await;
+    let landed = responses.iter().filter(|(code, _)| *code == 200).count();
     let map = fixture.must("GET", MAP, None).await;
     assert_eq!(map["data"].as_object().map(serde_json::Map::len), Some(landed));
-    assert_eq!(landed, 12, "{answers:?}");
+    assert_eq!(landed, 12, "{responses:?}");
 }
 
 /// Of concurrent creates of one name, one succeeds and the others get a conflict.
@@ -64,10 +64,10 @@ async fn patches_of_different_fields_all_land() {
 async fn a_name_is_given_once() {
     let fixture = Fixture::new().await;
     let create = async || fixture.send("POST", MAPS, Some(&json!({"metadata": {"name": "one"}}))).await;
-    let answers = futures::future::join_all((0..16).map(|_| create())).await;
-    assert_eq!(answers.iter().filter(|(code, _)| *code == 201).count(), 1);
+    let responses = futures::future::join_all((0..16).map(|_| create())).await;
+    assert_eq!(responses.iter().filter(|(code, _)| *code == 201).count(), 1);
     assert_eq!(
-        answers.iter().filter(|(code, status)| *code == 409 && status["reason"] == "AlreadyExists").count(),
+        responses.iter().filter(|(code, status)| *code == 409 && status["reason"] == "AlreadyExists").count(),
         15
     );
 }

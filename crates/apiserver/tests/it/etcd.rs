@@ -120,8 +120,8 @@ async fn addresses_and_ports_are_given_once_by_all_servers_together() {
             "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
         async move { face.send("POST", SERVICES, Some(&service)).await }
     });
-    let answers = futures::future::join_all(made).await;
-    let (good, bad): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(code, _)| *code == 201);
+    let responses = futures::future::join_all(made).await;
+    let (good, bad): (Vec<_>, Vec<_>) = responses.into_iter().partition(|(code, _)| *code == 201);
     let addresses: BTreeSet<&str> =
         good.iter().filter_map(|(_, made)| made["spec"]["clusterIP"].as_str()).collect();
     let ports: BTreeSet<u64> =
@@ -205,9 +205,9 @@ async fn without_quorum(strict: &Face, stale: &Face) {
     for path in [format!("{MAPS}/m"), MAPS.to_owned()] {
         let (code, status) = strict.send("GET", &path, None).await;
         assert_eq!(code, 500, "{status}");
-        let answer = stale.call("GET", &path, None).await;
-        assert_eq!(answer.status(), 200, "{path}");
-        let warning = answer.headers()["warning"].to_str().expect("text");
+        let response = stale.call("GET", &path, None).await;
+        assert_eq!(response.status(), 200, "{path}");
+        let warning = response.headers()["warning"].to_str().expect("text");
         assert!(warning.starts_with("299 - ") && warning.contains("may be out of date"), "{warning}");
     }
 }
@@ -236,8 +236,8 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
         assert!(begin.elapsed() < WRITE_TIMEOUT, "{:?} to resume", begin.elapsed());
     }
     assert_eq!(strict.send("GET", "/readyz", None).await.0, 200);
-    let answer = stale.call("GET", MAPS, None).await;
-    assert_eq!((answer.status().as_u16(), answer.headers().get("warning")), (200, None));
+    let response = stale.call("GET", MAPS, None).await;
+    assert_eq!((response.status().as_u16(), response.headers().get("warning")), (200, None));
     for events in &mut watches {
         // The abandoned write may have happened; a list or watch shows whether it did.
         let next = events.brief().await;

@@ -21,11 +21,11 @@ async fn a_burst_is_listed_in_order_and_its_rest_as_one() {
     };
     let recorder = Recorder::new(&context, "test", None);
     let object = serde_json::from_value(json!({"name": "web", "namespace": "default"})).expect("a reference");
-    let mut told = fixture.watch(&format!("{EVENTS}?watch=true")).await;
+    let mut reported = fixture.watch(&format!("{EVENTS}?watch=true")).await;
     for number in 0..600 {
         recorder.event(&object, EventType::Normal, "SuccessfulCreate", format!("pod {number}"));
     }
-    while told.next().await.expect("a change")["object"]["count"] != 591 {}
+    while reported.next().await.expect("a change")["object"]["count"] != 591 {}
     let listed = fixture.must("GET", EVENTS, None).await;
     let notes: Vec<_> =
         listed["items"].as_array().expect("items").iter().map(|event| &event["message"]).collect();
@@ -36,5 +36,5 @@ async fn a_burst_is_listed_in_order_and_its_rest_as_one() {
     // One that has expired comes back with its count.
     fixture.must("DELETE", EVENTS, None).await;
     recorder.event(&object, EventType::Normal, "SuccessfulCreate", "pod 3");
-    while told.next().await.expect("a change")["object"]["count"] != 2 {}
+    while reported.next().await.expect("a change")["object"]["count"] != 2 {}
 }

@@ -24,19 +24,19 @@ use tokio_rustls::TlsAcceptor;
 use crate::fixture::{Fixture, WAIT_TIMEOUT, request};
 use crate::tls::Authority;
 
-type Answer = Response<UnsyncBoxBody<Bytes, BoxError>>;
+type Reply = Response<UnsyncBoxBody<Bytes, BoxError>>;
 
 /// A fake kubelet that responds according to the container name and records its requests.
 pub struct Kubelet {
     pub address: SocketAddr,
-    pub asked: Arc<Mutex<Vec<String>>>,
+    pub requested: Arc<Mutex<Vec<String>>>,
     /// What the container `stream` writes.
     pub lines: mpsc::Sender<&'static str>,
     /// Closes when `stream` has no reader any more.
     tasks: JoinSet<()>,
 }
 
-fn whole(code: u16, text: &str) -> Answer {
+fn whole(code: u16, text: &str) -> Reply {
     let body = Full::new(Bytes::from(text.to_owned())).map_err(|never: Infallible| match never {});
     Response::builder().status(code).body(body.boxed_unsync()).expect("an answer")
 }
@@ -57,11 +57,11 @@ impl Kubelet {
             .expect("a certificate");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let asked: Arc<Mutex<Vec<String>>> = Arc::default();
+        let requested: Arc<Mutex<Vec<String>>> = Arc::default();
         let (lines, receiver) = mpsc::channel(1);
         let receiver = Arc::new(Mutex::new(Some(receiver)));
         let mut tasks = JoinSet::new();
-        let notes = asked.clone();
+        let notes = requested.clone();
         tasks.spawn(async move {
             let acceptor = TlsAcceptor::from(Arc::new(config));
             loop {
@@ -70,21 +70,21 @@ impl Kubelet {
                 let service = service_fn(|mut request: Request<Incoming>| {
                     notes.lock().expect("notes").push(request.uri().to_string());
                     let receiver = receiver.clone();
-                    async move { Ok::<_, Infallible>(answer(&mut request, &receiver)) }
+                    async move { Ok::<_, Infallible>(reply(&mut request, &receiver)) }
                 });
                 let connection = hyper::server::conn::http1::Builder::new();
                 // One after the other: the server makes a connection for each request.
                 drop(connection.serve_connection(TokioIo::new(stream), service).with_upgrades().await);
             }
         });
-        Kubelet { address, asked, lines, tasks }
+        Kubelet { address, requested, lines, tasks }
     }
 }
 
 type Receiver = Mutex<Option<mpsc::Receiver<&'static str>>>;
 
 /// Echoes the request, and then its input.
-fn echo(request: &mut Request<Incoming>) -> Answer {
+fn echo(request: &mut Request<Incoming>) -> Reply {
     let Some(protocol) = request.headers().get("upgrade").cloned() else { return whole(400, "no upgrade") };
     let spoken = request.headers().get("x-stream-protocol-version").cloned();
     let upgrade = hyper::upgrade::on(&mut *request);
@@ -95,16 +95,16 @@ fn echo(request: &mut Request<Incoming>) -> Answer {
         drop(tokio::io::copy(&mut reader, &mut writer).await);
         drop(tokio::io::AsyncWriteExt::shutdown(&mut writer).await);
     }));
-    let mut answer = whole(101, "");
-    answer.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
-    answer.headers_mut().insert("upgrade", protocol);
-    answer
+    let mut response = whole(101, "");
+    response.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
+    response.headers_mut().insert("upgrade", protocol);
+    response
         .headers_mut()
         .extend(spoken.map(|spoken| (HeaderName::from_static("x-stream-protocol-version"), spoken)));
-    answer
+    response
 }
 
-fn answer(request: &mut Request<Incoming>, receiver: &Receiver) -> Answer {
+fn reply(request: &mut Request<Incoming>, receiver: &Receiver) -> Reply {
     let first = request.uri().path().split('/').nth(1).unwrap_or_default().to_owned();
     if matches!(first.as_str(), "exec" | "attach" | "portForward")
         && !request.uri().path().ends_with("/broken")
@@ -114,9 +114,9 @@ fn answer(request: &mut Request<Incoming>, receiver: &Receiver) -> Answer {
     match request.uri().path().rsplit('/').next().unwrap_or_default() {
         "plain" => whole(200, "one\ntwo\n"),
         "redirect" => {
-            let mut answer = whole(302, "elsewhere");
-            answer.headers_mut().insert("location", "https://127.0.0.1/secret".parse().expect("a header"));
-            answer
+            let mut response = whole(302, "elsewhere");
+            response.headers_mut().insert("location", "https://127.0.0.1/secret".parse().expect("a header"));
+            response
         }
         "waiting" => whole(400, "container \"waiting\" in pod \"p\" is waiting to start: ContainerCreating"),
         "broken" => whole(500, "it broke"),
@@ -177,9 +177,9 @@ async fn logs_and_refusals_are_passed_on() {
     let query = "tailLines=5&timestamps=true&previous=true&sinceSeconds=9&limitBytes=100";
     let (code, text) = fixture.send("GET", &format!("{LOG}?container=plain&{query}"), None).await;
     assert_eq!((code, &text), (200, &json!("one\ntwo\n")));
-    let asked = kubelet.asked.lock().expect("notes").clone();
+    let requested = kubelet.requested.lock().expect("notes").clone();
     let wanted = "/containerLogs/default/p/plain?previous=true&timestamps=true&tailLines=5&limitBytes=100&sinceSeconds=9";
-    assert_eq!(asked, [wanted]);
+    assert_eq!(requested, [wanted]);
     let cases = [
         ("redirect", 502, "the kubelet of node node-a responded with 302"),
         ("waiting", 400, "container \"waiting\" in pod \"p\" is waiting to start: ContainerCreating"),
@@ -219,7 +219,7 @@ async fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_reader() {
 }
 
 #[tokio::test]
-async fn only_the_node_itself_is_asked() {
+async fn only_the_node_itself_is_called() {
     let authority = Authority::new();
     let kubelet = Kubelet::start(&authority, "node-b").await;
     let port = kubelet.address.port();
@@ -237,7 +237,10 @@ async fn only_the_node_itself_is_asked() {
     let other = Kubelet::start(&Authority::new(), "node-a").await;
     let fixture = cluster(&authority, local(), ("127.0.0.1", other.address.port()), "node-a").await;
     assert_eq!(fixture.send("GET", &format!("{LOG}?container=plain"), None).await.0, 500);
-    assert!(kubelet.asked.lock().expect("notes").is_empty() && other.asked.lock().expect("notes").is_empty());
+    assert!(
+        kubelet.requested.lock().expect("notes").is_empty()
+            && other.requested.lock().expect("notes").is_empty()
+    );
 }
 
 /// As with kubeadm: self-signed kubelet certificates, and node names that do not resolve.
@@ -257,8 +260,8 @@ async fn without_a_ca_the_kubelet_is_not_verified() {
     node["status"]["addresses"].as_array_mut().expect("a list").extend(others);
     fixture.must("POST", nodes, Some(&node)).await;
     fixture.must("POST", pods, Some(&pod)).await;
-    let answer = fixture.send("GET", &format!("{LOG}?container=plain"), None).await;
-    assert_eq!(answer, (200, json!("one\ntwo\n")));
+    let response = fixture.send("GET", &format!("{LOG}?container=plain"), None).await;
+    assert_eq!(response, (200, json!("one\ntwo\n")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -69,11 +69,11 @@ async fn large_lists_are_streamed_and_compressed() {
     let fixture = Fixture::new().await;
     fill(&fixture, 40, &"words and words ".repeat(500)).await;
     let plain = text(fixture.call(request("GET", MAPS, None)).await).await;
-    let mut asked = request("GET", MAPS, None);
-    asked.headers_mut().insert("accept-encoding", "gzip".parse().expect("a header"));
-    let answer = fixture.call(asked).await;
-    assert_eq!(answer.headers().get("content-encoding").map(|value| value.as_bytes()), Some(&b"gzip"[..]));
-    let packed = text(answer).await;
+    let mut requested = request("GET", MAPS, None);
+    requested.headers_mut().insert("accept-encoding", "gzip".parse().expect("a header"));
+    let response = fixture.call(requested).await;
+    assert_eq!(response.headers().get("content-encoding").map(|value| value.as_bytes()), Some(&b"gzip"[..]));
+    let packed = text(response).await;
     let mut unpacked = Vec::new();
     flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).expect("gzip");
     assert_eq!(unpacked, plain);
@@ -145,36 +145,36 @@ async fn protobuf_clients_can_write_back_what_they_read() {
     const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
     let fixture = Fixture::new().await;
     fill(&fixture, 3, "x").await;
-    let ask = |path: &str| {
-        let mut asked = request("GET", path, None);
-        asked.headers_mut().insert("accept", PROTOBUF.parse().expect("a value"));
-        asked
+    let send_request = |path: &str| {
+        let mut requested = request("GET", path, None);
+        requested.headers_mut().insert("accept", PROTOBUF.parse().expect("a value"));
+        requested
     };
-    let answer = fixture.call(ask(&format!("{MAPS}/m0001"))).await;
+    let response = fixture.call(send_request(&format!("{MAPS}/m0001"))).await;
     assert_eq!(
-        (answer.status().as_u16(), &answer.headers()["content-type"]),
+        (response.status().as_u16(), &response.headers()["content-type"]),
         (200, &PROTOBUF.parse().expect("a value"))
     );
     let mut write = request("PUT", &format!("{MAPS}/m0001"), None);
     write.headers_mut().insert("content-type", PROTOBUF.parse().expect("a value"));
-    *write.body_mut() = text(answer).await;
+    *write.body_mut() = text(response).await;
     let before = fixture.must("GET", &format!("{MAPS}/m0001"), None).await;
     let (code, written) = crate::fixture::read(fixture.call(write).await).await;
     assert_eq!((code, written), (200, before));
 
     let holds = |bytes: &[u8], text: &str| bytes.windows(text.len()).any(|part| part == text.as_bytes());
-    let list = text(fixture.call(ask(MAPS)).await).await;
+    let list = text(fixture.call(send_request(MAPS)).await).await;
     assert!(list.starts_with(b"k8s\0") && holds(&list, "ConfigMapList") && holds(&list, "m0002"));
-    let missing = fixture.call(ask(&format!("{MAPS}/none"))).await;
+    let missing = fixture.call(send_request(&format!("{MAPS}/none"))).await;
     assert_eq!(missing.status().as_u16(), 404);
     let missing = text(missing).await;
     assert!(missing.starts_with(b"k8s\0") && holds(&missing, "configmaps \"none\" not found"));
-    let watch = fixture.call(ask(&format!("{MAPS}?watch=true&timeoutSeconds=1"))).await;
+    let watch = fixture.call(send_request(&format!("{MAPS}?watch=true&timeoutSeconds=1"))).await;
     assert_eq!(watch.headers()["content-type"], format!("{PROTOBUF};stream=watch"));
     let events = text(watch).await;
     let length = u32::from_be_bytes(events[..4].try_into().expect("four bytes")) as usize;
     assert!(holds(&events[4..4 + length], "ADDED") && holds(&events[4..4 + length], "m0000"));
-    let (code, _) = crate::fixture::read(fixture.call(ask("/version")).await).await;
+    let (code, _) = crate::fixture::read(fixture.call(send_request("/version")).await).await;
     assert_eq!(code, 406, "documents have no form in it");
 }
 

@@ -67,14 +67,14 @@ async fn as_many_as_are_allowed_and_not_one_more() {
         let store = store();
         let servers = servers_of(&store, count).await;
         limit(&servers, "ten", json!({"pods": "10", "requests.cpu": "2"})).await;
-        let answers = join_all((0..50).map(|number| {
+        let responses = join_all((0..50).map(|number| {
             let server = &servers[number % servers.len()];
             async move { send(server, "POST", "pods", pod(&format!("p{number}"))).await }
         }))
         .await;
-        let made = answers.iter().filter(|(code, _)| *code == 201).count();
+        let made = responses.iter().filter(|(code, _)| *code == 201).count();
         assert_eq!(made, 10, "{count} servers");
-        for (_, status) in answers.iter().filter(|(code, _)| *code != 201) {
+        for (_, status) in responses.iter().filter(|(code, _)| *code != 201) {
             let message = status["message"].as_str().expect("a message");
             assert!(
                 message.ends_with(

@@ -155,9 +155,9 @@ impl<'a> Run<'a> {
                     "apply" => "application/apply-patch+yaml".to_owned(),
                     kind => format!("application/{kind}-patch+json"),
                 };
-                self.answer(self.request(step, "PATCH", path, Some(&media))?).await
+                self.reply(self.request(step, "PATCH", path, Some(&media))?).await
             }
-            [method, path] => self.answer(self.request(step, method, path, Some("application/json"))?).await,
+            [method, path] => self.reply(self.request(step, method, path, Some("application/json"))?).await,
             _ => return Err("not a request".to_owned()),
         };
         if step.code != code {
@@ -189,7 +189,7 @@ impl<'a> Run<'a> {
         builder.body(self.fill(step.body.trim_end()).into()).map_err(|error| error.to_string())
     }
 
-    async fn answer(&self, request: Request<Bytes>) -> (String, HeaderMap, Value) {
+    async fn reply(&self, request: Request<Bytes>) -> (String, HeaderMap, Value) {
         let response = self.transport.send(request).await;
         let (code, headers) = (response.status().as_u16().to_string(), response.headers().clone());
         let bytes = text(response).await;
@@ -244,8 +244,8 @@ fn owned(object: &Value, owner: &str) -> Value {
 }
 
 fn files() -> Vec<(String, String)> {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/scenarios");
-    let mut files: Vec<(String, String)> = std::fs::read_dir(folder)
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/scenarios");
+    let mut files: Vec<(String, String)> = std::fs::read_dir(directory)
         .expect("scenarios")
         .map(|entry| {
             let path = entry.expect("a scenario").path();

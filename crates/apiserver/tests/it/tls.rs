@@ -254,12 +254,12 @@ async fn connections_beyond_the_limit_wait() {
         hyper::client::conn::http1::handshake(TokioIo::new(first)).await.expect("HTTP/1.1");
     let driver = TaskTracker::new().spawn(async { drop(connection.await) });
     let request = Request::get("/livez").header("host", "localhost").body(Full::<Bytes>::default());
-    let mut answer = Box::pin(sender.send_request(request.expect("a request")));
+    let mut response = Box::pin(sender.send_request(request.expect("a request")));
     tokio::select! {
-        answer = &mut answer => assert_eq!(answer.expect("an answer").status(), 200),
+        response = &mut response => assert_eq!(response.expect("an answer").status(), 200),
         second = &mut second => panic!("two connections at once: {}", second.is_ok()),
     }
-    drop(answer);
+    drop(response);
     drop(sender);
     driver.await.expect("the first connection ends");
     tokio::time::timeout(WAIT_TIMEOUT, second).await.expect("a place").expect("a connection");
@@ -321,8 +321,8 @@ async fn a_flood_of_resets_ends_its_connection_only() {
         if let Err(error) = stream.write_all(&flood).await {
             eprintln!("the flood was cut off: {error}");
         }
-        let mut answer = Vec::new();
-        if let Err(error) = stream.read_to_end(&mut answer).await {
+        let mut response = Vec::new();
+        if let Err(error) = stream.read_to_end(&mut response).await {
             eprintln!("the connection was cut off: {error}");
         }
     };
@@ -367,19 +367,19 @@ async fn a_selector_of_a_mebibyte_is_not_read() {
     let mut stream = client.connect().await.expect("a connection");
     let head =
         format!("GET /api/v1/pods?labelSelector={} HTTP/1.1\r\nHost: localhost\r\n\r\n", "a".repeat(1 << 20));
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let exchange = async {
         // The server hangs up in the middle of it.
         if let Err(error) = stream.write_all(head.as_bytes()).await {
             eprintln!("the request was cut off: {error}");
         }
-        if let Err(error) = stream.read_to_end(&mut answer).await {
+        if let Err(error) = stream.read_to_end(&mut response).await {
             eprintln!("the connection was cut off: {error}");
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, exchange).await.expect("the connection ends");
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431 "), "{answer}");
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431 "), "{response}");
     let other = secured.client(Version::Http1).await;
     assert_eq!(other.send(request("GET", "/livez", None)).await.status(), 200);
     secured.stop().await;

@@ -22,7 +22,7 @@ const PODS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 /// Fake kubelets that each report one pod and record their requests. That of node `b` is down.
 #[derive(Default)]
 struct Telling {
-    asked: Mutex<Vec<String>>,
+    requested: Mutex<Vec<String>>,
     uid: Mutex<String>,
 }
 
@@ -34,7 +34,7 @@ impl Kubelets for Telling {
         kubelet: &KubeletAddress,
         request: Request<RequestBody>,
     ) -> Result<Exchanged, KubeletError> {
-        self.asked.lock().expect("notes").push(format!("{} {}", kubelet.node, request.uri().path()));
+        self.requested.lock().expect("notes").push(format!("{} {}", kubelet.node, request.uri().path()));
         if kubelet.node == "b" {
             return Err(KubeletError("away".to_owned()));
         }
@@ -104,9 +104,9 @@ async fn kubelets_say_what_is_used() {
     assert_eq!((code, &status["message"]), (404, &json!("pods.metrics.k8s.io \"db\" not found")));
     assert_eq!(fixture.send("DELETE", &format!("{PODS}/web"), None).await.0, 405);
     assert_eq!(fixture.send("GET", &format!("{PODS}?watch=true"), None).await.0, 405);
-    let mut asked = kubelets.asked.lock().expect("notes").clone();
-    asked.sort();
-    assert_eq!(asked, ["a /stats/summary", "b /stats/summary"], "each once, within a few seconds");
+    let mut requested = kubelets.requested.lock().expect("notes").clone();
+    requested.sort();
+    assert_eq!(requested, ["a /stats/summary", "b /stats/summary"], "each once, within a few seconds");
 }
 
 #[tokio::test]
@@ -131,13 +131,13 @@ async fn an_aggregated_metrics_server_takes_precedence() {
 async fn components_say_how_they_are() {
     let config = Config { runs_components: true, ..Config::default() };
     let fixture = Fixture::with(config, Arc::new(apiserver::proxy::NoKubelets), SimDisk::new(1)).await;
-    let mut asking = request("GET", "/api/v1/componentstatuses", None);
+    let mut requesting = request("GET", "/api/v1/componentstatuses", None);
     let table = "application/json;as=Table;g=meta.k8s.io;v=v1";
-    asking.headers_mut().insert("accept", table.parse().expect("a type"));
-    let answer = fixture.call(asking).await;
-    let warning = answer.headers()["warning"].to_str().expect("text").to_owned();
+    requesting.headers_mut().insert("accept", table.parse().expect("a type"));
+    let response = fixture.call(requesting).await;
+    let warning = response.headers()["warning"].to_str().expect("text").to_owned();
     assert_eq!(warning, "299 - \"v1 ComponentStatus is deprecated in v1.19+\"");
-    let (_, table) = crate::fixture::read(answer).await;
+    let (_, table) = crate::fixture::read(response).await;
     let rows: Vec<&Value> = table["rows"].as_array().expect("rows").iter().map(|row| &row["cells"]).collect();
     let healthy = |name: &str| json!([name, "Healthy", "ok", ""]);
     assert_eq!(rows, [&healthy("controller-manager"), &healthy("etcd-0"), &healthy("scheduler")]);

@@ -69,18 +69,18 @@ enum Piece {
 }
 
 /// Reports the pieces of a literal in order; `None` for an invalid escape.
-fn walk(body: &[char], mut tell: impl FnMut(Piece)) -> Option<()> {
+fn walk(body: &[char], mut report: impl FnMut(Piece)) -> Option<()> {
     let mut at = 0;
     while at < body.len() {
         let character = body[at];
         at += 1;
         if character == '\r' {
             at += usize::from(body.get(at) == Some(&'\n'));
-            tell(Piece::Plain('\n'));
+            report(Piece::Plain('\n'));
             continue;
         }
         if character != '\\' {
-            tell(Piece::Plain(character));
+            report(Piece::Plain(character));
             continue;
         }
         let escape = *body.get(at)?;
@@ -113,7 +113,7 @@ fn walk(body: &[char], mut tell: impl FnMut(Piece)) -> Option<()> {
             }
             _ => return None,
         };
-        tell(piece);
+        report(piece);
     }
     Some(())
 }

@@ -149,12 +149,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_text_is_judged(source in "\\PC{0,60}") {
+    fn any_text_is_evaluated(source in "\\PC{0,60}") {
         run(&source);
     }
 
     #[test]
-    fn any_tokens_are_judged(source in pieces()) {
+    fn any_tokens_are_evaluated(source in pieces()) {
         run(&source);
     }
 

@@ -171,8 +171,8 @@ impl Client {
                 "" => parameters.clone(),
                 next => parameters.clone().with(sent, next),
             };
-            let answer = self.call(to, action, &page).await?;
-            let document = xml::parse(&answer)?;
+            let response = self.call(to, action, &page).await?;
+            let document = xml::parse(&response)?;
             all.extend(each(document.root_element()));
             let following = xml::text(document.root_element(), token).to_owned();
             if following.is_empty() {
@@ -274,8 +274,8 @@ pub async fn call_and_read<T>(
     parameters: &Parameters,
     read: impl FnOnce(roxmltree::Node<'_, '_>) -> T,
 ) -> ProviderResult<T> {
-    let answer = client.call(to, action, parameters).await?;
-    let document = xml::parse(&answer)?;
+    let response = client.call(to, action, parameters).await?;
+    let document = xml::parse(&response)?;
     Ok(read(document.root_element()))
 }
 

@@ -85,8 +85,8 @@ impl Aws {
             .with("VpcId", &self.config.vpc)
             .with("TargetType", "instance");
         let parameters = self.elb_tags(parameters, service, settings);
-        let answer = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
-        let document = super::xml::parse(&answer)?;
+        let response = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
+        let document = super::xml::parse(&response)?;
         let made = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
         made.into_iter().next().map(|group| read(group).arn).filter(|arn| !arn.is_empty()).ok_or_else(|| {
             ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())

@@ -49,8 +49,8 @@ mod tests {
 
     #[test]
     fn elements_are_found_by_their_names() {
-        let answer = "<R xmlns='urn:x'><set><item><a> 1 </a><tagSet><item><key>k</key><value>v</value></item></tagSet></item></set></R>";
-        let document = parse(answer).expect("XML");
+        let response = "<R xmlns='urn:x'><set><item><a> 1 </a><tagSet><item><key>k</key><value>v</value></item></tagSet></item></set></R>";
+        let document = parse(response).expect("XML");
         let found = items(document.root_element(), &["set"]);
         assert_eq!(found.len(), 1);
         assert_eq!(text(found[0], &["a"]), "1");
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn entities_that_grow_and_what_is_no_xml_are_refused() {
-        for answer in ["", "{}", "<a><b></a>", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"] {
-            assert!(matches!(parse(answer), Err(ProviderError::Transient(_))), "{answer}");
+        for reply in ["", "{}", "<a><b></a>", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"] {
+            assert!(matches!(parse(reply), Err(ProviderError::Transient(_))), "{reply}");
         }
     }
 }

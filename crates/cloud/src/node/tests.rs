@@ -80,13 +80,13 @@ fn a_node_as_it_should_be_is_not_written() {
 
 #[test]
 fn the_provided_node_ip_comes_first_or_is_an_error() {
-    let told = |address: &str| {
+    let reported = |address: &str| {
         node(
             json!({"metadata": {"name": "n1", "annotations": {"alpha.kubernetes.io/provided-node-ip": address}}}),
         )
     };
-    let made = plan(&told("198.51.100.1"), &metadata()).expect("a plan").status.expect("addresses");
+    let made = plan(&reported("198.51.100.1"), &metadata()).expect("a plan").status.expect("addresses");
     assert_eq!(made["status"]["addresses"][0]["address"], "198.51.100.1");
-    let error = plan(&told("192.0.2.1"), &metadata()).expect_err("refused");
+    let error = plan(&reported("192.0.2.1"), &metadata()).expect_err("refused");
     assert!(error.to_string().ends_with("matches ip: 192.0.2.1"), "{error}");
 }

@@ -81,7 +81,7 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let machine = if plan::asks(&node) { self.look(&node).await } else { Ok(InstanceState::NotAsked) };
+        let machine = if plan::asks(&node) { self.look(&node).await } else { Ok(InstanceState::NotQueried) };
         let machine = machine.inspect_err(|error| {
             let note = format!("Error checking whether the node's instance exists: {error}");
             self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
@@ -109,13 +109,13 @@ impl Controller {
                     Err(error) if is_not_found(&error) => {}
                     other => drop(other?),
                 }
-                Ok(if machine == InstanceState::NotAsked { Next::Done } else { Next::After(self.period) })
+                Ok(if machine == InstanceState::NotQueried { Next::Done } else { Next::After(self.period) })
             }
         }
     }
 
     async fn look(&self, node: &Node) -> Result<InstanceState, ReconcileError> {
-        let Some(instances) = self.provider.instances() else { return Ok(InstanceState::NotAsked) };
+        let Some(instances) = self.provider.instances() else { return Ok(InstanceState::NotQueried) };
         let node = node_ref(node);
         if !instances.exists(&node).await? {
             return Ok(InstanceState::Gone);

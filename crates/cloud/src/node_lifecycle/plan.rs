@@ -8,7 +8,7 @@ use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized};
 /// The state of a node's instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InstanceState {
-    NotAsked,
+    NotQueried,
     On,
     Off,
     Gone,
@@ -49,11 +49,11 @@ pub(super) fn plan(node: &Node, machine: InstanceState, before: bool) -> Action 
             all.push(json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}));
             change(node, &all)
         }
-        InstanceState::NotAsked | InstanceState::On if tainted => {
+        InstanceState::NotQueried | InstanceState::On if tainted => {
             let kept = taints(node).iter().filter(|taint| taint.key != SHUTDOWN_TAINT);
             change(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
         }
-        InstanceState::NotAsked => Action::Nothing,
+        InstanceState::NotQueried => Action::Nothing,
         InstanceState::On | InstanceState::Off => Action::LookAgain,
     }
 }

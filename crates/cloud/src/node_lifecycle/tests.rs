@@ -34,7 +34,7 @@ fn an_instance_must_be_missing_twice() {
     assert_eq!(plan(&silent, InstanceState::Gone, false), Action::LookAgain);
     assert_eq!(plan(&silent, InstanceState::Gone, true), Action::Delete);
     assert_eq!(plan(&silent, InstanceState::On, true), Action::LookAgain);
-    assert_eq!(plan(&node("True", &[]), InstanceState::NotAsked, true), Action::Nothing);
+    assert_eq!(plan(&node("True", &[]), InstanceState::NotQueried, true), Action::Nothing);
 }
 
 #[test]
@@ -54,5 +54,5 @@ fn the_taint_comes_and_goes_and_others_stay() {
     let marked = node("Unknown", &["own", SHUTDOWN_TAINT]);
     assert_eq!(plan(&marked, InstanceState::Off, false), Action::LookAgain);
     assert_eq!(taints(plan(&marked, InstanceState::On, false)), json!([own]));
-    assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), InstanceState::NotAsked, false)), json!([]));
+    assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), InstanceState::NotQueried, false)), json!([]));
 }

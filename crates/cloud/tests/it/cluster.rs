@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Waits for an event about this object with this reason and message.
-    pub async fn told(&self, name: &str, reason: &str, words: &str) {
+    pub async fn reported(&self, name: &str, reason: &str, words: &str) {
         let events: Api<Event> = Api::namespaced(self.client.clone(), "default");
         let is = |event: &Event| {
             event.involved_object.name.as_deref() == Some(name)

@@ -57,11 +57,11 @@ async fn on_bare_metal_addresses_are_allocated_kept_and_released() {
     for (name, address) in [("a", "192.0.2.1"), ("b", "192.0.2.2")] {
         make(&services, service(name)).await;
         until(&services, name, |all| addresses(all, name) == [address] && is_held(all, name)).await;
-        cluster.told(name, "EnsuredLoadBalancer", "Ensured load balancer").await;
+        cluster.reported(name, "EnsuredLoadBalancer", "Ensured load balancer").await;
     }
     make(&services, service("c")).await;
     cluster
-        .told(
+        .reported(
             "c",
             "SyncLoadBalancerFailed",
             "failed to ensure load balancer: no address is left in 192.0.2.1-192.0.2.2: all 2 are in use",
@@ -77,7 +77,7 @@ async fn on_bare_metal_addresses_are_allocated_kept_and_released() {
     until(&services, "gone", |all| !all.iter().any(|one| one.metadata.name.as_deref() == Some("a"))).await;
     change(&services, "b", json!({"spec": {"type": "ClusterIP"}})).await;
     until(&services, "given up", |all| addresses(all, "b").is_empty() && !is_held(all, "b")).await;
-    cluster.told("b", "DeletedLoadBalancer", "Deleted load balancer").await;
+    cluster.reported("b", "DeletedLoadBalancer", "Deleted load balancer").await;
     let all = services.list(&kube::api::ListParams::default()).await.expect("a list").items;
     assert!(!is_held(&all, "d") && addresses(&all, "d").is_empty(), "somebody else's");
     make(&cluster.nodes(), node("n1")).await;
@@ -127,7 +127,7 @@ async fn on_aws_services_get_load_balancers_and_leave_nothing() {
     assert_eq!(moto.balancers().await, (1, 1, 1));
     assert_eq!(moto.targets().await.len(), 1);
     let (two, _) = machine(&moto, &cluster).await;
-    cluster.told("web", "UpdatedLoadBalancer", "Updated load balancer with new hosts").await;
+    cluster.reported("web", "UpdatedLoadBalancer", "Updated load balancer with new hosts").await;
     let mut machines = [one, two].map(|id| format!("{id}:"));
     machines.sort();
     let targets = moto.targets().await;
@@ -139,7 +139,9 @@ async fn on_aws_services_get_load_balancers_and_leave_nothing() {
     // A Service that is deleted halfway through creation.
     moto.fail("CreateListener", (0..50).map(|_| Fault::Refuse(500, None, String::new())));
     make(&services, service("half")).await;
-    cluster.told("half", "SyncLoadBalancerFailed", "failed to ensure load balancer: CreateListener").await;
+    cluster
+        .reported("half", "SyncLoadBalancerFailed", "failed to ensure load balancer: CreateListener")
+        .await;
     assert_eq!(moto.balancers().await, (2, 1, 2));
     moto.fail("DeleteTargetGroup", [Fault::Refuse(400, None, error("ResourceInUse"))]);
     delete(&services, "half").await;
@@ -184,7 +186,7 @@ async fn on_aws_nodes_follow_their_machines() {
         nodes.len() == 1 && nodes[0].metadata.name.as_ref() == Some(&off_name)
     })
     .await;
-    cluster.told(&gone_name, "DeletingNode", "because it does not exist in the cloud provider").await;
+    cluster.reported(&gone_name, "DeletingNode", "because it does not exist in the cloud provider").await;
     cluster.stop().await;
     moto.stop().await;
 }
@@ -234,8 +236,8 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     .await;
     // During deletion the cloud is unreachable, and a response is lost.
     let away = || Fault::Refuse(503, None, String::new());
-    moto.fail("DetachVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
-    moto.fail("DeleteVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
+    moto.fail("DetachVolume", [away(), away(), away(), away(), Fault::LoseReply]);
+    moto.fail("DeleteVolume", [away(), away(), away(), away(), Fault::LoseReply]);
     delete(&attachments, "db").await;
     until(&attachments, "detached", <[_]>::is_empty).await;
     delete(&claims, "data").await;
@@ -244,10 +246,10 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     // A PVC that is deleted before its volume is recorded.
     moto.fail(
         "CreateVolume",
-        [Fault::LoseAnswer, Fault::Refuse(503, Some(300), error("RequestLimitExceeded"))],
+        [Fault::LoseReply, Fault::Refuse(503, Some(300), error("RequestLimitExceeded"))],
     );
     make(&claims, claim("lost")).await;
-    cluster.told("lost", "ProvisioningFailed", "failed to provision volume: throttled").await;
+    cluster.reported("lost", "ProvisioningFailed", "failed to provision volume: throttled").await;
     assert_eq!(moto.volumes().await.len(), 1);
     delete(&claims, "lost").await;
     unprotect(&claims, "lost").await;

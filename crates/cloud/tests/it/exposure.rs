@@ -91,8 +91,10 @@ async fn annotations_select_the_scheme_and_unsupported_ones_give_events() {
     let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
     make(&cluster.services(), json!({"metadata": {"name": "web", "annotations": annotations}, "spec": spec}))
         .await;
-    cluster.told("web", "UnsupportedLoadBalancerSetting", "aws-load-balancer-connection-idle-timeout").await;
-    cluster.told("web", "EnsuredLoadBalancer", "Ensured").await;
+    cluster
+        .reported("web", "UnsupportedLoadBalancerSetting", "aws-load-balancer-connection-idle-timeout")
+        .await;
+    cluster.reported("web", "EnsuredLoadBalancer", "Ensured").await;
     assert_eq!(described(&moto, "Scheme").await, ["internal"]);
     assert_eq!(admitted(&moto).await, ["10.1.0.0/16", "10.2.0.0/16"]);
     cluster.stop().await;
@@ -105,7 +107,7 @@ async fn source_ranges_are_enforced_and_fail_closed() {
     let aws = provider_with_subnet(&moto).await;
     let restricted = web(&[], &["10.1.2.3/16"]);
     aws.ensure(&web(&[], &[])).await.expect("an open load balancer");
-    for fault in [denied(), [Fault::LoseAnswer]] {
+    for fault in [denied(), [Fault::LoseReply]] {
         moto.fail("CreateSecurityGroup", fault);
         aws.ensure(&restricted).await.expect_err("no security group");
         assert_eq!(moto.balancers().await.0, 0, "the open load balancer is gone");

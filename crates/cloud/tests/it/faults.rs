@@ -114,7 +114,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
         aws.delete(&wanted.service).await.expect("removed");
         assert_eq!(moto.balancers().await, (0, 0, 0), "after {broken}");
         // The response is lost, and the retry finds the existing resource.
-        moto.fail(broken, [Fault::LoseAnswer]);
+        moto.fail(broken, [Fault::LoseReply]);
         if aws.ensure(&wanted).await.is_err() {
             aws.ensure(&wanted).await.expect("the second time");
         }
@@ -148,10 +148,10 @@ async fn throttling_is_retried_briefly_and_then_reported() {
     aws.delete("vol-0123456789abcdef0").await.expect("what is gone is deleted");
     assert_eq!(moto.count("DescribeVolumes"), 5, "three times refused, and told twice");
     moto.fail("DescribeVolumes", [throttle(Some(40))]);
-    let told = aws.delete("vol-0123456789abcdef0").await.expect_err("throttled");
+    let reported = aws.delete("vol-0123456789abcdef0").await.expect_err("throttled");
     assert!(
-        matches!(told, ProviderError::Throttled { retry_after, .. } if retry_after == Duration::from_secs(40)),
-        "{told}"
+        matches!(reported, ProviderError::Throttled { retry_after, .. } if retry_after == Duration::from_secs(40)),
+        "{reported}"
     );
     assert_eq!(moto.count("DescribeVolumes"), 6, "the cloud is left in peace");
     moto.stop().await;
@@ -232,7 +232,7 @@ async fn a_volume_is_made_once_attached_grown_and_removed() {
     let wanted = volume("pvc-1");
     moto.fail(
         "CreateVolume",
-        [Fault::LoseAnswer, Fault::Refuse(503, Some(30), error("RequestLimitExceeded"))],
+        [Fault::LoseReply, Fault::Refuse(503, Some(30), error("RequestLimitExceeded"))],
     );
     let broken = aws.create(&volume("pvc-1")).await.expect_err("the answer was lost");
     assert!(matches!(broken, ProviderError::Throttled { .. }), "{broken}");
@@ -258,12 +258,12 @@ async fn a_volume_is_made_once_attached_grown_and_removed() {
 }
 
 /// Retries through transient errors, as controllers do.
-async fn insist<T, F>(mut ask: impl FnMut() -> F) -> T
+async fn insist<T, F>(mut send_request: impl FnMut() -> F) -> T
 where
     F: Future<Output = ProviderResult<Progress<T>>>,
 {
     for _ in 0..20 {
-        match ask().await {
+        match send_request().await {
             Ok(Progress::Done(done)) => return done,
             Ok(Progress::Pending) | Err(ProviderError::Transient(_) | ProviderError::Throttled { .. }) => {}
             Err(error) => panic!("{error}"),
@@ -295,7 +295,7 @@ async fn no_failed_request_duplicates_or_leaks_a_volume() {
     let node = NodeRef { name: "n".to_owned(), provider_id, ..NodeRef::default() };
     for broken in ["CreateVolume", "AttachVolume", "ModifyVolume", "DetachVolume", "DeleteVolume"] {
         // The response is lost, and the creation is retried with the same token.
-        moto.fail(broken, [Fault::LoseAnswer]);
+        moto.fail(broken, [Fault::LoseReply]);
         live(&moto, aws, &node, &format!("pvc-lost-{broken}")).await;
         let refusals = [
             Fault::Refuse(500, None, String::new()),

@@ -27,7 +27,7 @@ pub enum Fault {
     /// It is not executed, and gets this status, `Retry-After` and body.
     Refuse(u16, Option<u64>, String),
     /// It is executed, and gets a server error.
-    LoseAnswer,
+    LoseReply,
     /// It is not executed, and gets a successful response.
     Lie(String),
 }
@@ -266,8 +266,8 @@ impl Moto {
 }
 
 /// The texts of all elements of a name.
-pub fn values(answer: &str, element: &str) -> Vec<String> {
-    let document = cloud::aws::xml::parse(answer).expect("XML");
+pub fn values(response: &str, element: &str) -> Vec<String> {
+    let document = cloud::aws::xml::parse(response).expect("XML");
     let found = document.descendants().filter(|node| node.tag_name().name() == element);
     found.filter_map(|node| node.text()).map(str::to_owned).collect()
 }
@@ -316,7 +316,7 @@ async fn pass(
             return refusal;
         }
         Some(Fault::Lie(body)) => return response(200, body),
-        Some(Fault::LoseAnswer) | None => {}
+        Some(Fault::LoseReply) | None => {}
     }
     if let Some(body) = token.as_ref().and_then(|token| made(orders, token)) {
         return response(200, body);
@@ -329,7 +329,7 @@ async fn pass(
     if let Some(token) = token.filter(|_| status.is_success()) {
         orders.lock().unwrap_or_else(PoisonError::into_inner).made.insert(token, body.clone());
     }
-    if matches!(fault, Some(Fault::LoseAnswer)) {
+    if matches!(fault, Some(Fault::LoseReply)) {
         return response(500, "lost");
     }
     response(status.as_u16(), body)
@@ -341,13 +341,13 @@ fn made(orders: &Mutex<Orders>, token: &str) -> Option<Bytes> {
 }
 
 /// Polls an operation until it is done, without delay: moto advances only when it is polled.
-pub async fn settle<T, F>(mut ask: impl FnMut() -> F) -> T
+pub async fn settle<T, F>(mut send_request: impl FnMut() -> F) -> T
 where
     F: Future<Output = cloud::provider::ProviderResult<cloud::provider::Progress<T>>>,
 {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
-        match ask().await.unwrap_or_else(|error| panic!("{error}")) {
+        match send_request().await.unwrap_or_else(|error| panic!("{error}")) {
             cloud::provider::Progress::Done(done) => return done,
             cloud::provider::Progress::Pending => {
                 assert!(tokio::time::Instant::now() < deadline, "never done");

@@ -57,11 +57,11 @@ pub enum OpenError {
 /// Requests the node's tunnel from a server.
 pub async fn open(config: &Config, server: &str) -> Result<Upgraded, OpenError> {
     let (stream, host) = connect::dedicated(server, &config.authority, &config.identity).await?;
-    let asking = ask(config, TokioIo::new(stream), &host);
-    tokio::time::timeout(RESPONSE_TIMEOUT, asking).await.map_err(|_| OpenError::Timeout)?
+    let requesting = send_request(config, TokioIo::new(stream), &host);
+    tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.map_err(|_| OpenError::Timeout)?
 }
 
-async fn ask<T>(config: &Config, stream: T, host: &str) -> Result<Upgraded, OpenError>
+async fn send_request<T>(config: &Config, stream: T, host: &str) -> Result<Upgraded, OpenError>
 where
     T: hyper::rt::Read + hyper::rt::Write + Send + Unpin + 'static,
 {
@@ -109,7 +109,7 @@ pub async fn serve(
     let _guard = ended.clone().drop_guard();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         let (targets, tasks, ended) = (targets.clone(), tasks.clone(), ended.clone());
-        async move { Ok::<_, Infallible>(answer(request, &targets, &tasks, ended).await) }
+        async move { Ok::<_, Infallible>(reply(request, &targets, &tasks, ended).await) }
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -125,7 +125,7 @@ pub async fn serve(
 }
 
 /// Handles one CONNECT request.
-async fn answer(
+async fn reply(
     mut request: Request<Incoming>,
     targets: &Targets,
     tasks: &TaskTracker,

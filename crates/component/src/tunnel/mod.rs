@@ -66,13 +66,13 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
 /// Keeps a tunnel to one server, until `end` is cancelled.
 async fn to(context: Context, config: Config, server: String, end: CancellationToken) {
     let mut backoff = RECONNECT_BACKOFF;
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
             Ok(upgraded) => {
                 tracing::info!(server, "opened a tunnel to the API server");
-                told.clear();
+                reported.clear();
                 let (targets, tasks, stop) = (config.targets.clone(), context.tasks.clone(), end.clone());
                 let mut serving =
                     Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
@@ -87,9 +87,9 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
             }
             Err(error) => error.to_string(),
         };
-        if why != told {
+        if why != reported {
             tracing::warn!(server, why, "the tunnel to the API server failed; retrying");
-            told = why;
+            reported = why;
         }
         tokio::time::sleep(jittered(backoff.next_delay(), &context.entropy)).await;
     }

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 type Body = BoxBody<Bytes, std::convert::Infallible>;
 
 /// One answer of the script.
-pub enum Answer {
+pub enum Reply {
     /// A whole body.
     Json(u16, Value),
     /// Watch events, after which the stream ends.
@@ -27,16 +27,16 @@ pub enum Answer {
     Stays(Vec<Value>),
 }
 
-impl Answer {
+impl Reply {
     fn respond(self) -> http::Response<Body> {
         let lines = |events: Vec<Value>| {
             let frames = events.into_iter().map(|event| Ok(Frame::data(Bytes::from(format!("{event}\n")))));
             futures::stream::iter(frames)
         };
         let (status, body) = match self {
-            Answer::Json(status, value) => (status, Full::new(Bytes::from(value.to_string())).boxed()),
-            Answer::Ends(events) => (200, BodyExt::boxed(StreamBody::new(lines(events)))),
-            Answer::Stays(events) => {
+            Reply::Json(status, value) => (status, Full::new(Bytes::from(value.to_string())).boxed()),
+            Reply::Ends(events) => (200, BodyExt::boxed(StreamBody::new(lines(events)))),
+            Reply::Stays(events) => {
                 (200, BodyExt::boxed(StreamBody::new(lines(events).chain(futures::stream::pending()))))
             }
         };
@@ -47,12 +47,12 @@ impl Answer {
 /// The script and the record.
 #[derive(Clone, Default)]
 pub struct Api {
-    script: Arc<Mutex<VecDeque<Answer>>>,
-    asked: Arc<Mutex<Vec<String>>>,
+    script: Arc<Mutex<VecDeque<Reply>>>,
+    requested: Arc<Mutex<Vec<String>>>,
 }
 
 impl Api {
-    pub fn of(script: impl IntoIterator<Item = Answer>) -> Self {
+    pub fn of(script: impl IntoIterator<Item = Reply>) -> Self {
         let api = Self::default();
         api.script.lock().expect("no test panicked").extend(script);
         api
@@ -63,11 +63,11 @@ impl Api {
         let api = self.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
             let query = request.uri().query().unwrap_or_default().to_owned();
-            api.asked.lock().expect("no test panicked").push(query);
-            let answer = api.script.lock().expect("no test panicked").pop_front();
+            api.requested.lock().expect("no test panicked").push(query);
+            let response = api.script.lock().expect("no test panicked").pop_front();
             async move {
-                match answer {
-                    Some(answer) => Ok::<_, tower::BoxError>(answer.respond()),
+                match response {
+                    Some(response) => Ok::<_, tower::BoxError>(response.respond()),
                     None => std::future::pending().await,
                 }
             }
@@ -76,13 +76,13 @@ impl Api {
     }
 
     /// What a query parameter was in each request, `-` where there was none.
-    pub fn asked(&self, parameter: &str) -> Vec<String> {
+    pub fn requested(&self, parameter: &str) -> Vec<String> {
         let value = |query: &String| {
             let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
             pairs.filter(|(name, _)| *name == parameter).map(|(_, value)| value.to_owned()).next()
         };
-        let asked = self.asked.lock().expect("no test panicked");
-        asked.iter().map(|query| value(query).unwrap_or_else(|| "-".to_owned())).collect()
+        let requested = self.requested.lock().expect("no test panicked");
+        requested.iter().map(|query| value(query).unwrap_or_else(|| "-".to_owned())).collect()
     }
 }
 

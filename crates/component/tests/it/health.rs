@@ -9,35 +9,35 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Answer, Api, context};
+use crate::api::{Api, Reply, context};
 
-async fn ask(server: std::net::SocketAddr, head: &str) -> String {
+async fn send_request(server: std::net::SocketAddr, head: &str) -> String {
     let mut stream = TcpStream::connect(server).await.expect("it listens");
     let request = format!("{head}\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("answered");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("answered");
+    response
 }
 
-fn token(user: &str) -> Answer {
-    Answer::Json(201, json!({"spec": {}, "status": {"authenticated": true, "user": {"username": user}}}))
+fn token(user: &str) -> Reply {
+    Reply::Json(201, json!({"spec": {}, "status": {"authenticated": true, "user": {"username": user}}}))
 }
 
-fn decision(allowed: bool) -> Answer {
-    Answer::Json(201, json!({"spec": {}, "status": {"allowed": allowed}}))
+fn decision(allowed: bool) -> Reply {
+    Reply::Json(201, json!({"spec": {}, "status": {"allowed": allowed}}))
 }
 
 #[tokio::test]
 async fn health_is_open_and_metrics_are_not() {
     let unknown: Value = json!({"spec": {}, "status": {"authenticated": false, "user": {}}});
     let api = Api::of([
-        Answer::Json(201, unknown),
+        Reply::Json(201, unknown),
         token("ann"),
         decision(false),
         token("prometheus"),
         decision(true),
-        Answer::Json(500, json!({"kind": "Status", "status": "Failure", "code": 500, "message": "broken"})),
+        Reply::Json(500, json!({"kind": "Status", "status": "Failure", "code": 500, "message": "broken"})),
     ]);
     let stop = CancellationToken::new();
     let context = context(api.client(), stop.clone());
@@ -47,8 +47,11 @@ async fn health_is_open_and_metrics_are_not() {
     server.start(&context, Some(metrics));
 
     for path in ["/healthz", "/livez", "/readyz", "/healthz?verbose"] {
-        let answer = ask(address, &format!("GET {path} HTTP/1.1")).await;
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\nok"), "{path}: {answer}");
+        let response = send_request(address, &format!("GET {path} HTTP/1.1")).await;
+        assert!(
+            response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\nok"),
+            "{path}: {response}"
+        );
     }
     let with = |token: &str| format!("GET /metrics HTTP/1.1\r\nAuthorization: Bearer {token}");
     for (head, code) in [
@@ -60,9 +63,9 @@ async fn health_is_open_and_metrics_are_not() {
         (with("prometheus's"), "200"),
         (with("anybody's"), "500"),
     ] {
-        let answer = ask(address, &head).await;
-        assert_eq!(answer.split(' ').nth(1), Some(code), "{head}: {answer}");
-        assert_eq!(answer.ends_with("up 1\n"), code == "200", "{head}: {answer}");
+        let response = send_request(address, &head).await;
+        assert_eq!(response.split(' ').nth(1), Some(code), "{head}: {response}");
+        assert_eq!(response.ends_with("up 1\n"), code == "200", "{head}: {response}");
     }
     stop.cancel();
     context.tasks.close();
@@ -71,7 +74,7 @@ async fn health_is_open_and_metrics_are_not() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_told_at_the_start() {
+async fn what_is_wrong_is_reported_at_the_start() {
     let any = "127.0.0.1:0".parse().expect("an address");
     assert!(matches!(
         Tls { chain: b"", key: b"", clients: &Clients::default() }.build(),

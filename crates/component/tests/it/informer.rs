@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::api::{Answer, Api};
+use crate::api::{Api, Reply};
 
 fn object(name: &str, version: u64) -> Value {
     json!({"metadata": {"name": name, "namespace": "n", "uid": name, "resourceVersion": version.to_string()}})
 }
 
-fn list(version: u64, items: &[Value]) -> Answer {
-    Answer::Json(200, json!({"metadata": {"resourceVersion": version.to_string()}, "items": items}))
+fn list(version: u64, items: &[Value]) -> Reply {
+    Reply::Json(200, json!({"metadata": {"resourceVersion": version.to_string()}, "items": items}))
 }
 
 fn event(kind: &str, object: Value) -> Value {
@@ -36,7 +36,7 @@ struct World {
     _stop: DropGuard,
 }
 
-fn world(script: impl IntoIterator<Item = Answer>) -> World {
+fn world(script: impl IntoIterator<Item = Reply>) -> World {
     let api = Api::of(script);
     let shutdown = CancellationToken::new();
     let informer = Informer::start(
@@ -75,9 +75,9 @@ impl World {
 async fn pages_become_one_view_and_changes_follow_from_its_version() {
     let first = json!({"metadata": {"resourceVersion": "10", "continue": "next"}, "items": [object("a", 1)]});
     let world = world([
-        Answer::Json(200, first),
+        Reply::Json(200, first),
         list(10, &[object("b", 2)]),
-        Answer::Stays(vec![
+        Reply::Stays(vec![
             event("ADDED", object("c", 11)),
             event("MODIFIED", object("a", 12)),
             event("DELETED", object("b", 13)),
@@ -89,24 +89,23 @@ async fn pages_become_one_view_and_changes_follow_from_its_version() {
     ]);
     world.informer.reached(20).await;
     assert_eq!(world.changes(), "+a1 +b2 +c11 ~a1>12 -b2");
-    assert_eq!(world.api.asked("continue"), ["-", "next", "-"]);
-    assert_eq!(world.api.asked("resourceVersion"), ["-", "-", "10"]);
-    assert!(world.api.asked("labelSelector").iter().all(|selector| selector.ends_with("b")));
+    assert_eq!(world.api.requested("continue"), ["-", "next", "-"]);
+    assert_eq!(world.api.requested("resourceVersion"), ["-", "-", "10"]);
+    assert!(world.api.requested("labelSelector").iter().all(|selector| selector.ends_with("b")));
     assert_eq!(world.informer.in_namespace("n").len(), 2);
     assert!(world.informer.get(&ObjectKey::new("n", "b")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_gap_only_the_difference_is_delivered() {
-    for gap in [
-        Answer::Ends(vec![event("ERROR", status(410, "Expired"))]),
-        Answer::Json(410, status(410, "Expired")),
-    ] {
+    for gap in
+        [Reply::Ends(vec![event("ERROR", status(410, "Expired"))]), Reply::Json(410, status(410, "Expired"))]
+    {
         let world = world([
             list(10, &[object("a", 1), object("b", 2), object("d", 3)]),
             gap,
             list(20, &[object("a", 1), object("c", 15), object("d", 16)]),
-            Answer::Stays(Vec::new()),
+            Reply::Stays(Vec::new()),
         ]);
         world.informer.reached(20).await;
         assert_eq!(world.changes(), "+a1 +b2 +d3 +c15 ~d3>16 -b2");
@@ -117,24 +116,24 @@ async fn after_a_gap_only_the_difference_is_delivered() {
 async fn a_watch_that_failed_goes_on_from_where_it_was_and_the_view_stays() {
     let world = world([
         list(10, &[object("a", 1)]),
-        Answer::Ends(vec![event("ADDED", object("b", 11))]),
-        Answer::Json(500, status(500, "InternalError")),
-        Answer::Json(429, status(429, "TooManyRequests")),
-        Answer::Stays(vec![event("ADDED", object("c", 12))]),
+        Reply::Ends(vec![event("ADDED", object("b", 11))]),
+        Reply::Json(500, status(500, "InternalError")),
+        Reply::Json(429, status(429, "TooManyRequests")),
+        Reply::Stays(vec![event("ADDED", object("c", 12))]),
     ]);
     world.informer.reached(11).await;
     assert_eq!(world.informer.len(), 2, "while the server is away the last view stays");
     world.informer.reached(12).await;
     assert_eq!(world.changes(), "+a1 +b11 +c12");
-    assert_eq!(world.api.asked("resourceVersion"), ["-", "10", "11", "11", "11"]);
+    assert_eq!(world.api.requested("resourceVersion"), ["-", "10", "11", "11", "11"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_list_that_fails_is_tried_again_and_a_late_handler_sees_all() {
     let world = world([
-        Answer::Json(503, status(503, "ServiceUnavailable")),
+        Reply::Json(503, status(503, "ServiceUnavailable")),
         list(10, &[object("a", 1), object("b", 2)]),
-        Answer::Stays(Vec::new()),
+        Reply::Stays(Vec::new()),
     ]);
     assert!(!world.informer.has_synced());
     world.informer.synced().await;
@@ -156,13 +155,13 @@ async fn an_undecodable_object_blocks_no_other_and_is_not_deleted() {
     for bad in [undecodable, placeholder] {
         let world = world([
             list(10, &[object("a", 1), bad("b", 2), object("c", 3), bad("x", 4), bad("y", 5)]),
-            Answer::Ends(vec![
+            Reply::Ends(vec![
                 event("MODIFIED", bad("a", 11)),
                 event("ADDED", object("d", 12)),
                 event("ADDED", json!("not an object")),
             ]),
             list(20, &[bad("a", 11), bad("b", 2), bad("c", 14), object("d", 12), bad("x", 4)]),
-            Answer::Stays(vec![event("DELETED", bad("c", 21)), event("MODIFIED", object("b", 22))]),
+            Reply::Stays(vec![event("DELETED", bad("c", 21)), event("MODIFIED", object("b", 22))]),
         ]);
         let reached = tokio::time::timeout(std::time::Duration::from_secs(60), world.informer.reached(22));
         reached.await.expect("the informer goes on");

@@ -25,7 +25,7 @@ impl Store {
             async move {
                 let method = request.method().clone();
                 let body = request.into_body().collect().await?.to_bytes();
-                let (code, value) = store.answer(&method, &body);
+                let (code, value) = store.reply(&method, &body);
                 let body = Full::new(Bytes::from(value.to_string()));
                 Ok::<_, tower::BoxError>(http::Response::builder().status(code).body(body)?)
             }
@@ -33,7 +33,7 @@ impl Store {
         kube::Client::new(service, "default")
     }
 
-    fn answer(&self, method: &http::Method, body: &[u8]) -> (u16, Value) {
+    fn reply(&self, method: &http::Method, body: &[u8]) -> (u16, Value) {
         let failure = |code: u16, reason: &str| {
             let status = json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason,
                                 "message": reason, "metadata": {}});
@@ -184,7 +184,7 @@ async fn a_renewal_that_is_never_answered_does_not_keep_a_leader() {
             }
             let method = request.method().clone();
             let body = request.into_body().collect().await?.to_bytes();
-            let (code, value) = store.answer(&method, &body);
+            let (code, value) = store.reply(&method, &body);
             let body = Full::new(Bytes::from(value.to_string()));
             Ok::<_, tower::BoxError>(http::Response::builder().status(code).body(body)?)
         }

@@ -48,7 +48,7 @@ fn jobs(text: &str) -> Vec<Arc<Job>> {
 }
 
 /// `+10:10` creates the Job of that time, `-10:10c` deletes one, `"Reason"` is an event.
-fn told(plan: &Plan) -> String {
+fn reported(plan: &Plan) -> String {
     let clock = |job: &Job| {
         let due = &job.metadata.annotations.as_ref().expect("one")["batch.kubernetes.io/cronjob-scheduled-timestamp"];
         due[11..16].to_owned()
@@ -84,7 +84,7 @@ fn due_jobs() {
         (json!({"schedule": "46 15 * * *", "timeZone": "Asia/Kathmandu"}), "", "10:01:00", "", "+15:46"),
     ] {
         let plan = plan(&cron(&spec, last), &jobs(known), at(now));
-        assert_eq!(told(&plan), expected, "{spec} {last} {now} {known}");
+        assert_eq!(reported(&plan), expected, "{spec} {last} {now} {known}");
     }
 }
 
@@ -92,7 +92,7 @@ fn due_jobs() {
 fn finished_jobs_beyond_the_history_limit_are_deleted() {
     let known = "10:10c 10:20f 10:30c 10:40f 10:50c 11:00c 11:10";
     let plan = plan(&cron(&json!({}), "11:10:00"), &jobs(known), at("11:11:00"));
-    assert_eq!(told(&plan), "-10:10c -10:20f");
+    assert_eq!(reported(&plan), "-10:10c -10:20f");
     assert_eq!(plan.wake, Some(at("11:20:00")));
     let all = super::plan::plan(
         &cron(&json!({"successfulJobsHistoryLimit": 0}), "11:10:00"),
@@ -109,7 +109,7 @@ fn the_status_follows_the_jobs() {
     let known = |uid: &str| super::plan::entry(&jobs(uid)[0]);
     status.active = Some(vec![known("10:10c"), known("10:20"), known("10:30")]);
     let plan = plan(&cron, &jobs("10:10c 10:20"), at("11:11:00"));
-    assert_eq!(told(&plan), "\"SawCompletedJob\" \"MissingJob\"");
+    assert_eq!(reported(&plan), "\"SawCompletedJob\" \"MissingJob\"");
     assert_eq!(
         plan.notes[0].text,
         format!("Saw completed job: tick-{}, condition: Complete", at("10:10:00").as_second() / 60)

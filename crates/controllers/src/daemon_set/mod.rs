@@ -171,13 +171,13 @@ impl Controller {
         set: &DaemonSet,
         selector: &LabelSelector,
     ) -> Result<Option<History>, Error> {
-        let told = set.status.clone().unwrap_or_default();
-        let collisions = told.collision_count.unwrap_or(0);
+        let reported = set.status.clone().unwrap_or_default();
+        let collisions = reported.collision_count.unwrap_or(0);
         match self.archive.keep(key, set, selector, &set.spec.template, collisions).await? {
             Synced::History(history) => Ok(Some(history)),
             Synced::Ending => Ok(None),
             Synced::Collision => {
-                let status = DaemonSetStatus { collision_count: Some(collisions + 1), ..told };
+                let status = DaemonSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
                 Ok(None)
             }

@@ -234,10 +234,10 @@ impl<'a> Snapshot<'a> {
             available += i32::from(status::is_ready(pod) && self.is_available(pod));
             updated += i32::from(self.is_new(pod));
         }
-        let told = self.set.status.as_ref();
+        let reported = self.set.status.as_ref();
         DaemonSetStatus {
             collision_count: Some(collisions).filter(|count| *count > 0),
-            conditions: told.and_then(|told| told.conditions.clone()),
+            conditions: reported.and_then(|reported| reported.conditions.clone()),
             current_number_scheduled: scheduled,
             desired_number_scheduled: wanted,
             number_available: Some(available).filter(|count| *count > 0),

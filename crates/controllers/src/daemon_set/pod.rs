@@ -27,7 +27,7 @@ pub(crate) enum Eligibility {
 #[derive(Debug)]
 pub(crate) struct NodeConstraints {
     /// The template, unchanged.
-    asked: Pod,
+    requested: Pod,
     /// With the tolerations that every daemon has.
     tolerant: Pod,
 }
@@ -42,13 +42,13 @@ impl NodeConstraints {
         };
         tolerate(&mut tolerant);
         let of = |spec| Pod { spec: Some(spec), ..Pod::default() };
-        Self { asked: of(spec), tolerant: of(tolerant) }
+        Self { requested: of(spec), tolerant: of(tolerant) }
     }
 
     pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
-        let named = status::node_name(&self.asked);
+        let named = status::node_name(&self.requested);
         let elsewhere = !named.is_empty() && node.metadata.name.as_deref() != Some(named);
-        if elsewhere || !affinity::matches_required(&self.asked, node) {
+        if elsewhere || !affinity::matches_required(&self.requested, node) {
             return Eligibility::Unwanted;
         }
         let found = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();

@@ -86,7 +86,7 @@ fn planned(set: &DaemonSet, there: &str, text: &str) -> Plan {
 }
 
 /// `+a` creates a pod for node `a`, `-a1` deletes one.
-fn told(plan: &Plan) -> String {
+fn reported(plan: &Plan) -> String {
     let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|node| format!("+{node}"));
     made.chain(plan.delete.iter().map(|pod| format!("-{}", name(pod)))).collect::<Vec<_>>().join(" ")
@@ -114,7 +114,7 @@ fn every_node_has_one() {
         // Its node is gone before it came there.
         ("a", "a1 b1w b2", "-b1w"),
     ] {
-        assert_eq!(told(&planned(&set, there, pods)), expected, "{there}: {pods}");
+        assert_eq!(reported(&planned(&set, there, pods)), expected, "{there}: {pods}");
     }
 }
 
@@ -139,10 +139,10 @@ fn old_ones_are_replaced_a_few_at_a_time() {
         (json!(1), "a1o b1ou c1o", "-b1ou -a1o"),
         (json!(1), "a1 b1 c1", ""),
     ] {
-        assert_eq!(told(&planned(&rolling(most.clone()), "a b c", pods)), expected, "{most}: {pods}");
+        assert_eq!(reported(&planned(&rolling(most.clone()), "a b c", pods)), expected, "{most}: {pods}");
     }
     let on_delete = set(&json!({"updateStrategy": {"type": "OnDelete"}}));
-    assert_eq!(told(&planned(&on_delete, "a b", "a1o b1o")), "");
+    assert_eq!(reported(&planned(&on_delete, "a b", "a1o b1o")), "");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn with_surge_the_new_one_comes_first() {
         ("a1ou a2u b1", "-a1ou"),
         ("a1o a2o a3 b1", "-a1o -a2o"),
     ] {
-        assert_eq!(told(&planned(&set(&most), "a b", pods)), expected, "{pods}");
+        assert_eq!(reported(&planned(&set(&most), "a b", pods)), expected, "{pods}");
     }
 }
 

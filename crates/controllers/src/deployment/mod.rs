@@ -224,7 +224,7 @@ impl Controller {
         let api = self.sets_api(key);
         let error = match self.set_writes.create_encoded(key, &api, encoded(set)).await {
             Ok(_) => {
-                self.tell_scaled(deployment, set, 0);
+                self.record_scaling(deployment, set, 0);
                 return Ok(Created::Yes);
             }
             Err(error) => error,
@@ -266,11 +266,11 @@ impl Controller {
             "spec": {"replicas": set.spec.replicas, "minReadySeconds": set.spec.min_ready_seconds},
         });
         self.set_writes.note(key, &self.sets_api(key).merge(name, patch).await?);
-        self.tell_scaled(deployment, set, before);
+        self.record_scaling(deployment, set, before);
         Ok(())
     }
 
-    fn tell_scaled(&self, deployment: &Deployment, set: &ReplicaSet, before: i32) {
+    fn record_scaling(&self, deployment: &Deployment, set: &ReplicaSet, before: i32) {
         let (name, now) = (set.metadata.name.as_deref().unwrap_or_default(), world::size(set));
         if now != before {
             let way = if now > before { "up" } else { "down" };

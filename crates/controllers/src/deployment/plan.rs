@@ -41,7 +41,7 @@ pub(crate) fn plan(
         return Plan { revision: None, ..finish(world, false, now) };
     }
     let paused = deployment.spec.paused == Some(true);
-    tell_pause(&mut world, paused);
+    set_pause_condition(&mut world, paused);
     let scaling = world.is_scaling();
     if paused || scaling {
         world.sync_newest(false);
@@ -82,13 +82,13 @@ fn finish(mut world: WorkingSets<'_>, followed: bool, now: Timestamp) -> Plan {
 }
 
 /// Pausing stops the progress deadline, and resuming restarts it. An exceeded deadline stays exceeded.
-fn tell_pause(world: &mut WorkingSets<'_>, paused: bool) {
+fn set_pause_condition(world: &mut WorkingSets<'_>, paused: bool) {
     if status::deadline(world.deployment).is_none() {
         return;
     }
     let reason = world.conditions.reason(status::PROGRESSING).to_owned();
-    let told = reason == status::PAUSED;
-    if reason == status::TIMED_OUT || told == paused {
+    let reported = reason == status::PAUSED;
+    if reason == status::TIMED_OUT || reported == paused {
         return;
     }
     let (reason, message) = match paused {

@@ -121,10 +121,10 @@ impl<'a> WorkingSets<'a> {
         if set.spec.min_ready_seconds.unwrap_or(0) != wanted.unwrap_or(0) {
             set.spec.min_ready_seconds = wanted;
         }
-        self.tell_newest(new, created);
+        self.set_newest_condition(new, created);
     }
 
-    fn tell_newest(&mut self, new: usize, created: bool) {
+    fn set_newest_condition(&mut self, new: usize, created: bool) {
         let paused = self.conditions.reason(status::PROGRESSING) == status::PAUSED;
         if paused || status::deadline(self.deployment).is_none() {
             return;
@@ -137,9 +137,9 @@ impl<'a> WorkingSets<'a> {
         }
         // A revision that the Deployment does not have yet: this set has just become its newest.
         let known = revision::of(&set.metadata) == revision::of(&self.deployment.metadata);
-        let told = self.conditions.get(status::PROGRESSING);
-        let told = told.and_then(|condition| condition.message.as_deref());
-        let about_it = told.is_some_and(|message| known || message.contains(&format!("{name:?}")));
+        let reported = self.conditions.get(status::PROGRESSING);
+        let reported = reported.and_then(|condition| condition.message.as_deref());
+        let about_it = reported.is_some_and(|message| known || message.contains(&format!("{name:?}")));
         if !about_it {
             let message = format!("Found new replica set {name:?}");
             self.conditions.set(status::PROGRESSING, "True", status::SET_FOUND, message);
@@ -202,12 +202,12 @@ impl<'a> WorkingSets<'a> {
             active.reverse();
         }
         active.sort_by_key(|index| -size(&self.sets[*index]));
-        let told = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
+        let reported = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
         let share = |index: &usize| {
             let set = &self.sets[*index];
             Share {
                 size: size(set),
-                most_before: revision::most(set).filter(|most| *most > 0).unwrap_or(told),
+                most_before: revision::most(set).filter(|most| *most > 0).unwrap_or(reported),
             }
         };
         let shares: Vec<Share> = active.iter().map(share).collect();

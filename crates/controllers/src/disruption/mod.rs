@@ -170,7 +170,7 @@ impl Controller {
         if let Some(wait) = self.statuses.wait(key, urgent) {
             return Ok(Next::After(wait));
         }
-        self.tell(&budget, guarded.is_empty(), &plan);
+        self.report(&budget, guarded.is_empty(), &plan);
         let wait = plan.recheck.and_then(|recheck| Duration::try_from(recheck.duration_since(now)).ok());
         if changed {
             // A concurrent eviction conflicts; its change requeues the PDB.
@@ -227,7 +227,7 @@ impl Controller {
         found.map_or(OwnerScale::Unknown, |(uid, size)| OwnerScale::Owner(uid, size.unwrap_or(1)))
     }
 
-    fn tell(&self, budget: &PodDisruptionBudget, empty: bool, plan: &Plan) {
+    fn report(&self, budget: &PodDisruptionBudget, empty: bool, plan: &Plan) {
         let about = reference(budget);
         if empty {
             self.events.event(&about, EventType::Normal, "NoPods", "No matching pods found");

@@ -142,11 +142,11 @@ type Disrupted = (BTreeMap<String, Time>, Option<Timestamp>, Vec<Arc<PartialPod>
 
 /// The evictions that are allowed but not yet observed, their next timeout, and those that timed out.
 fn disrupted(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Disrupted {
-    let told = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
+    let reported = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
     let (mut open, mut recheck, mut not_deleted) = (BTreeMap::new(), None::<Timestamp>, Vec::new());
     for pod in pods.iter().map(|guarded| &guarded.pod).filter(|pod| !status::is_deleting(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let Some(time) = told.and_then(|told| told.get(name)) else { continue };
+        let Some(time) = reported.and_then(|reported| reported.get(name)) else { continue };
         let until = time.0.saturating_add(DELETION_TIMEOUT).unwrap_or(Timestamp::MAX);
         if until <= now {
             not_deleted.push(pod.clone());

@@ -105,7 +105,7 @@ fn evictions_that_do_not_show_yet_count_until_they_are_late() {
 fn an_unknown_scale_allows_no_disruption() {
     let spec = json!({"maxUnavailable": 1});
     let lost = [pod("p", true, false, OwnerScale::Unknown)];
-    let told = plan(
+    let reported = plan(
         &budget(
             &spec,
             &json!({"currentHealthy": 4, "desiredHealthy": 1, "disruptionsAllowed": 3, "expectedPods": 4}),
@@ -113,15 +113,15 @@ fn an_unknown_scale_allows_no_disruption() {
         &lost,
         now(),
     );
-    assert_eq!((told.status.disruptions_allowed, told.status.current_healthy), (Some(0), Some(4)));
-    assert_eq!(told.failure.as_deref(), Some("found no controllers for pod \"p\""));
-    assert_eq!(told.status.conditions.expect("one")[0].reason, "SyncFailed");
+    assert_eq!((reported.status.disruptions_allowed, reported.status.current_healthy), (Some(0), Some(4)));
+    assert_eq!(reported.failure.as_deref(), Some("found no controllers for pod \"p\""));
+    assert_eq!(reported.status.conditions.expect("one")[0].reason, "SyncFailed");
     let bare = [pod("p", true, false, OwnerScale::Unmanaged)];
-    let told = plan(&budget(&spec, &Value::Null), &bare, now());
-    assert!(told.unmanaged);
-    assert_eq!((told.status.expected_pods, told.status.disruptions_allowed), (Some(0), Some(0)));
-    let told = plan(&budget(&json!({"minAvailable": 1}), &Value::Null), &bare, now());
-    assert!(!told.unmanaged, "a plain number needs no owner");
+    let reported = plan(&budget(&spec, &Value::Null), &bare, now());
+    assert!(reported.unmanaged);
+    assert_eq!((reported.status.expected_pods, reported.status.disruptions_allowed), (Some(0), Some(0)));
+    let reported = plan(&budget(&json!({"minAvailable": 1}), &Value::Null), &bare, now());
+    assert!(!reported.unmanaged, "a plain number needs no owner");
 }
 
 #[test]

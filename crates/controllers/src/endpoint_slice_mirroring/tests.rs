@@ -33,7 +33,7 @@ fn stored(plan: Plan) -> Vec<Arc<EndpointSlice>> {
 }
 
 /// `db-0 IPv4 5432 192.0.2.1 !192.0.2.2`, where `!` marks an endpoint that is not ready.
-fn told(slice: &EndpointSlice) -> String {
+fn reported(slice: &EndpointSlice) -> String {
     let mut words = vec![slice.metadata.name.clone().unwrap_or_default(), slice.address_type.clone()];
     words.extend(slice.ports.iter().flatten().map(|port| port.port.unwrap_or(0).to_string()));
     words.extend(slice.endpoints.iter().flatten().map(|endpoint| {
@@ -87,7 +87,7 @@ fn slices_mirror_endpoints() {
     ];
     for (subsets, expected, left_out) in table {
         let (plan, skipped) = plan::plan(&endpoints(&json!({"subsets": subsets})), &[], 2);
-        let made: Vec<String> = plan.create.iter().map(told).collect();
+        let made: Vec<String> = plan.create.iter().map(reported).collect();
         assert_eq!((made, skipped), (expected.into_iter().map(str::to_owned).collect(), left_out));
     }
 }
@@ -122,7 +122,7 @@ fn nothing_is_written_without_need_and_slices_change_rather_than_go() {
     let after =
         endpoints(&json!({"subsets": [subset(&["192.0.2.2"], &[], 81), subset(&["192.0.2.3"], &[], 82)]}));
     let (plan, _) = plan::plan(&after, &slices, 1000);
-    assert_eq!(plan.update.iter().map(told).collect::<Vec<_>>(), ["db-0 IPv4 82 192.0.2.3"]);
+    assert_eq!(plan.update.iter().map(reported).collect::<Vec<_>>(), ["db-0 IPv4 82 192.0.2.3"]);
     assert!(plan.create.is_empty() && plan.delete.is_empty());
     let (plan, _) = plan::plan(&endpoints(&json!({"subsets": null})), &slices, 1000);
     assert_eq!(plan.delete.len(), 2);

@@ -46,11 +46,11 @@ pub(crate) fn propose(
     measured: &Result<Measured, String>,
     tolerances: Tolerances,
 ) -> Result<Proposal, Failure> {
-    let asking = Evaluation { view, measured: measured.as_ref().map_err(Clone::clone), tolerances };
+    let requesting = Evaluation { view, measured: measured.as_ref().map_err(Clone::clone), tolerances };
     let kind = spec.type_.clone();
     if let Some(source) = &spec.resource {
         let name = source.name.as_str();
-        let found = asking.resource(&source.target, name, "", "resource").map_err(|why| {
+        let found = requesting.resource(&source.target, name, "", "resource").map_err(|why| {
             let whole = format!("failed to get {name} resource metric value: {why}");
             Failure { reason: "FailedGetResourceMetric", why, whole }
         })?;
@@ -62,7 +62,7 @@ pub(crate) fn propose(
     if let Some(source) = &spec.container_resource {
         let (name, container) = (source.name.as_str(), source.container.as_str());
         let found =
-            asking.resource(&source.target, name, container, "container resource").map_err(|why| {
+            requesting.resource(&source.target, name, container, "container resource").map_err(|why| {
                 let whole = format!("failed to get {container} container metric value: {why}");
                 Failure { reason: "FailedGetContainerResourceMetric", why, whole }
             })?;
@@ -73,7 +73,7 @@ pub(crate) fn propose(
         }));
     }
     if let Some(source) = &spec.pods {
-        let found = asking.pods(&source.metric.name, &source.target).map_err(|why| {
+        let found = requesting.pods(&source.metric.name, &source.target).map_err(|why| {
             let whole = format!("failed to get pods metric value: {why}");
             Failure { reason: "FailedGetPodsMetric", why, whole }
         })?;
@@ -83,10 +83,10 @@ pub(crate) fn propose(
         }));
     }
     if let Some(source) = &spec.object {
-        return asking.object(source, kind);
+        return requesting.object(source, kind);
     }
     match &spec.external {
-        Some(source) => asking.external(source, kind),
+        Some(source) => requesting.external(source, kind),
         None => {
             let why = format!("unknown metric source type {kind:?}");
             Err(Failure { reason: "InvalidMetricSourceType", whole: why.clone(), why })

@@ -311,8 +311,8 @@ fn status_reports_the_decision() {
     ];
     for (changes, size, values, expected, notes, said) in table {
         let mut autoscaler = autoscaler(&changes);
-        let (to, told) = pass(&mut autoscaler, size, &values, &mut History::default(), at(0));
-        assert_eq!((to, told, conditions(&autoscaler)), (expected, notes, said), "{size} {values:?}");
+        let (to, reported) = pass(&mut autoscaler, size, &values, &mut History::default(), at(0));
+        assert_eq!((to, reported, conditions(&autoscaler)), (expected, notes, said), "{size} {values:?}");
         let status = autoscaler.status.expect("it was written");
         // Zero replicas are stored as none.
         let current = Some(size).filter(|size| *size != 0);

@@ -53,7 +53,7 @@ pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
 }
 
 /// Sets a condition. A false one is not added if it is absent.
-pub(crate) fn tell(
+pub(crate) fn report(
     conditions: &mut Vec<JobCondition>,
     kind: &str,
     status: &str,

@@ -210,12 +210,12 @@ impl Controller {
         let changed = Job { status: Some(status), ..job.clone() };
         if self.job_writes.write_status(key, jobs, &changed).await? {
             metrics::record_status(job, &changed);
-            self.tell(job, &changed);
+            self.report(job, &changed);
         }
         Ok(())
     }
 
-    fn tell(&self, before: &Job, after: &Job) {
+    fn report(&self, before: &Job, after: &Job) {
         let conditions =
             |job: &Job| job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         let known = conditions(before);

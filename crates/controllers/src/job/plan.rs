@@ -71,8 +71,9 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan 
 
 impl Snapshot<'_> {
     fn plan(self) -> Plan {
-        let told = self.job.status.as_ref().and_then(|told| told.conditions.clone()).unwrap_or_default();
-        let end = Outcome::decided(&told).or_else(|| self.end());
+        let reported =
+            self.job.status.as_ref().and_then(|reported| reported.conditions.clone()).unwrap_or_default();
+        let end = Outcome::decided(&reported).or_else(|| self.end());
         let mut plan = Plan { release: self.release(end.is_some()), ..Plan::default() };
         if end.is_some() {
             plan.delete = self.active.iter().take(BURST).cloned().collect();
@@ -81,7 +82,7 @@ impl Snapshot<'_> {
             let deadline = self.deadline().filter(|at| *at > self.now);
             plan.wake = [plan.wake, deadline].into_iter().flatten().min();
         }
-        plan.status = Some(self.status(told, end));
+        plan.status = Some(self.status(reported, end));
         plan
     }
 
@@ -289,16 +290,16 @@ impl Snapshot<'_> {
 
     fn status(
         &self,
-        mut told: Vec<k8s_openapi::api::batch::v1::JobCondition>,
+        mut reported: Vec<k8s_openapi::api::batch::v1::JobCondition>,
         end: Option<Outcome>,
     ) -> JobStatus {
         let before = self.job.status.clone().unwrap_or_default();
         let mut start_time = before.start_time;
         let now = self.now;
         if end.is_none() && self.is_suspended() {
-            conditions::tell(&mut told, "Suspended", "True", ("JobSuspended", "Job suspended"), now);
-        } else if conditions::has(&told, "Suspended") && end.is_none() {
-            conditions::tell(&mut told, "Suspended", "False", ("JobResumed", "Job resumed"), now);
+            conditions::report(&mut reported, "Suspended", "True", ("JobSuspended", "Job suspended"), now);
+        } else if conditions::has(&reported, "Suspended") && end.is_none() {
+            conditions::report(&mut reported, "Suspended", "False", ("JobResumed", "Job resumed"), now);
             start_time = Some(Time(now));
         }
         if start_time.is_none() && !self.is_suspended() {
@@ -310,9 +311,9 @@ impl Snapshot<'_> {
         if let Some(end) = &end {
             let (coming, over) = end.conditions();
             let why = (end.reason.as_str(), end.message.as_str());
-            conditions::tell(&mut told, coming, "True", why, now);
+            conditions::report(&mut reported, coming, "True", why, now);
             if !uncounted && self.active.is_empty() && self.terminating.is_empty() {
-                conditions::tell(&mut told, over, "True", why, now);
+                conditions::report(&mut reported, over, "True", why, now);
                 completion_time = completion_time.or_else(|| end.success.then_some(Time(now)));
             }
         }
@@ -328,7 +329,7 @@ impl Snapshot<'_> {
             failed: some(self.tally.failed),
             completed_indexes: text(done).filter(|text| is_indexed && !text.is_empty()),
             failed_indexes: text(lost).filter(|_| by_index),
-            conditions: (!told.is_empty()).then_some(told),
+            conditions: (!reported.is_empty()).then_some(reported),
             start_time,
             completion_time,
             uncounted_terminated_pods: Some(noted.clone()),

@@ -115,11 +115,11 @@ fn make_indexed(pod: &mut Pod, job: &str, index: i32, failures: Option<Failures>
     let Some(spec) = pod.spec.as_mut() else { return };
     spec.hostname = Some(format!("{job}-{index}"));
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        tell_index(container);
+        set_completion_index(container);
     }
 }
 
-fn tell_index(container: &mut Container) {
+fn set_completion_index(container: &mut Container) {
     const NAME: &str = "JOB_COMPLETION_INDEX";
     let env = container.env.get_or_insert_default();
     if env.iter().any(|known| known.name == NAME) {

@@ -56,7 +56,7 @@ pub(crate) fn indexed(job: &Job) -> Option<i32> {
 impl Tally {
     /// Continues counting from the Job's status.
     pub(crate) fn of(job: &Job, pods: &[Arc<PartialPod>]) -> Self {
-        let told = job.status.clone().unwrap_or_default();
+        let reported = job.status.clone().unwrap_or_default();
         let completions = indexed(job);
         let parse = |text: &Option<String>| {
             completions
@@ -64,16 +64,16 @@ impl Tally {
                 .unwrap_or_default()
         };
         let mut tally = Self {
-            succeeded: told.succeeded.unwrap_or(0),
-            failed: told.failed.unwrap_or(0),
-            done: parse(&told.completed_indexes),
-            lost: parse(&told.failed_indexes),
+            succeeded: reported.succeeded.unwrap_or(0),
+            failed: reported.failed.unwrap_or(0),
+            done: parse(&reported.completed_indexes),
+            lost: parse(&reported.failed_indexes),
             ..Self::default()
         };
         let tracked = pods.iter().filter(|pod| pod::is_tracked(pod));
         let tracked: BTreeMap<&str, &Arc<PartialPod>> =
             tracked.map(|pod| (pod.metadata.uid.as_deref().unwrap_or_default(), pod)).collect();
-        let before = told.uncounted_terminated_pods.unwrap_or_default();
+        let before = reported.uncounted_terminated_pods.unwrap_or_default();
         let settle = |uids: Option<Vec<String>>, count: &mut i32| -> Vec<String> {
             let (noted, counted): (Vec<_>, Vec<_>) =
                 uids.unwrap_or_default().into_iter().partition(|uid| tracked.contains_key(uid.as_str()));

@@ -73,7 +73,7 @@ fn planned(spec: &Value, status: &Value, text: &str) -> Plan {
 }
 
 /// `+` creates a pod, `+2` one for index 2; `~a` loses its finalizer, `-a` is discarded, `!a` deleted.
-fn told(plan: &Plan) -> String {
+fn reported(plan: &Plan) -> String {
     let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|place| match place {
         Some((index, _)) => format!("+{index}"),
@@ -118,7 +118,7 @@ fn as_many_run_as_should() {
         (json!({"podReplacementPolicy": "Failed"}), "ad!", ""),
         (json!({"managedBy": "example.com/other"}), "as", ""),
     ] {
-        assert_eq!(told(&planned(&spec, &json!({}), pods)), expected, "{spec}: {pods}");
+        assert_eq!(reported(&planned(&spec, &json!({}), pods)), expected, "{spec}: {pods}");
     }
 }
 
@@ -143,7 +143,11 @@ fn every_index_has_one() {
         // It is not tried again.
         (json!({"backoffLimitPerIndex": 0}), json!({}), "af@0 b@1 c@2", "~a"),
     ] {
-        assert_eq!(told(&planned(&spec(more.clone()), &status, pods)), expected, "{more} {status}: {pods}");
+        assert_eq!(
+            reported(&planned(&spec(more.clone()), &status, pods)),
+            expected,
+            "{more} {status}: {pods}"
+        );
     }
     let plan = planned(&spec(json!({"backoffLimitPerIndex": 2})), &json!({}), "af@0 b@1 c@2");
     assert_eq!(plan.create, [Some((0, Some(Failures { counted: 1, ignored: 0 })))]);
@@ -216,7 +220,7 @@ fn what_runs_on_is_ended_and_what_is_over_stays_over() {
     let failed =
         json!([{"type": "FailureTarget", "status": "True", "reason": "DeadlineExceeded", "message": "m"}]);
     let plan = planned(&json!({}), &json!({"conditions": failed}), "a bs");
-    assert_eq!(told(&plan), "~b !a");
+    assert_eq!(reported(&plan), "~b !a");
     assert_eq!(stands(&plan.status.expect("a status")), "FailureTarget:DeadlineExceeded", "one still runs");
     let plan = planned(&json!({}), &json!({"conditions": failed}), "");
     assert_eq!(
@@ -225,7 +229,7 @@ fn what_runs_on_is_ended_and_what_is_over_stays_over() {
     );
     let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
     let plan = planned(&json!({"completions": 9}), &complete, "as");
-    assert_eq!((told(&plan).as_str(), plan.status), ("~a", None));
+    assert_eq!((reported(&plan).as_str(), plan.status), ("~a", None));
 }
 
 #[test]

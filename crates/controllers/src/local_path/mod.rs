@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use pod_rules::local_path::{PROVISIONER, Removal, folder, removal_key, removals};
+use pod_rules::local_path::{PROVISIONER, Removal, directory, removal_key, removals};
 use pod_rules::volumes::{self, annotation};
 use serde_json::{Value, json};
 
@@ -120,7 +120,7 @@ fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let concerns = |node: &Arc<Node>| {
             let removals: Vec<String> = removals(node).map(|(volume, _)| volume.to_owned()).collect();
-            (folder(node).map(str::to_owned), removals, removals_done(node))
+            (directory(node).map(str::to_owned), removals, removals_done(node))
         };
         if change.old.map(concerns) == change.new.map(concerns) {
             return;
@@ -151,7 +151,7 @@ impl Provisioner {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let made: Api<PersistentVolume> = Api::all(self.client.clone());
         let parameters = PostParams::default();
-        let tell = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
+        let report = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
         match plan::claim(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
             ClaimStep::Nothing => {}
             ClaimStep::Provision(volume) => {
@@ -161,7 +161,7 @@ impl Provisioner {
                     Err(error) if is_already_exists(&error) => return Ok(Next::Done),
                     created => drop(created?),
                 }
-                tell(
+                report(
                     EventType::Normal,
                     "ProvisioningSucceeded",
                     format!("Successfully provisioned volume {name}"),
@@ -170,7 +170,7 @@ impl Provisioner {
             ClaimStep::Refuse(why) => {
                 let class = volumes::class_of_claim(&claim);
                 let note = format!("failed to provision volume with StorageClass {class:?}: {why}");
-                tell(EventType::Warning, "ProvisioningFailed", note);
+                report(EventType::Warning, "ProvisioningFailed", note);
             }
             ClaimStep::Reselect(node) => {
                 // The cache may be older than the scheduler's. The node wakes the claim when it is seen.
@@ -187,7 +187,7 @@ impl Provisioner {
             }
             ClaimStep::Grown(grown) => {
                 claims.replace_status(&key.name, &parameters, &grown).await?;
-                tell(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());
+                report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());
             }
         }
         Ok(Next::Done)

@@ -4,7 +4,7 @@ use api_machinery::quantity::Quantity;
 use component::events::reference;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use pod_rules::local_path::{self, PROVISIONER, Removal, folder_name};
+use pod_rules::local_path::{self, PROVISIONER, Removal, directory_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 
@@ -59,8 +59,8 @@ pub(super) fn claim(
     let Some(class) = class.filter(|class| class.provisioner == PROVISIONER) else {
         return ClaimStep::Nothing;
     };
-    let asked = annotation(&claim.metadata, volumes::PROVISIONER) == Some(PROVISIONER);
-    if !asked || volumes::volume_name(claim).is_some() {
+    let requested = annotation(&claim.metadata, volumes::PROVISIONER) == Some(PROVISIONER);
+    if !requested || volumes::volume_name(claim).is_some() {
         return ClaimStep::Nothing;
     }
     let spec = claim.spec.clone().unwrap_or_default();
@@ -83,8 +83,8 @@ pub(super) fn claim(
     };
     let Some(node) = node else { return ClaimStep::Reselect(selected.to_owned()) };
     // A new node publishes its base directory a little later, which requeues the PVC.
-    let Some(folder) = local_path::folder(node) else { return ClaimStep::Nothing };
-    ClaimStep::Provision(Box::new(new_volume(claim, class, node, folder)))
+    let Some(directory) = local_path::directory(node) else { return ClaimStep::Nothing };
+    ClaimStep::Provision(Box::new(new_volume(claim, class, node, directory)))
 }
 
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
@@ -95,12 +95,12 @@ fn new_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &Node,
-    folder: &str,
+    directory: &str,
 ) -> PersistentVolume {
     let name = volume_name(claim);
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let (namespace, claim_name) = (text(&claim.metadata.namespace), text(&claim.metadata.name));
-    let path = format!("{folder}/{}", folder_name(&name, &namespace, &claim_name));
+    let path = format!("{directory}/{}", directory_name(&name, &namespace, &claim_name));
     let node_name = text(&node.metadata.name);
     let hostname =
         node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).unwrap_or(&node_name);

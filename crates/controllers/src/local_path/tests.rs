@@ -93,7 +93,8 @@ fn a_resize_only_updates_the_objects() {
 #[test]
 fn a_pv_is_deleted_after_its_directory() {
     let wish = "remove.local-path.skiff.dev/v";
-    let (none, asked, done) = (node(json!({})), node(json!({wish: "wanted"})), node(json!({wish: "done"})));
+    let (none, requested, done) =
+        (node(json!({})), node(json!({wish: "wanted"})), node(json!({wish: "done"})));
     let many: serde_json::Map<String, Value> =
         (0..100).map(|number| (format!("{wish}{number}"), json!("wanted"))).collect();
     let busy = node(Value::Object(many));
@@ -106,7 +107,7 @@ fn a_pv_is_deleted_after_its_directory() {
         ("Released", "Retain", deleted.clone(), Some(&none), VolumeStep::LetGo),
         ("Released", "Delete", Value::Null, Some(&none), VolumeStep::Ask("n1".to_owned())),
         ("Released", "Delete", Value::Null, Some(&busy), VolumeStep::Nothing),
-        ("Released", "Delete", Value::Null, Some(&asked), VolumeStep::Nothing),
+        ("Released", "Delete", Value::Null, Some(&requested), VolumeStep::Nothing),
         ("Released", "Delete", Value::Null, Some(&done), VolumeStep::Delete),
         ("Released", "Delete", deleted, Some(&done), VolumeStep::LetGo),
         ("Released", "Delete", Value::Null, None, VolumeStep::Delete),

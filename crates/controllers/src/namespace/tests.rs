@@ -106,12 +106,12 @@ fn conditions_change_only_when_they_say_something_new() {
     let mut two = Content::default();
     two.remains("pods.", [&ObjectMeta::default(), &ObjectMeta::default()].into_iter());
     let said = plan::conditions(&namespace(json!({"metadata": {}})), &two, first).unwrap();
-    let told = namespace(json!({"metadata": {}, "status": {"phase": "Terminating", "conditions": said}}));
-    assert_eq!(plan::conditions(&told, &two, later), None);
+    let reported = namespace(json!({"metadata": {}, "status": {"phase": "Terminating", "conditions": said}}));
+    assert_eq!(plan::conditions(&reported, &two, later), None);
     // Another message, the same status since the same time.
-    let changed = plan::conditions(&told, &one, later).unwrap();
+    let changed = plan::conditions(&reported, &one, later).unwrap();
     assert!(changed.iter().all(|condition| condition.last_transition_time.as_ref().unwrap().0 == first));
-    let done = plan::conditions(&told, &Content::default(), later).unwrap();
+    let done = plan::conditions(&reported, &Content::default(), later).unwrap();
     let moved: Vec<&str> = done
         .iter()
         .filter(|condition| condition.last_transition_time.as_ref().unwrap().0 == later)

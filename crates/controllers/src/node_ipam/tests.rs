@@ -113,7 +113,7 @@ fn a_released_cidr_is_not_reused_at_once() {
 }
 
 #[test]
-fn ranges_that_two_nodes_have_are_told_and_stay_taken_until_both_are_gone() {
+fn ranges_that_two_nodes_have_are_reported_and_stay_taken_until_both_are_gone() {
     let mut pool = pool(&["10.42.0.0/24"]);
     pool.see("a", &node(&["10.42.0.0/24"]));
     assert_eq!(pool.decide("b", &node(&["10.42.0.0/24"])), Decision::Overlap("a".to_owned()));

@@ -302,10 +302,10 @@ fn after_a_halt_each_node_has_its_grace() {
         for number in 1..=back {
             zones.see(&format!("a-Ready=Unknown-{number}"), Some(&zoned("a", "Ready=True")), start);
         }
-        let mut ask = |seconds| zones.take("a-Ready=Unknown-0", &BTreeSet::new(), later(seconds));
+        let mut send_request = |seconds| zones.take("a-Ready=Unknown-0", &BTreeSet::new(), later(seconds));
         let expected = if at_once { Ok(()) } else { Err(Some(Duration::from_secs(20))) };
-        assert_eq!(ask(30), expected, "{state}");
-        assert_eq!(ask(50), Ok(()), "{state}");
+        assert_eq!(send_request(30), expected, "{state}");
+        assert_eq!(send_request(50), Ok(()), "{state}");
     }
 }
 

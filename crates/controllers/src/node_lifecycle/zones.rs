@@ -72,7 +72,7 @@ impl Zones {
             return false;
         }
         let before = self.set(name, known);
-        let modes = self.judge(&BTreeSet::new());
+        let modes = self.evaluate(&BTreeSet::new());
         let changed = modes != self.modes;
         self.next.retain(|zone, _| modes.contains_key(zone));
         if before.is_some_and(|(_, ready)| !ready) && node.is_some_and(is_ready) {
@@ -105,7 +105,7 @@ impl Zones {
         before
     }
 
-    fn judge(&self, silent: &BTreeSet<String>) -> BTreeMap<String, Mode> {
+    fn evaluate(&self, silent: &BTreeSet<String>) -> BTreeMap<String, Mode> {
         let mut counts = self.counts.clone();
         for (zone, ready) in silent.iter().filter_map(|name| self.nodes.get(name)) {
             if let Some((_, failed)) = counts.get_mut(zone) {
@@ -140,7 +140,7 @@ impl Zones {
         now: Instant,
     ) -> Result<(), Option<Duration>> {
         let zone = self.nodes.get(name).map(|(zone, _)| zone.clone()).unwrap_or_default();
-        let mode = self.judge(silent).get(&zone).copied().unwrap_or(Mode::Normal);
+        let mode = self.evaluate(silent).get(&zone).copied().unwrap_or(Mode::Normal);
         let interval = match mode {
             Mode::Normal => interval(self.policy.eviction_rate),
             Mode::Slow => interval(self.policy.secondary_eviction_rate),

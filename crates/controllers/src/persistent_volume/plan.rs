@@ -48,7 +48,7 @@ impl Step {
         Self { write: Some(write), note: None }
     }
 
-    fn tell(kind: EventType, reason: &'static str, text: impl Into<String>) -> Self {
+    fn report(kind: EventType, reason: &'static str, text: impl Into<String>) -> Self {
         Self { write: None, note: Some(Event { kind, reason, text: text.into() }) }
     }
 }
@@ -120,7 +120,10 @@ fn lost(claim: &PersistentVolumeClaim, reason: &'static str, why: &str) -> Step 
         ..claim.status.clone().unwrap_or_default()
     };
     let changed = PersistentVolumeClaim { status: Some(status), ..claim.clone() };
-    Step { write: Some(Write::ClaimStatus(Box::new(changed))), ..Step::tell(EventType::Warning, reason, why) }
+    Step {
+        write: Some(Write::ClaimStatus(Box::new(changed))),
+        ..Step::report(EventType::Warning, reason, why)
+    }
 }
 
 /// A claim whose user chose the volume.
@@ -132,12 +135,12 @@ fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&Persiste
     }
     if !is_unclaimed(volume) {
         let why = format!("volume {name:?} already bound to a different claim.");
-        return Step::tell(EventType::Warning, "FailedBinding", why);
+        return Step::report(EventType::Warning, "FailedBinding", why);
     }
     match volumes::mismatch(claim, volume) {
         Some(why) => {
             let why = format!("Cannot bind to requested volume {name:?}: {why}");
-            Step::tell(EventType::Warning, "VolumeMismatch", why)
+            Step::report(EventType::Warning, "VolumeMismatch", why)
         }
         None => bind(claim, volume),
     }
@@ -159,28 +162,28 @@ fn unbound(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
         return match related.waiting {
             [] => {
                 let why = "waiting for first consumer to be created before binding";
-                Step::tell(EventType::Normal, "WaitForFirstConsumer", why)
+                Step::report(EventType::Normal, "WaitForFirstConsumer", why)
             }
             [pod] => {
                 let why = format!("waiting for pod {pod} to be scheduled");
-                Step::tell(EventType::Normal, "WaitForPodScheduled", why)
+                Step::report(EventType::Normal, "WaitForPodScheduled", why)
             }
             pods => {
                 let why = format!("waiting for pods {} to be scheduled", pods.join(","));
-                Step::tell(EventType::Normal, "WaitForPodScheduled", why)
+                Step::report(EventType::Normal, "WaitForPodScheduled", why)
             }
         };
     }
     if class.is_empty() {
         let why = "no persistent volumes available for this claim and no storage class is set";
-        return Step::tell(EventType::Normal, "FailedBinding", why);
+        return Step::report(EventType::Normal, "FailedBinding", why);
     }
     provision(claim, class, related.class)
 }
 
 /// Annotates the PVC with its provisioner.
 fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageClass>) -> Step {
-    let failed = |why: String| Step::tell(EventType::Warning, "ProvisioningFailed", why);
+    let failed = |why: String| Step::report(EventType::Warning, "ProvisioningFailed", why);
     let Some(class) = class else { return failed(format!("storageclass.storage.k8s.io {name:?} not found")) };
     let provisioner = class.provisioner.as_str();
     if provisioner == volumes::NO_PROVISIONER {
@@ -190,14 +193,14 @@ fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageCl
         "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the system \
          administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered."
     );
-    let told = Step::tell(EventType::Normal, "ExternalProvisioning", why);
+    let reported = Step::report(EventType::Normal, "ExternalProvisioning", why);
     let keys = [OLD_PROVISIONER, volumes::PROVISIONER];
     if keys.iter().all(|key| annotation(&claim.metadata, key) == Some(provisioner)) {
-        return told;
+        return reported;
     }
     let mut changed = claim.clone();
     keys.iter().for_each(|key| annotate(&mut changed.metadata, key, provisioner));
-    Step { write: Some(Write::Claim(Box::new(changed))), ..told }
+    Step { write: Some(Write::Claim(Box::new(changed))), ..reported }
 }
 
 /// Binds both sides, the volume's first.
@@ -287,7 +290,7 @@ fn released(volume: &PersistentVolume) -> Step {
     };
     Step {
         write: Some(in_phase(volume, "Failed", Some(why.clone()))),
-        ..Step::tell(EventType::Warning, reason, why)
+        ..Step::report(EventType::Warning, reason, why)
     }
 }
 

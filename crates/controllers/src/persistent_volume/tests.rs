@@ -65,13 +65,13 @@ fn a_claim_that_no_volume_fits() {
     let provisioner = "volume.kubernetes.io/storage-provisioner";
     let old = "volume.beta.kubernetes.io/storage-provisioner";
     let selected = json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": "n1"}}});
-    let told = json!({"metadata": {"annotations": {provisioner: "x/y", old: "x/y"}}});
+    let reported = json!({"metadata": {"annotations": {provisioner: "x/y", old: "x/y"}}});
     let none = json!({"spec": {"storageClassName": null}});
     let empty = json!({"spec": {"storageClassName": ""}});
     let table = [
         // Claim, class, default class, pods that wait, what happens.
         (&json!({}), Some(class("x/y", "Immediate")), None, 0, ("claim", "ExternalProvisioning")),
-        (&told, Some(class("x/y", "Immediate")), None, 0, ("", "ExternalProvisioning")),
+        (&reported, Some(class("x/y", "Immediate")), None, 0, ("", "ExternalProvisioning")),
         (&json!({}), Some(class("x/y", "WaitForFirstConsumer")), None, 0, ("", "WaitForFirstConsumer")),
         (&json!({}), Some(class("x/y", "WaitForFirstConsumer")), None, 1, ("", "WaitForPodScheduled")),
         (&selected, Some(class("x/y", "WaitForFirstConsumer")), None, 1, ("claim", "ExternalProvisioning")),

@@ -174,7 +174,7 @@ impl<K: Set> Controller<K> {
             return Ok(Next::After(wait));
         }
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
-        self.set_writes.write_status(key, &api, &set.told(status)).await?;
+        self.set_writes.write_status(key, &api, &set.reported(status)).await?;
         Ok(Next::Done)
     }
 }

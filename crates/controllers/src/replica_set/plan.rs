@@ -206,9 +206,9 @@ fn conditions(
     now: Timestamp,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let mut conditions = set.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    let told = conditions.iter().any(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE));
+    let reported = conditions.iter().any(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE));
     match failure {
-        Some(failure) if !told => conditions.push(ReplicaSetCondition {
+        Some(failure) if !reported => conditions.push(ReplicaSetCondition {
             type_: Some(REPLICA_FAILURE.to_owned()),
             status: Some("True".to_owned()),
             reason: Some(failure.reason.to_owned()),

@@ -24,7 +24,7 @@ pub(crate) trait Set:
     /// Whether its status has `terminatingReplicas`.
     const COUNTS_TERMINATING: bool;
 
-    fn told(&self, status: ReplicaSetStatus) -> Self;
+    fn reported(&self, status: ReplicaSetStatus) -> Self;
 }
 
 impl Set for ReplicaSet {
@@ -38,7 +38,7 @@ impl Set for ReplicaSet {
         Cow::Borrowed(self)
     }
 
-    fn told(&self, status: ReplicaSetStatus) -> Self {
+    fn reported(&self, status: ReplicaSetStatus) -> Self {
         Self { status: Some(status), ..self.clone() }
     }
 }
@@ -73,7 +73,7 @@ impl Set for ReplicationController {
         })
     }
 
-    fn told(&self, status: ReplicaSetStatus) -> Self {
+    fn reported(&self, status: ReplicaSetStatus) -> Self {
         let status = ReplicationControllerStatus {
             available_replicas: status.available_replicas,
             conditions: status.conditions.map(|all| all.into_iter().map(older).collect()),

@@ -94,9 +94,9 @@ impl Issuer {
                         signer.sign(&filled, account).map_err(|error| kube::Error::Service(error.into()))?
                     }
                     _ => {
-                        let answer: TokenRequest =
+                        let response: TokenRequest =
                             accounts.create_subresource("token", name, &parameters, &*request).await?;
-                        answer.status.and_then(|status| status.token).unwrap_or_default()
+                        response.status.and_then(|status| status.token).unwrap_or_default()
                     }
                 };
                 plan::add_token(&mut filled, token);

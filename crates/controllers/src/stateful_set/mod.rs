@@ -183,14 +183,14 @@ impl Controller {
         set: &StatefulSet,
         selector: &LabelSelector,
     ) -> Result<Option<(History, Revisions)>, Error> {
-        let told = set.status.clone().unwrap_or_default();
-        let collisions = told.collision_count.unwrap_or(0);
+        let reported = set.status.clone().unwrap_or_default();
+        let collisions = reported.collision_count.unwrap_or(0);
         let kept = self.archive.keep(key, set, selector, &set.spec.template, collisions).await?;
         let history = match kept {
             Synced::History(history) => history,
             Synced::Ending => return Ok(None),
             Synced::Collision => {
-                let status = StatefulSetStatus { collision_count: Some(collisions + 1), ..told };
+                let status = StatefulSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
                 return Ok(None);
             }
@@ -198,7 +198,7 @@ impl Controller {
         let name = |revision: &ControllerRevision| revision.metadata.name.clone().unwrap_or_default();
         let update = name(&history.newest);
         let known = |current: &String| history.all.iter().any(|revision| name(revision) == *current);
-        let current = told.current_revision.filter(known).unwrap_or_else(|| update.clone());
+        let current = reported.current_revision.filter(known).unwrap_or_else(|| update.clone());
         Ok(Some((history, Revisions { current, update, collisions })))
     }
 
@@ -243,7 +243,7 @@ impl Controller {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.create(key, &api, &pod).await {
             Ok(_) => {
-                self.tell(set, "SuccessfulCreate", format!("{what} successful"));
+                self.report(set, "SuccessfulCreate", format!("{what} successful"));
                 Ok(())
             }
             Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
@@ -265,7 +265,7 @@ impl Controller {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.delete(key, &api, pod, DeleteParams::default()).await {
             Ok(()) => {
-                self.tell(set, "SuccessfulDelete", format!("{what} successful"));
+                self.report(set, "SuccessfulDelete", format!("{what} successful"));
                 Ok(())
             }
             // The pod was replaced: the cache will show it.
@@ -299,7 +299,7 @@ impl Controller {
                         let (pod, set_name) =
                             (format!("{}-{ordinal}", identity::name(set)), identity::name(set));
                         let note = format!("create Claim {name} Pod {pod} in StatefulSet {set_name} success");
-                        self.tell(set, "SuccessfulCreate", note);
+                        self.report(set, "SuccessfulCreate", note);
                     }
                     Err(error) if api_errors::is_already_exists(&error) => {}
                     Err(error) => return Err(error.into()),
@@ -328,7 +328,7 @@ impl Controller {
         Ok(())
     }
 
-    fn tell(&self, set: &StatefulSet, reason: &str, note: String) {
+    fn report(&self, set: &StatefulSet, reason: &str, note: String) {
         self.events.event(&reference(set), EventType::Normal, reason, note);
     }
 

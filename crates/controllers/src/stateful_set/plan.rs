@@ -177,8 +177,8 @@ impl Snapshot<'_> {
         let Revisions { current, update, .. } = self.revisions;
         let on_delete = self.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref())
             == Some("OnDelete");
-        let told = self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or(0);
-        let below = self.partition().unwrap_or(told);
+        let reported = self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or(0);
+        let below = self.partition().unwrap_or(reported);
         let old = ordinal < identity::first(self.set).saturating_add(below);
         if old && !on_delete { current } else { update }
     }

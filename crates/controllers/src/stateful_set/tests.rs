@@ -58,7 +58,7 @@ fn planned(set: &StatefulSet, text: &str) -> Plan {
 }
 
 /// `+0new` creates, `-db-0` deletes. Pods that are kept are not shown.
-fn told(plan: &Plan) -> String {
+fn reported(plan: &Plan) -> String {
     let name = |pod: &PartialPod| pod.metadata.name.clone().expect("named");
     let words = plan.actions.iter().filter_map(|action| match action {
         Action::Create(ordinal, revision) => Some(format!("+{ordinal}{revision}")),
@@ -117,12 +117,12 @@ fn one_after_the_other() {
         (parallel, "0ou 1o 2o", "-db-0"),
     ];
     for (spec, pods, expected) in table {
-        assert_eq!(told(&planned(&set(&spec), pods)), expected, "{spec} {pods}");
+        assert_eq!(reported(&planned(&set(&spec), pods)), expected, "{spec} {pods}");
     }
 }
 
 #[test]
-fn what_is_told() {
+fn what_is_reported() {
     let status = planned(&set(&json!({})), "0o 1o 2u").status;
     assert_eq!((status.replicas, status.ready_replicas, status.available_replicas), (3, Some(2), Some(2)));
     assert_eq!((status.current_replicas, status.updated_replicas), (Some(2), Some(1)));
@@ -181,9 +181,9 @@ fn pvc_owners_follow_the_retention_policy() {
         assert_eq!(kind, expected, "{deleted} {scaled} {leaving}");
         if let Some(owners) = owners {
             assert_eq!(owners[0].controller, Some(true));
-            let mut told = claim.clone();
-            told.metadata.owner_references = Some(owners);
-            assert_eq!(replica.owners(&told), None, "once is enough");
+            let mut reported = claim.clone();
+            reported.metadata.owner_references = Some(owners);
+            assert_eq!(replica.owners(&reported), None, "once is enough");
         }
     }
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 /// Plural, namespace, name.
 type Key = (String, String, String);
 type Line = (Instant, Bytes);
@@ -78,9 +78,9 @@ impl Api {
                     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/strategic"));
                 let body: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
                 let query = head.uri.query().unwrap_or("").to_owned();
-                let answer = api.state().answer(&head.method, head.uri.path(), &query, body, strategic);
+                let response = api.state().reply(&head.method, head.uri.path(), &query, body, strategic);
                 api.changed.notify_waiters();
-                Ok::<_, kube::Error>(answer)
+                Ok::<_, kube::Error>(response)
             }
         });
         kube::Client::new(service, "default")
@@ -101,14 +101,14 @@ impl Api {
     }
 }
 
-fn whole(code: u16, value: &Value) -> Answer {
+fn whole(code: u16, value: &Value) -> Reply {
     let body = http_body_util::Full::new(Bytes::from(value.to_string()));
     let mut response = Response::new(body.boxed_unsync());
     *response.status_mut() = http::StatusCode::from_u16(code).expect("a code");
     response
 }
 
-fn failure(code: u16, reason: &str, message: &str) -> Answer {
+fn failure(code: u16, reason: &str, message: &str) -> Reply {
     let status =
         json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message});
     whole(code, &status)
@@ -124,7 +124,7 @@ fn key_of(path: &str) -> (Key, String) {
 }
 
 impl State {
-    fn answer(&mut self, method: &Method, path: &str, query: &str, body: Value, strategic: bool) -> Answer {
+    fn reply(&mut self, method: &Method, path: &str, query: &str, body: Value, strategic: bool) -> Reply {
         if path == "/apis/resource.k8s.io/v1" {
             return whole(200, &json!({"resources": [{"name": "devicetaintrules"}]}));
         }
@@ -136,7 +136,7 @@ impl State {
         if fault == 1 {
             return failure(500, "InternalError", "the request was lost");
         }
-        let answer = match *method {
+        let response = match *method {
             Method::GET if key.2.is_empty() => self.read(&key.0, query),
             Method::GET => self.objects.get(&key).map_or_else(not_found, |object| whole(200, object)),
             Method::POST => self.create(&mut key, body),
@@ -153,10 +153,10 @@ impl State {
         if fault == 2 {
             return failure(500, "InternalError", "the answer was lost");
         }
-        answer
+        response
     }
 
-    fn read(&mut self, plural: &str, query: &str) -> Answer {
+    fn read(&mut self, plural: &str, query: &str) -> Reply {
         if !query.contains("watch=true") {
             let items: Vec<&Value> =
                 self.objects.iter().filter(|(key, _)| key.0 == plural).map(|(_, object)| object).collect();
@@ -178,7 +178,7 @@ impl State {
         Response::new(StreamBody::new(lines.map(|line| Ok(http_body::Frame::data(line)))).boxed_unsync())
     }
 
-    fn create(&mut self, key: &mut Key, mut object: Value) -> Answer {
+    fn create(&mut self, key: &mut Key, mut object: Value) -> Reply {
         if key.0 == "events" {
             self.objects.insert((key.0.clone(), key.1.clone(), self.uids.to_string()), object.clone());
             self.uids += 1;
@@ -205,7 +205,7 @@ impl State {
     }
 
     /// Changes an object as PUT and PATCH do.
-    fn change(&mut self, key: &Key, subresource: &str, change: impl Fn(&Value) -> Value) -> Answer {
+    fn change(&mut self, key: &Key, subresource: &str, change: impl Fn(&Value) -> Value) -> Reply {
         let Some(old) = self.objects.get(key).cloned() else { return not_found() };
         let mut new = change(&old);
         let stale = |field: &str| new["metadata"][field] != old["metadata"][field];
@@ -231,7 +231,7 @@ impl State {
         whole(200, &self.objects[key])
     }
 
-    fn remove(&mut self, key: &Key, options: &Value) -> Answer {
+    fn remove(&mut self, key: &Key, options: &Value) -> Reply {
         let Some(mut object) = self.objects.get(key).cloned() else { return not_found() };
         for field in ["uid", "resourceVersion"] {
             let wanted = &options["preconditions"][field];
@@ -253,17 +253,17 @@ impl State {
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
         let known = self.objects.insert(key.clone(), object.clone()).is_some();
-        self.tell(&key.0, if known { "MODIFIED" } else { "ADDED" }, &object);
+        self.report(&key.0, if known { "MODIFIED" } else { "ADDED" }, &object);
     }
 
     pub fn drop_object(&mut self, key: &Key) {
         let mut object = self.objects.remove(key).expect("it is there");
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
-        self.tell(&key.0, "DELETED", &object);
+        self.report(&key.0, "DELETED", &object);
     }
 
-    fn tell(&mut self, plural: &str, kind: &str, object: &Value) {
+    fn report(&mut self, plural: &str, kind: &str, object: &Value) {
         let line = Bytes::from(format!("{}\n", json!({"type": kind, "object": object})));
         self.log.push((self.version, plural.to_owned(), (Instant::now(), line.clone())));
         let lag = Duration::from_millis(self.entropy.below(400));
@@ -287,8 +287,8 @@ impl State {
     /// Changes an object as a user would; `None` if it is not there.
     pub fn patch(&mut self, plural: &str, name: &str, patch: &Value) -> Option<()> {
         let key = (plural.to_owned(), "default".to_owned(), name.to_owned());
-        let answer = self.change(&key, "", |old| merge::apply(old, patch));
-        answer.status().is_success().then_some(())
+        let response = self.change(&key, "", |old| merge::apply(old, patch));
+        response.status().is_success().then_some(())
     }
 
     pub fn make(&mut self, plural: &str, object: Value) {
@@ -299,7 +299,7 @@ impl State {
     }
 }
 
-fn not_found() -> Answer {
+fn not_found() -> Reply {
     failure(404, "NotFound", "not found")
 }
 

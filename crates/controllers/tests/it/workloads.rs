@@ -164,7 +164,7 @@ async fn controllers_that_die_and_come_back_keep_the_bounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_requests_and_answers_change_nothing_in_the_end() {
+async fn lost_requests_and_responses_still_converge() {
     for seed in 0..6 {
         let mut tasks = tokio::task::JoinSet::new();
         let api = cluster(seed, &mut tasks);

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 struct World {
@@ -85,7 +85,7 @@ async fn by_udp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
     let socket = UdpSocket::bind(LOOPBACK).await.unwrap();
     socket.send_to(query, server).await.unwrap();
     let mut answer = vec![0; 4096];
-    let (length, from) = timeout(PATIENCE, socket.recv_from(&mut answer)).await.unwrap().unwrap();
+    let (length, from) = timeout(TIMEOUT, socket.recv_from(&mut answer)).await.unwrap().unwrap();
     assert_eq!(from, server);
     answer.truncate(length);
     answer
@@ -94,7 +94,7 @@ async fn by_udp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
 async fn by_tcp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(server).await.unwrap();
     write_frame(&mut stream, query).await.unwrap();
-    timeout(PATIENCE, read_frame(&mut stream)).await.unwrap().unwrap()
+    timeout(TIMEOUT, read_frame(&mut stream)).await.unwrap().unwrap()
 }
 
 /// `NoError 10.43.0.9`, `NoError cut`, …: the code, names that were passed, addresses.

@@ -154,7 +154,7 @@ impl Program {
                 }
                 ("logging-format", ..) => Err("must be text or json".to_owned()),
                 ("version", ..) => {
-                    syntax::boolean(&text.replace("raw", "true")).map(|asked| line.version = asked)
+                    syntax::boolean(&text.replace("raw", "true")).map(|requested| line.version = requested)
                 }
                 (_, Some(entry), _) => {
                     let FlagEntry { class, reason, .. } = entry;

@@ -75,10 +75,10 @@ async fn start() -> Arc<ApiServer> {
         ),
     ] {
         let request = Request::post(path).header("content-type", "application/json");
-        let answer = server
+        let response = server
             .call(admin(), request.body(object.to_string().into_bytes().into()).expect("a request"))
             .await;
-        assert_eq!(answer.status(), 201, "{path}");
+        assert_eq!(response.status(), 201, "{path}");
     }
     server
 }
@@ -121,7 +121,7 @@ async fn read(response: Response<Body>) -> String {
     format!("{code} {} {message}", value["reason"].as_str().unwrap_or_default())
 }
 
-fn ask(request: Request<Bytes>, user: Option<UserInfo>) -> String {
+fn send_request(request: Request<Bytes>, user: Option<UserInfo>) -> String {
     FIXTURE.with(|served| {
         let (parts, body) = request.into_parts();
         served.runtime.block_on(async {
@@ -152,7 +152,7 @@ pub fn requests(input: &[u8]) -> String {
         builder = builder.header(name, value);
     }
     match builder.body(Bytes::copy_from_slice(body)) {
-        Ok(request) => ask(request, Some(admin())),
+        Ok(request) => send_request(request, Some(admin())),
         Err(error) => error.to_string(),
     }
 }
@@ -171,7 +171,7 @@ pub fn protobuf(input: &[u8]) -> String {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/vnd.kubernetes.protobuf");
         let request = request.body(Bytes::copy_from_slice(input)).expect("a request");
-        said.push_str(&ask(request, Some(admin())));
+        said.push_str(&send_request(request, Some(admin())));
     }
     said
 }
@@ -187,7 +187,7 @@ pub fn certificate_requests(input: &[u8]) -> String {
     }});
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests?dryRun=All";
     let request = Request::post(path).header("content-type", "application/json");
-    ask(request.body(object.to_string().into()).expect("a request"), Some(admin()))
+    send_request(request.body(object.to_string().into()).expect("a request"), Some(admin()))
 }
 
 /// Authenticates the input as a bearer token.
@@ -196,7 +196,7 @@ pub fn bearer_tokens(input: &[u8]) -> String {
         return "no header".to_owned();
     };
     let request = Request::get("/api/v1/namespaces/default/secrets").header("authorization", value);
-    let said = ask(request.body(Bytes::new()).expect("a request"), None);
+    let said = send_request(request.body(Bytes::new()).expect("a request"), None);
     assert!(said.starts_with("401") || said.starts_with("403"), "{said}");
     said
 }

@@ -16,7 +16,7 @@ fn deployments() -> &'static Resource {
     catalog().get("apps", "v1", "deployments").expect("the catalogue has deployments")
 }
 
-fn judged(decoded: Result<Decoded, DecodeError>) -> Result<Value, String> {
+fn evaluated(decoded: Result<Decoded, DecodeError>) -> Result<Value, String> {
     let decoded = decoded.map_err(|error| error.to_string())?;
     assert!(!decode::is_too_deep(&decoded.value), "a decoded value is within the depth limit");
     Ok(decoded.value)
@@ -24,7 +24,7 @@ fn judged(decoded: Result<Decoded, DecodeError>) -> Result<Value, String> {
 
 /// Two values, one behind the other: a list of two.
 fn pair(input: &[u8]) -> Result<(Value, Value), String> {
-    match judged(decode::json(input, None))? {
+    match evaluated(decode::json(input, None))? {
         Value::Array(items) => match <[Value; 2]>::try_from(items) {
             Ok([first, second]) => Ok((first, second)),
             Err(_) => Err("no pair".to_owned()),
@@ -41,7 +41,7 @@ fn said<T>(result: Result<T, impl ToString>) -> String {
 pub fn json(input: &[u8]) -> String {
     let schema = deployments().schema.view();
     let typed = decode::json(input, Some(schema));
-    let value = match judged(decode::json(input, None)) {
+    let value = match evaluated(decode::json(input, None)) {
         Ok(value) => value,
         // Unknown fields are skipped without full JSON validation.
         Err(why) => return format!("{why}{}", typed.is_ok()),
@@ -59,8 +59,8 @@ pub fn json(input: &[u8]) -> String {
 /// YAML.
 pub fn yaml(input: &[u8]) -> String {
     let schema = deployments().schema.view();
-    let typed = judged(decode::yaml(input, Some(schema)));
-    match judged(decode::yaml(input, None)) {
+    let typed = evaluated(decode::yaml(input, Some(schema)));
+    match evaluated(decode::yaml(input, None)) {
         Ok(value) => format!("{}{}", said(typed), value.is_object()),
         Err(why) => why,
     }
@@ -68,7 +68,7 @@ pub fn yaml(input: &[u8]) -> String {
 
 /// Runs an object through the defaulting and validation of its kind.
 pub fn objects(input: &[u8]) -> String {
-    let said = match judged(decode::json(input, None)) {
+    let said = match evaluated(decode::json(input, None)) {
         Ok(said) => said,
         Err(why) => return why,
     };
@@ -194,7 +194,7 @@ pub fn apply(input: &[u8]) -> String {
 
 /// `managedFields` as sent by a client.
 pub fn managed_fields(input: &[u8]) -> String {
-    let list = match judged(decode::json(input, None)) {
+    let list = match evaluated(decode::json(input, None)) {
         Ok(list) => list,
         Err(why) => return why,
     };

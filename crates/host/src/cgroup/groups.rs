@@ -148,15 +148,15 @@ impl Systemd {
 
     /// Starts a job and waits for it. Returns false if systemd responds with the error `unless`.
     async fn job(&mut self, method: &str, call: Vec<Value>, unless: &str) -> io::Result<bool> {
-        let answer = match self.0.call(MANAGER, method, call).await {
+        let response = match self.0.call(MANAGER, method, call).await {
             Err(error) if is_refusal(&error, unless) => return Ok(false),
-            answer => answer?,
+            response => response?,
         };
         let done = async {
             loop {
                 // Number, job, unit, result.
                 let ended = self.0.signal("JobRemoved").await?;
-                if ended.get(1) == answer.values.first() {
+                if ended.get(1) == response.values.first() {
                     return Ok::<_, io::Error>(ended.into_iter().nth(3));
                 }
             }

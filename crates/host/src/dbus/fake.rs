@@ -70,7 +70,7 @@ impl FakeLogind {
                     Some(begins) = signals.recv() => bus.emit(begins).await,
                     call = bus.receive() => {
                         let Ok(call) = call else { return };
-                        bus.answer(&call, &config, &mut delay, &give).await;
+                        bus.reply(&call, &config, &mut delay, &give).await;
                     }
                 }
             }
@@ -93,7 +93,7 @@ impl Bus {
         self.send(&signal).await.expect("sent");
     }
 
-    async fn answer(
+    async fn reply(
         &mut self,
         call: &Message,
         config: &Path,
@@ -124,8 +124,8 @@ impl Bus {
         };
         let sender = call.fields[&7].clone();
         let fields = [(REPLY, Value::U32(call.serial)), (DESTINATION, sender)];
-        let answer = Message { kind: Kind::Return, serial: 98, fields: fields.into(), body, descriptors };
-        self.send(&answer).await.expect("sent");
+        let response = Message { kind: Kind::Return, serial: 98, fields: fields.into(), body, descriptors };
+        self.send(&response).await.expect("sent");
     }
 }
 

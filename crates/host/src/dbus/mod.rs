@@ -114,12 +114,12 @@ impl Bus {
             }
             self.fill().await?;
         };
-        let answer: Vec<u8> = self.read.drain(..end + 2).collect();
-        let answer = String::from_utf8_lossy(&answer);
-        if answer.starts_with(wanted) {
+        let response: Vec<u8> = self.read.drain(..end + 2).collect();
+        let response = String::from_utf8_lossy(&response);
+        if response.starts_with(wanted) {
             return Ok(());
         }
-        let detail = format!("D-Bus authentication failed: got {:?}, expected {wanted}", answer.trim_end());
+        let detail = format!("D-Bus authentication failed: got {:?}, expected {wanted}", response.trim_end());
         Err(io::Error::new(io::ErrorKind::PermissionDenied, detail))
     }
 
@@ -136,7 +136,7 @@ impl Bus {
         ];
         let message =
             Message { kind: Kind::Call, serial, fields: fields.into(), body, descriptors: Vec::new() };
-        let answer = async {
+        let response = async {
             self.send(&message).await?;
             loop {
                 let message = self.receive().await?;
@@ -151,7 +151,7 @@ impl Bus {
                 }
             }
         };
-        let message: Message = tokio::time::timeout(CALL_TIMEOUT, answer).await??;
+        let message: Message = tokio::time::timeout(CALL_TIMEOUT, response).await??;
         if message.kind == Kind::Error {
             let detail = if let Some(Value::Text(detail)) = message.body.first() { detail } else { "" };
             let (method, name, detail) =

@@ -314,14 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn the_family_is_asked_for_by_name() {
+    fn the_family_is_requested_by_name() {
         let bytes = family_request();
         assert_eq!(bytes[..4], 32_u32.to_le_bytes());
         assert_eq!(bytes[16..], [3, 1, 0, 0, 9, 0, 2, 0, b'I', b'P', b'V', b'S', 0, 0, 0, 0]);
-        let mut answer = vec![1, 2, 0, 0];
-        attribute(&mut answer, FAMILY_NAME, |out| text(out, NAME));
-        attribute(&mut answer, FAMILY_ID, |out| out.extend(0x21_u16.to_ne_bytes()));
-        assert_eq!(family(&answer), Some(0x21));
-        assert_eq!(family(&answer[..16]), None);
+        let mut response = vec![1, 2, 0, 0];
+        attribute(&mut response, FAMILY_NAME, |out| text(out, NAME));
+        attribute(&mut response, FAMILY_ID, |out| out.extend(0x21_u16.to_ne_bytes()));
+        assert_eq!(family(&response), Some(0x21));
+        assert_eq!(family(&response[..16]), None);
     }
 }

@@ -19,12 +19,12 @@ use crate::isolated_in;
 
 const PORT: u16 = 31000;
 
-async fn ask() -> io::Result<(String, Value)> {
+async fn send_request() -> io::Result<(String, Value)> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).await?;
     stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: node\r\n\r\n").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split_whitespace().nth(1).unwrap_or_default();
     Ok((status.to_owned(), serde_json::from_str(body).unwrap()))
 }
@@ -54,11 +54,11 @@ fn a_load_balancer_learns_whether_the_node_has_endpoints() {
                    "serviceProxyHealthy": true})
         };
         server.serve(&check(2));
-        assert_eq!(until(async || ask().await.ok()).await, ("200".to_owned(), body(2)));
+        assert_eq!(until(async || send_request().await.ok()).await, ("200".to_owned(), body(2)));
         server.serve(&check(0));
-        assert_eq!(ask().await.unwrap(), ("503".to_owned(), body(0)));
+        assert_eq!(send_request().await.unwrap(), ("503".to_owned(), body(0)));
         server.serve(&BTreeMap::new());
-        until(async || ask().await.is_err().then_some(())).await;
+        until(async || send_request().await.is_err().then_some(())).await;
         shutdown.cancel();
         tasks.close();
         tasks.wait().await;

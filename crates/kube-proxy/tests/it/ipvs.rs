@@ -21,11 +21,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::packets::{ask, at, backends};
-use crate::process::{Told, surroundings};
+use crate::packets::{at, backends, send_request};
+use crate::process::{Observed, surroundings};
 use crate::{World, changes, isolated_in, plan, port, ranges, service};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const WEB: VirtualService = VirtualService { address: Ipv4Addr::new(10, 43, 0, 9), protocol: 6, port: 80 };
 
 fn kernel() -> Kernel {
@@ -51,17 +51,17 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
         world.mode.invalidate();
         world.apply(&plan).await;
         assert_eq!(weights(&kernel).await, [(1, 1), (2, 1)]);
-        assert!(ask(at(9)).await.is_ok());
+        assert!(send_request(at(9)).await.is_ok());
         for damage in [
             &["address", "delete", "10.43.0.9/32", "dev", LINK][..],
             &["link", "delete", LINK],
             &["address", "add", "10.43.0.77/32", "dev", LINK],
         ] {
             run("ip", damage).await.unwrap();
-            timeout(PATIENCE, touched.recv()).await.expect("the monitor tells of it").expect("it lives");
+            timeout(TIMEOUT, touched.recv()).await.expect("the monitor tells of it").expect("it lives");
             world.mode.invalidate();
             world.apply(&plan).await;
-            assert!(ask(at(9)).await.is_ok(), "after {damage:?}");
+            assert!(send_request(at(9)).await.is_ok(), "after {damage:?}");
         }
         let held = kernel.addresses().await.unwrap().held;
         assert_eq!(held, BTreeSet::from([Ipv4Addr::new(10, 43, 0, 9)]), "and what is none of its goes");
@@ -74,17 +74,17 @@ fn ipvs_services_that_others_delete_come_back_by_the_sync_period() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         drop(world);
         let kernel = kernel();
-        let (what, mut told) = mpsc::unbounded_channel();
-        let (_answer, answers) = watch::channel(true);
+        let (what, mut reported) = mpsc::unbounded_channel();
+        let (_reply, replies) = watch::channel(true);
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let (context, config) = surroundings(ProxyMode::Ipvs, answers, &tasks, &shutdown);
+        let (context, config) = surroundings(ProxyMode::Ipvs, replies, &tasks, &shutdown);
         let nft = Arc::new(NftProgram::new(tasks.clone()));
         let settings = Settings { sync_period: Duration::from_millis(200), ..Settings::default() };
         let mode = Box::new(Ipvs::new(Arc::new(self::kernel()), nft, tasks.clone(), ranges(), settings));
-        let proxy = tasks.spawn(kube_proxy::run_with(context, config, Box::new(Told { mode, what })));
+        let proxy = tasks.spawn(kube_proxy::run_with(context, config, Box::new(Observed { mode, what })));
         let mut held = async || {
             while !kernel.services().await.unwrap().contains_key(&WEB) {
-                timeout(PATIENCE, told.recv()).await.expect("it looks").expect("the proxy lives");
+                timeout(TIMEOUT, reported.recv()).await.expect("it looks").expect("the proxy lives");
             }
         };
         held().await;
@@ -113,17 +113,17 @@ fn ipvs_connections_end_with_their_clients_and_not_with_their_backends_place() {
         });
         let kernel = kernel();
         world.apply(&plan([service(9, 1)])).await;
-        let mut stream = timeout(PATIENCE, TcpStream::connect(at(9))).await.unwrap().unwrap();
+        let mut stream = timeout(TIMEOUT, TcpStream::connect(at(9))).await.unwrap().unwrap();
         let mut echo = async || {
             stream.write_all(b"?").await.unwrap();
-            let mut answer = [0];
-            timeout(PATIENCE, stream.read_exact(&mut answer)).await.unwrap().unwrap();
+            let mut response = [0];
+            timeout(TIMEOUT, stream.read_exact(&mut response)).await.unwrap().unwrap();
         };
         echo().await;
         world.apply(&plan([service(9, 0)])).await;
         echo().await;
         assert_eq!(weights(&kernel).await, [(1, 0)]);
-        let refused = ask(at(9)).await.unwrap_err();
+        let refused = send_request(at(9)).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "a new one: {refused}");
     });
 }
@@ -137,10 +137,10 @@ fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
         let balancer = port(Frontend::Address(external.into(), Protocol::Tcp, 80), service(9, 1).cluster);
         world.apply(&plan([service(9, 1), balancer])).await;
         for address in [WEB.address, external] {
-            let refused = timeout(PATIENCE, TcpStream::connect((address, 2222))).await.unwrap().unwrap_err();
+            let refused = timeout(TIMEOUT, TcpStream::connect((address, 2222))).await.unwrap().unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{address}: {refused}");
         }
-        let own = timeout(PATIENCE, TcpStream::connect((Ipv4Addr::new(10, 42, 0, 1), 2222))).await.unwrap();
+        let own = timeout(TIMEOUT, TcpStream::connect((Ipv4Addr::new(10, 42, 0, 1), 2222))).await.unwrap();
         assert!(own.is_ok(), "at the node's own addresses they are reached");
         drop(everywhere);
     });
@@ -164,11 +164,11 @@ fn ipvs_says_which_module_a_scheduler_lacks() {
 fn the_proxy_ends_with_a_reason_where_the_kernel_lacks_ipvs() {
     isolated_in(ProxyMode::Nftables, async |_world| {
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let (_answer, answers) = watch::channel(false);
-        let (context, config) = surroundings(ProxyMode::Ipvs, answers, &tasks, &shutdown);
+        let (_reply, replies) = watch::channel(false);
+        let (context, config) = surroundings(ProxyMode::Ipvs, replies, &tasks, &shutdown);
         let nft = Arc::new(NftProgram::new(tasks.clone()));
         shutdown.cancel();
-        let outcome = timeout(PATIENCE, kube_proxy::run(context, config, nft)).await.expect("it ends");
+        let outcome = timeout(TIMEOUT, kube_proxy::run(context, config, nft)).await.expect("it ends");
         match kernel().prepare(false).await {
             Ok(()) => outcome.unwrap(),
             Err(_) => {
@@ -197,7 +197,7 @@ fn ipvs_hundreds_of_services_come_and_go() {
         let services = kernel.services().await.unwrap();
         assert!(services.len() == 300 && services.values().all(|held| held.destinations.len() == 2));
         assert_eq!(kernel.addresses().await.unwrap().held.len(), 300);
-        assert!(ask((Ipv4Addr::new(10, 43, 1, 7), 80).into()).await.is_ok());
+        assert!(send_request((Ipv4Addr::new(10, 43, 1, 7), 80).into()).await.is_ok());
         world.apply(&Plan::default()).await;
         assert_eq!(kernel.services().await.unwrap(), Services::new());
         assert_eq!(kernel.addresses().await.unwrap().held, BTreeSet::new());
@@ -217,7 +217,7 @@ fn ipvs_and_other_modes_follow_each_other() {
             let mut world = World::new(mode);
             world.apply(&plan).await;
             cleanup::others(mode).await.unwrap();
-            assert!(ask(at(9)).await.is_ok(), "{mode:?}");
+            assert!(send_request(at(9)).await.is_ok(), "{mode:?}");
             let link = run("ip", &["link", "show", "dev", LINK]).await.is_ok();
             let services = !kernel.services().await.unwrap().is_empty();
             assert_eq!((link, services), (mode == ipvs, mode == ipvs), "{mode:?}");

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{World, isolated_in, plan, ranges, service};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pods without containers: addresses on this host that answer with their own address.
 pub async fn backends(count: u8) {
@@ -36,8 +36,8 @@ pub async fn backends(count: u8) {
     }
 }
 
-pub async fn ask(address: SocketAddr) -> std::io::Result<u8> {
-    let mut stream = timeout(PATIENCE, TcpStream::connect(address)).await??;
+pub async fn send_request(address: SocketAddr) -> std::io::Result<u8> {
+    let mut stream = timeout(TIMEOUT, TcpStream::connect(address)).await??;
     let mut pod = [0];
     stream.read_exact(&mut pod).await?;
     Ok(pod[0])
@@ -63,20 +63,20 @@ async fn connections_spread_over_all_backends_and_node_ports_lead_to_them_too(mu
     for address in [at(9), (Ipv4Addr::new(10, 42, 0, 1), 30080).into()] {
         let mut seen = BTreeSet::new();
         for _ in 0..60 {
-            seen.insert(ask(address).await.unwrap());
+            seen.insert(send_request(address).await.unwrap());
         }
         assert_eq!(seen, BTreeSet::from([1, 2, 3]), "60 connections to {address}");
     }
 }
 
-every_mode!(what_nothing_answers_is_refused_at_once);
-async fn what_nothing_answers_is_refused_at_once(mut world: World) {
+every_mode!(ports_without_endpoints_are_refused_at_once);
+async fn ports_without_endpoints_are_refused_at_once(mut world: World) {
     world.apply(&plan([service(8, 0)])).await;
     for last in [8, 9] {
-        let refused = ask(at(last)).await.unwrap_err();
+        let refused = send_request(at(last)).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{last}: {refused}");
     }
-    let unreachable = ask((Ipv4Addr::new(10, 42, 7, 7), 80).into()).await.unwrap_err();
+    let unreachable = send_request((Ipv4Addr::new(10, 42, 7, 7), 80).into()).await.unwrap_err();
     assert!(
         matches!(unreachable.kind(), ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable),
         "a pod address of another node stays here: {unreachable}"
@@ -144,13 +144,13 @@ async fn what_others_delete_is_noticed_and_put_back(mut world: World) {
     assert!(touched.try_recv().is_err(), "what the proxy does itself is no news");
     for damage in damages {
         process::run(program, damage).await.unwrap();
-        timeout(PATIENCE, touched.recv())
+        timeout(TIMEOUT, touched.recv())
             .await
             .unwrap_or_else(|_| panic!("the monitor tells of {damage:?}"))
             .expect("the monitor lives");
         world.mode.invalidate();
         world.apply(&plan).await;
-        assert!(ask(at(9)).await.is_ok(), "after {damage:?}");
+        assert!(send_request(at(9)).await.is_ok(), "after {damage:?}");
         if world.kind == ProxyMode::Nftables {
             assert!(holds(&world, &plan).await.is_empty(), "after {damage:?}");
         }
@@ -166,7 +166,7 @@ fn a_rejected_change_triggers_a_full_sync() {
         process::run("nft", &["flush", "map", "ip", TABLE, "service-frontends"]).await.unwrap();
         world.apply(&plan([service(9, 2)])).await;
         assert!(holds(&world, &world.plan).await.is_empty());
-        assert!(ask(at(9)).await.is_ok());
+        assert!(send_request(at(9)).await.is_ok());
     });
 }
 
@@ -178,7 +178,7 @@ async fn node_ports_are_served_only_on_node_port_addresses(mut world: World) {
     }
     let web = plan([crate::port(Frontend::NodePort(Protocol::Tcp, 30080), service(9, 1).cluster)]);
     let served = async || {
-        let at = |address: [u8; 4]| ask((address, 30080).into());
+        let at = |address: [u8; 4]| send_request((address, 30080).into());
         [at([192, 0, 2, 1]).await.is_ok(), at([198, 51, 100, 1]).await.is_ok()]
     };
     world.apply(&web).await;

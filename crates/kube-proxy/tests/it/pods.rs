@@ -24,7 +24,7 @@ use kube_proxy::ProxyMode;
 
 use crate::{World, plan, port};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before concluding that a packet was dropped.
 pub const SILENCE: Duration = Duration::from_millis(300);
 pub const GATEWAY: &str = "10.42.0.254";
@@ -45,11 +45,11 @@ pub struct Elsewhere {
 impl Elsewhere {
     fn start() -> Self {
         let (jobs, mut work) = mpsc::unbounded_channel::<Job>();
-        let (tell, told) = std::sync::mpsc::channel();
+        let (report, reported) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             network::isolate().unwrap();
             let this = std::fs::read_link("/proc/thread-self").unwrap();
-            tell.send(this.file_name().unwrap().to_str().unwrap().to_owned()).unwrap();
+            report.send(this.file_name().unwrap().to_str().unwrap().to_owned()).unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let tasks = TaskTracker::new();
             runtime.block_on(async {
@@ -58,7 +58,7 @@ impl Elsewhere {
                 }
             });
         });
-        Self { jobs, thread: told.recv().unwrap() }
+        Self { jobs, thread: reported.recv().unwrap() }
     }
 
     /// Runs there, and waits for the outcome here.
@@ -67,14 +67,14 @@ impl Elsewhere {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let (tell, told) = oneshot::channel();
+        let (report, reported) = oneshot::channel();
         let job: Job = Box::new(move |tasks| {
             tasks.spawn(async move {
-                assert!(tell.send(work.await).is_ok(), "the test waits for the outcome");
+                assert!(report.send(work.await).is_ok(), "the test waits for the outcome");
             });
         });
         assert!(self.jobs.send(job).is_ok(), "the thread lives as long as this value");
-        told.await.expect("the work in the namespace failed; its panic is above")
+        reported.await.expect("the work in the namespace failed; its panic is above")
     }
 
     /// Runs there from now on.
@@ -153,10 +153,10 @@ pub async fn serve_datagrams(there: &Elsewhere, name: u8) {
     });
 }
 
-pub async fn ask(address: SocketAddr) -> std::io::Result<(u8, IpAddr)> {
-    let mut stream = timeout(PATIENCE, TcpStream::connect(address)).await??;
+pub async fn send_request(address: SocketAddr) -> std::io::Result<(u8, IpAddr)> {
+    let mut stream = timeout(TIMEOUT, TcpStream::connect(address)).await??;
     let mut line = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut line)).await??;
+    timeout(TIMEOUT, stream.read_to_string(&mut line)).await??;
     let (name, client) = line.split_once(' ').expect("a name and a client");
     Ok((name.parse().unwrap(), client.parse().unwrap()))
 }
@@ -183,7 +183,7 @@ async fn a_pod_reaches_a_service_and_through_it_itself(mut world: World) {
         .run(async {
             let mut seen = BTreeSet::new();
             for _ in 0..40 {
-                seen.insert(ask(at(SERVICE, 80)).await.unwrap());
+                seen.insert(send_request(at(SERVICE, 80)).await.unwrap());
             }
             seen
         })
@@ -204,7 +204,7 @@ fn sticky(pods: impl IntoIterator<Item = u8>, timeout: Duration) -> Plan {
 pub async fn seen_by(client: &Elsewhere, to: SocketAddr, times: usize) -> BTreeSet<u8> {
     let mut seen = BTreeSet::new();
     for _ in 0..times {
-        seen.insert(client.run(ask(to)).await.unwrap().0);
+        seen.insert(client.run(send_request(to)).await.unwrap().0);
     }
     seen
 }
@@ -242,20 +242,20 @@ async fn affinity_keeps_a_client_at_its_pod_through_changes_until_it_times_out(m
     assert_eq!(seen, BTreeSet::from([1, 2]), "after the timeout it may have another");
 }
 
-every_mode!(node_ports_answer_the_outside_and_pods_leave_under_the_nodes_address);
-async fn node_ports_answer_the_outside_and_pods_leave_under_the_nodes_address(mut world: World) {
+every_mode!(node_ports_are_reachable_and_pod_egress_is_masqueraded);
+async fn node_ports_are_reachable_and_pod_egress_is_masqueraded(mut world: World) {
     let site = site().await;
     serve(&site.pods[0], 1).await;
     serve(&site.outside, 9).await;
     world.apply(&plan([port(Frontend::NodePort(Protocol::Tcp, 30080), target([1], 8080))])).await;
-    let (name, _) = site.outside.run(ask(at(NODE, 30080))).await.unwrap();
+    let (name, _) = site.outside.run(send_request(at(NODE, 30080))).await.unwrap();
     assert_eq!(name, 1);
-    let (name, client) = site.pods[1].run(ask(at(OUTSIDE, 8080))).await.unwrap();
+    let (name, client) = site.pods[1].run(send_request(at(OUTSIDE, 8080))).await.unwrap();
     assert_eq!((name, client), (9, IpAddr::V4(NODE)));
 }
 
-every_mode!(nothing_leaves_untranslated_and_what_nothing_answers_is_refused);
-async fn nothing_leaves_untranslated_and_what_nothing_answers_is_refused(mut world: World) {
+every_mode!(nothing_leaves_untranslated_and_ports_without_endpoints_are_refused);
+async fn nothing_leaves_untranslated_and_ports_without_endpoints_are_refused(mut world: World) {
     let site = site().await;
     // A trap: the external host has these addresses and a return route.
     let (lost_service, lost_pod) = (Ipv4Addr::new(10, 43, 0, 77), Ipv4Addr::new(10, 42, 7, 7));
@@ -269,16 +269,16 @@ async fn nothing_leaves_untranslated_and_what_nothing_answers_is_refused(mut wor
         .await;
     ip(&["route", "add", "default", "via", &OUTSIDE.to_string()]).await;
     serve(&site.outside, 9).await;
-    let open = site.pods[0].run(ask(at(OUTSIDE, 8080))).await.unwrap();
+    let open = site.pods[0].run(send_request(at(OUTSIDE, 8080))).await.unwrap();
     assert_eq!(open.0, 9, "the way outside is open");
     for address in [lost_service, lost_pod] {
-        let early = site.pods[0].run(timeout(SILENCE, ask(at(address, 8080)))).await;
+        let early = site.pods[0].run(timeout(SILENCE, send_request(at(address, 8080)))).await;
         assert!(!matches!(early, Ok(Ok(_))), "before the first rule {address} was reached: {early:?}");
     }
     world.apply(&Plan::default()).await;
-    let refused = site.pods[0].run(ask(at(lost_service, 8080))).await.unwrap_err();
+    let refused = site.pods[0].run(send_request(at(lost_service, 8080))).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{refused}");
-    let unreachable = site.pods[0].run(ask(at(lost_pod, 8080))).await.unwrap_err();
+    let unreachable = site.pods[0].run(send_request(at(lost_pod, 8080))).await.unwrap_err();
     assert_eq!(unreachable.kind(), ErrorKind::HostUnreachable, "{unreachable}");
 }
 
@@ -296,22 +296,22 @@ async fn datagrams_follow_a_service_to_its_new_backend_and_are_refused_after_the
             Arc::new(socket)
         })
         .await;
-    let ask = async || {
+    let send_request = async || {
         let client = client.clone();
         let question = async move {
             let mut name = [0];
             client.send(b"who?").await?;
-            timeout(PATIENCE, client.recv(&mut name)).await??;
+            timeout(TIMEOUT, client.recv(&mut name)).await??;
             std::io::Result::Ok(name[0])
         };
         site.pods[0].run(question).await
     };
     for number in [1, 2, 1] {
         world.apply(&to(number)).await;
-        assert_eq!(ask().await.unwrap(), number);
+        assert_eq!(send_request().await.unwrap(), number);
     }
     world.apply(&Plan::default()).await;
-    assert_eq!(ask().await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(send_request().await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
 fn query(name: &'static str) -> Vec<u8> {
@@ -326,13 +326,13 @@ fn query(name: &'static str) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
-    let packet = simple_dns::Packet::parse(answer).unwrap();
+fn addresses(response: &[u8]) -> Vec<Ipv4Addr> {
+    let packet = simple_dns::Packet::parse(response).unwrap();
     let address = |record: &simple_dns::ResourceRecord| match &record.rdata {
         simple_dns::rdata::RData::A(a) => Some(Ipv4Addr::from(a.address)),
         _ => None,
     };
-    packet.answers.iter().filter_map(address).collect()
+    packet.replies.iter().filter_map(address).collect()
 }
 
 every_mode!(a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds);
@@ -352,16 +352,16 @@ async fn a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds(mut world
     let by_datagram = async {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
         socket.send_to(&query("web.shop.svc.cluster.local"), at(DNS, 53)).await.unwrap();
-        let mut answer = vec![0; 512];
-        let (length, from) = timeout(PATIENCE, socket.recv_from(&mut answer)).await.unwrap().unwrap();
+        let mut response = vec![0; 512];
+        let (length, from) = timeout(TIMEOUT, socket.recv_from(&mut response)).await.unwrap().unwrap();
         assert_eq!(from, at(DNS, 53), "a client drops an answer from another address");
-        addresses(&answer[..length])
+        addresses(&response[..length])
     };
     assert_eq!(site.pods[0].run(by_datagram).await, [SERVICE]);
     let by_connection = async {
-        let mut stream = timeout(PATIENCE, TcpStream::connect(at(DNS, 53))).await.unwrap().unwrap();
+        let mut stream = timeout(TIMEOUT, TcpStream::connect(at(DNS, 53))).await.unwrap().unwrap();
         dns::forward::write_frame(&mut stream, &query("web.shop.svc.cluster.local")).await.unwrap();
-        addresses(&timeout(PATIENCE, dns::forward::read_frame(&mut stream)).await.unwrap().unwrap())
+        addresses(&timeout(TIMEOUT, dns::forward::read_frame(&mut stream)).await.unwrap().unwrap())
     };
     assert_eq!(site.pods[1].run(by_connection).await, [SERVICE]);
     shutdown.cancel();

@@ -9,8 +9,8 @@ use serde_json::{from_value, json};
 use tokio::time::timeout;
 
 use crate::pods::{
-    Elsewhere, GATEWAY, NODE, OUTSIDE, SERVICE, SILENCE, Site, address, ask, at, ip, pod, seen_by, serve,
-    site, target,
+    Elsewhere, GATEWAY, NODE, OUTSIDE, SERVICE, SILENCE, Site, address, at, ip, pod, seen_by, send_request,
+    serve, site, target,
 };
 use crate::{World, plan, port};
 
@@ -34,23 +34,23 @@ async fn routed() -> Site {
 }
 
 async fn silent(client: &Elsewhere, to: Ipv4Addr) -> bool {
-    client.run(timeout(SILENCE, ask(at(to, 80)))).await.is_err()
+    client.run(timeout(SILENCE, send_request(at(to, 80)))).await.is_err()
 }
 
 every_mode!(a_load_balancers_address_leads_to_pods_and_refuses_without_any);
 async fn a_load_balancers_address_leads_to_pods_and_refuses_without_any(mut world: World) {
     let site = routed().await;
     world.apply(&plan([balancer([1])])).await;
-    let (name, _) = site.outside.run(ask(at(BALANCER, 80))).await.unwrap();
+    let (name, _) = site.outside.run(send_request(at(BALANCER, 80))).await.unwrap();
     assert_eq!(name, 1);
-    let (name, client) = site.pods[1].run(ask(at(BALANCER, 80))).await.unwrap();
+    let (name, client) = site.pods[1].run(send_request(at(BALANCER, 80))).await.unwrap();
     // Upstream's layout masquerades clients of such an address.
     let gateway = IpAddr::V4(GATEWAY.parse().unwrap());
     let expected = if world.kind == ProxyMode::Iptables { gateway } else { IpAddr::V4(pod(2)) };
     assert_eq!((name, client), (1, expected), "a pod does not leave its node for it");
-    assert_eq!(ask(at(BALANCER, 80)).await.unwrap().0, 1, "nor does the node");
+    assert_eq!(send_request(at(BALANCER, 80)).await.unwrap().0, 1, "nor does the node");
     world.apply(&plan([balancer([])])).await;
-    let refused = site.outside.run(ask(at(BALANCER, 80))).await.unwrap_err();
+    let refused = site.outside.run(send_request(at(BALANCER, 80))).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{refused}");
 }
 
@@ -65,7 +65,7 @@ fn a_local_address_serves_its_ports_and_leaves_health_checks_to_the_node() {
             let _health = tokio::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 10256)).await.unwrap();
             let mut port = balancer([1]);
             world.apply(&plan([port.clone()])).await;
-            assert_eq!(site.outside.run(ask(at(BALANCER, 80))).await.unwrap().0, 1);
+            assert_eq!(site.outside.run(send_request(at(BALANCER, 80))).await.unwrap().0, 1);
             port.frontends.values_mut().next().unwrap().sources =
                 vec![Network::parse("203.0.113.0/24").unwrap()];
             world.apply(&plan([port])).await;
@@ -77,8 +77,8 @@ fn a_local_address_serves_its_ports_and_leaves_health_checks_to_the_node() {
     }
 }
 
-every_mode!(source_ranges_say_whom_a_load_balancers_address_answers);
-async fn source_ranges_say_whom_a_load_balancers_address_answers(mut world: World) {
+every_mode!(source_ranges_restrict_a_load_balancer_address);
+async fn source_ranges_restrict_a_load_balancer_address(mut world: World) {
     let site = routed().await;
     let restricted = |range: &str| {
         let mut port = balancer([1]);
@@ -87,7 +87,7 @@ async fn source_ranges_say_whom_a_load_balancers_address_answers(mut world: Worl
         plan([port])
     };
     world.apply(&restricted("192.0.2.8/29")).await;
-    assert_eq!(site.outside.run(ask(at(BALANCER, 80))).await.unwrap().0, 1, "it is in a range");
+    assert_eq!(site.outside.run(send_request(at(BALANCER, 80))).await.unwrap().0, 1, "it is in a range");
     world.apply(&restricted("192.0.2.16/29")).await;
     assert!(silent(&site.outside, BALANCER).await, "it is in none");
 }
@@ -105,7 +105,7 @@ async fn external_traffic_that_stays_on_its_node_keeps_its_source(mut world: Wor
     world.apply(&local(&[1, 2], &[2])).await;
     for to in [at(BALANCER, 80), at(NODE, 30080)] {
         assert_eq!(seen_by(&site.outside, to, 10).await, [2].into(), "{to}");
-        let (_, client) = site.outside.run(ask(to)).await.unwrap();
+        let (_, client) = site.outside.run(send_request(to)).await.unwrap();
         assert_eq!(client, IpAddr::V4(OUTSIDE), "the pod sees who asks at {to}");
         // A virtual service cannot distinguish clients, as in upstream's IPVS mode.
         let all = if world.kind == ProxyMode::Ipvs { [2].into() } else { [1, 2].into() };
@@ -113,7 +113,7 @@ async fn external_traffic_that_stays_on_its_node_keeps_its_source(mut world: Wor
     }
     world.apply(&local(&[1], &[])).await;
     assert!(silent(&site.outside, BALANCER).await, "none is here, but the Service is not gone");
-    assert_eq!(site.pods[1].run(ask(at(BALANCER, 80))).await.unwrap().0, 1);
+    assert_eq!(site.pods[1].run(send_request(at(BALANCER, 80))).await.unwrap().0, 1);
 }
 
 every_mode!(internal_traffic_that_stays_on_its_node_reaches_only_its_pods);

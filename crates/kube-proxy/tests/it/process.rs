@@ -21,19 +21,19 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::packets::{ask, at, backends};
+use crate::packets::{at, backends, send_request};
 use crate::{World, plan, ranges, service};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The real mode, which reports its calls to the test.
-pub struct Told {
+pub struct Observed {
     pub mode: Box<dyn Proxier>,
     pub what: mpsc::UnboundedSender<&'static str>,
 }
 
 #[async_trait]
-impl Proxier for Told {
+impl Proxier for Observed {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         self.mode.monitor()
     }
@@ -60,15 +60,15 @@ impl Proxier for Told {
 }
 
 /// Serves one Service and its EndpointSlice once `answers` is true. Watches stay open without events.
-fn client(answers: watch::Receiver<bool>) -> kube::Client {
+fn client(responses: watch::Receiver<bool>) -> kube::Client {
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-        let mut answers = answers.clone();
+        let mut responses = responses.clone();
         async move {
             let watching = request.uri().query().is_some_and(|query| query.contains("watch=true"));
             if watching {
                 return Ok(http::Response::new(StreamBody::new(futures::stream::pending()).boxed()));
             }
-            answers.wait_for(|answers| *answers).await?;
+            responses.wait_for(|responses| *responses).await?;
             let item = match request.uri().path().ends_with("/services") {
                 true => json!({"metadata": {"name": "web", "namespace": "shop"},
                                "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 80}]}}),
@@ -88,12 +88,12 @@ fn client(answers: watch::Receiver<bool>) -> kube::Client {
 /// The context, which stops with `shutdown`, and the configuration of a test's proxy.
 pub fn surroundings(
     mode: ProxyMode,
-    answers: watch::Receiver<bool>,
+    responses: watch::Receiver<bool>,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> (Context, Config) {
     let context = Context {
-        client: client(answers),
+        client: client(responses),
         clock: Clock::system(),
         entropy: Entropy::seeded(1),
         tasks: tasks.clone(),
@@ -111,49 +111,49 @@ pub fn surroundings(
     (context, config)
 }
 
-every_mode!(rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_answers);
-async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_answers(mut world: World) {
+every_mode!(rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds);
+async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds(mut world: World) {
     backends(2).await;
     // What an earlier proxy left behind: a service with one pod.
     world.apply(&plan([service(9, 1)])).await;
 
-    let (what, mut told) = mpsc::unbounded_channel();
-    let until = async |told: &mut mpsc::UnboundedReceiver<&'static str>, word: &str| {
-        while timeout(PATIENCE, told.recv()).await.expect("the proxy works").expect("the proxy lives") != word
-        {
-        }
+    let (what, mut reported) = mpsc::unbounded_channel();
+    let until = async |reported: &mut mpsc::UnboundedReceiver<&'static str>, word: &str| {
+        while timeout(TIMEOUT, reported.recv()).await.expect("the proxy works").expect("the proxy lives")
+            != word
+        {}
     };
     // A sync may change nothing, so only a pod's response counts.
-    let answers_after_work = async |told: &mut mpsc::UnboundedReceiver<&'static str>| {
+    let responds_after_work = async |reported: &mut mpsc::UnboundedReceiver<&'static str>| {
         loop {
-            until(told, "reconciled").await;
-            if let Ok(2) = ask(at(9)).await {
+            until(reported, "reconciled").await;
+            if let Ok(2) = send_request(at(9)).await {
                 return;
             }
         }
     };
-    let (answer, answers) = watch::channel(false);
+    let (reply, replies) = watch::channel(false);
     let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let (context, config) = surroundings(world.kind, answers, &tasks, &shutdown);
-    let mode = Box::new(Told { mode: World::new(world.kind).mode, what });
+    let (context, config) = surroundings(world.kind, replies, &tasks, &shutdown);
+    let mode = Box::new(Observed { mode: World::new(world.kind).mode, what });
     let proxy = tasks.spawn(kube_proxy::run_with(context, config, mode));
 
-    until(&mut told, "established").await;
-    assert_eq!(ask(at(9)).await.unwrap(), 1, "without an API the old rules stay");
-    answer.send_replace(true);
+    until(&mut reported, "established").await;
+    assert_eq!(send_request(at(9)).await.unwrap(), 1, "without an API the old rules stay");
+    reply.send_replace(true);
     // What the API says counts.
-    answers_after_work(&mut told).await;
+    responds_after_work(&mut reported).await;
     let (program, damage): (_, &[&str]) = match world.kind {
         ProxyMode::Nftables | ProxyMode::Ipvs => {
             ("nft", &["delete", "table", "ip", kube_proxy::rules::TABLE])
         }
         ProxyMode::Iptables => ("iptables", &["-t", "nat", "-F", "KUBE-SERVICES"]),
     };
-    while told.try_recv().is_ok() {}
+    while reported.try_recv().is_ok() {}
     process::run(program, damage).await.unwrap();
     // What others delete is put back.
-    answers_after_work(&mut told).await;
+    responds_after_work(&mut reported).await;
     shutdown.cancel();
     proxy.await.unwrap().unwrap();
-    assert_eq!(ask(at(9)).await.unwrap(), 2, "and all of it stays behind");
+    assert_eq!(send_request(at(9)).await.unwrap(), 2, "and all of it stays behind");
 }

@@ -205,8 +205,8 @@ impl Device {
     /// The size in bytes. A SCSI disk is asked anew, because it does not announce that it has grown.
     pub fn current_size(&self) -> Result<u64> {
         if self.scsi_address().is_some() {
-            let asked = std::fs::write(self.sysfs.join("device/rescan"), "1");
-            asked.with_context(|| format!("cannot rescan {}", self.path.display()))?;
+            let requested = std::fs::write(self.sysfs.join("device/rescan"), "1");
+            requested.with_context(|| format!("cannot rescan {}", self.path.display()))?;
         }
         match self.attribute("size").parse::<u64>() {
             Ok(sectors) if sectors > 0 => Ok(sectors * 512),

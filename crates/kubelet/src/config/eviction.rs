@@ -217,17 +217,17 @@ impl Default for Settings {
 
 impl Settings {
     /// Parses and validates the fields.
-    pub fn new(told: &Fields) -> Result<Settings, Invalid> {
-        let reclaim = amounts("evictionMinimumReclaim", &told.minimum_reclaim)?;
-        let mut hard = amounts("evictionHard", told.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
-        if told.hard.is_none() || told.merge_defaults {
+    pub fn new(configured: &Fields) -> Result<Settings, Invalid> {
+        let reclaim = amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
+        let mut hard = amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
+        if configured.hard.is_none() || configured.merge_defaults {
             for (signal, amount) in DEFAULT_HARD_THRESHOLDS {
                 let amount = Amount::parse(amount).expect("a constant");
                 hard.entry(signal).or_insert(amount);
             }
         }
-        let soft = amounts("evictionSoft", &told.soft)?;
-        for name in told.soft_grace.keys() {
+        let soft = amounts("evictionSoft", &configured.soft)?;
+        for name in configured.soft_grace.keys() {
             signal("evictionSoftGracePeriod", name)?;
         }
         let mut thresholds = Vec::new();
@@ -243,7 +243,7 @@ impl Settings {
             add(*signal, *amount, None);
         }
         for (signal, amount) in soft {
-            let grace = told.soft_grace.get(signal.name()).ok_or_else(|| Invalid {
+            let grace = configured.soft_grace.get(signal.name()).ok_or_else(|| Invalid {
                 field: "evictionSoftGracePeriod",
                 words: format!(
                     "grace period must be specified for the soft eviction threshold {}",
@@ -264,7 +264,7 @@ impl Settings {
 
     /// The hard or the soft thresholds in the form of KubeletConfiguration.
     #[must_use]
-    pub fn told(&self, soft: bool) -> BTreeMap<&'static str, String> {
+    pub fn reported(&self, soft: bool) -> BTreeMap<&'static str, String> {
         let wanted = self.thresholds.iter().filter(|threshold| threshold.grace.is_some() == soft);
         wanted.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect()
     }
@@ -318,12 +318,12 @@ mod tests {
             "imagefs.inodesFree",
         ];
         assert_eq!(names(&Settings::default()), usual);
-        let mut told = Fields { hard: Some(list(&[("pid.available", "5%")])), ..Fields::default() };
-        assert_eq!(names(&Settings::new(&told).expect("sound")), ["pid.available"]);
-        told.merge_defaults = true;
-        assert_eq!(names(&Settings::new(&told).expect("sound")).len(), 7);
-        assert_eq!(Settings::default().told(false)["memory.available"], "100Mi");
-        assert_eq!(Settings::default().told(false)["nodefs.available"], "10%");
+        let mut configured = Fields { hard: Some(list(&[("pid.available", "5%")])), ..Fields::default() };
+        assert_eq!(names(&Settings::new(&configured).expect("sound")), ["pid.available"]);
+        configured.merge_defaults = true;
+        assert_eq!(names(&Settings::new(&configured).expect("sound")).len(), 7);
+        assert_eq!(Settings::default().reported(false)["memory.available"], "100Mi");
+        assert_eq!(Settings::default().reported(false)["nodefs.available"], "10%");
         let none = Fields { hard: Some(list(&[("nodefs.available", "0%")])), ..Fields::default() };
         assert!(Settings::new(&none).expect("sound").thresholds.is_empty());
         assert_eq!(Settings::default().kept_back(Signal::MemoryAvailable, 1 << 40), 100 << 20);
@@ -354,8 +354,8 @@ mod tests {
             ),
             (Fields { soft_grace: grace, ..Fields::default() }, "evictionSoftGracePeriod: unsupported"),
         ];
-        for (told, words) in cases {
-            let error = Settings::new(&told).expect_err(words).to_string();
+        for (reported, words) in cases {
+            let error = Settings::new(&reported).expect_err(words).to_string();
             assert!(error.starts_with(words), "{error}");
         }
     }

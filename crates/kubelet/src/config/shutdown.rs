@@ -34,11 +34,11 @@ pub struct Settings(Vec<Period>);
 
 impl Settings {
     /// Validates the fields.
-    pub fn new(told: &Fields) -> Result<Self, Invalid> {
+    pub fn new(configured: &Fields) -> Result<Self, Invalid> {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
         let second = Duration::from_secs(1);
-        for (field, time) in [(GRACE, told.grace), (CRITICAL_PODS, told.critical)] {
+        for (field, time) in [(GRACE, configured.grace), (CRITICAL_PODS, configured.critical)] {
             if !time.is_zero() && time < second {
                 return Err(Invalid {
                     field,
@@ -46,24 +46,24 @@ impl Settings {
                 });
             }
         }
-        if told.critical > told.grace {
-            let words = format!("{:?} must be <= {GRACE} {:?}", told.critical, told.grace);
+        if configured.critical > configured.grace {
+            let words = format!("{:?} must be <= {GRACE} {:?}", configured.critical, configured.grace);
             return Err(Invalid { field: CRITICAL_PODS, words });
         }
-        if !told.by_priority.is_empty() {
-            if !told.grace.is_zero() {
+        if !configured.by_priority.is_empty() {
+            if !configured.grace.is_zero() {
                 let field = "shutdownGracePeriodByPodPriority";
                 return Err(Invalid { field, words: format!("cannot be specified together with {GRACE}") });
             }
-            let mut periods = told.by_priority.clone();
+            let mut periods = configured.by_priority.clone();
             periods.sort_by_key(|period| period.priority);
             return Ok(Self(periods));
         }
-        if told.grace.is_zero() {
+        if configured.grace.is_zero() {
             return Ok(Self::default());
         }
-        let others = Period { priority: 0, time: told.grace.saturating_sub(told.critical) };
-        Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, time: told.critical }]))
+        let others = Period { priority: 0, time: configured.grace.saturating_sub(configured.critical) };
+        Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, time: configured.critical }]))
     }
 
     /// Whether graceful node shutdown is disabled.
@@ -73,7 +73,7 @@ impl Settings {
     }
 
     /// The periods in the form of `shutdownGracePeriodByPodPriority`.
-    pub(crate) fn told(&self) -> serde_json::Value {
+    pub(crate) fn reported(&self) -> serde_json::Value {
         let period = |period: &Period| {
             serde_json::json!({
                 "priority": period.priority, "shutdownGracePeriodSeconds": period.time.as_secs(),
@@ -121,25 +121,28 @@ mod tests {
                     .expect("a pod"),
             )
         };
-        let of = |told: &Fields, priorities: &[Option<i32>]| -> Vec<(u64, Vec<i32>)> {
-            let groups =
-                Settings::new(told).expect("sound").groups(priorities.iter().copied().map(pod).collect());
+        let of = |configured: &Fields, priorities: &[Option<i32>]| -> Vec<(u64, Vec<i32>)> {
+            let groups = Settings::new(configured)
+                .expect("sound")
+                .groups(priorities.iter().copied().map(pod).collect());
             let priority = |pod: &Arc<Pod>| spec(pod).priority.unwrap_or(0);
             groups
                 .into_iter()
                 .map(|(time, pods)| (time.as_secs(), pods.iter().map(priority).collect()))
                 .collect()
         };
-        let told = Fields { grace: seconds(30), critical: seconds(10), ..Fields::default() };
-        let found =
-            of(&told, &[Some(CRITICAL_PRIORITY + 1000), None, Some(-5), Some(1000), Some(CRITICAL_PRIORITY)]);
+        let configured = Fields { grace: seconds(30), critical: seconds(10), ..Fields::default() };
+        let found = of(
+            &configured,
+            &[Some(CRITICAL_PRIORITY + 1000), None, Some(-5), Some(1000), Some(CRITICAL_PRIORITY)],
+        );
         assert_eq!(found, [(20, vec![0, -5, 1000]), (10, vec![CRITICAL_PRIORITY + 1000, CRITICAL_PRIORITY])]);
         let period = |priority, time| Period { priority, time: seconds(time) };
         let by_priority = vec![period(1000, 3), period(10, 1), period(100, 2)];
-        let told = Fields { by_priority, ..Fields::default() };
-        let found = of(&told, &[Some(5), Some(99), Some(1000), Some(999), Some(5000)]);
+        let configured = Fields { by_priority, ..Fields::default() };
+        let found = of(&configured, &[Some(5), Some(99), Some(1000), Some(999), Some(5000)]);
         assert_eq!(found, [(1, vec![5, 99]), (2, vec![999]), (3, vec![1000, 5000])]);
-        assert_eq!(Settings::new(&told).expect("sound").total(), seconds(6));
+        assert_eq!(Settings::new(&configured).expect("sound").total(), seconds(6));
         assert!(Settings::new(&Fields::default()).expect("sound").is_empty());
     }
 
@@ -164,8 +167,8 @@ mod tests {
                 "shutdownGracePeriodByPodPriority: cannot be specified together",
             ),
         ];
-        for (told, words) in cases {
-            let error = Settings::new(&told).expect_err(words).to_string();
+        for (reported, words) in cases {
+            let error = Settings::new(&reported).expect_err(words).to_string();
             assert!(error.starts_with(words), "{error}");
         }
     }

@@ -94,12 +94,12 @@ mod tests {
     async fn a_plugin_receives_only_the_configured_account_data() {
         let api = FakeApi::default();
         let (context, tokens) = (context(&api), TokenManager::default());
-        let asked = async |name: Option<&str>, wanted: Value| {
+        let requested = async |name: Option<&str>, wanted: Value| {
             let wanted = serde_json::from_value(wanted).expect("attributes");
             match account(&context, &tokens, &pod("p", name), &wanted).await {
                 Ok(Some(found)) => {
-                    let told: Vec<_> = found.annotations.into_values().collect();
-                    format!("{} {} {}", found.identity.join("/"), told.join(","), found.token)
+                    let configured: Vec<_> = found.annotations.into_values().collect();
+                    format!("{} {} {}", found.identity.join("/"), configured.join(","), found.token)
                 }
                 Ok(None) => "nobody".to_owned(),
                 Err(error) => error.to_string(),
@@ -109,15 +109,15 @@ mod tests {
             json!({"serviceAccountTokenAudience": "r", "requireServiceAccount": true,
                 "requiredServiceAccountAnnotationKeys": [required], "optionalServiceAccountAnnotationKeys": [optional]})
         };
-        assert_eq!(asked(None, json!({})).await, "nobody");
-        assert_eq!(asked(None, wants("a", "b")).await, "the pod has no service account");
-        assert!(asked(Some("sa"), json!({})).await.starts_with("failed to get the service account: "));
+        assert_eq!(requested(None, json!({})).await, "nobody");
+        assert_eq!(requested(None, wants("a", "b")).await, "the pod has no service account");
+        assert!(requested(Some("sa"), json!({})).await.starts_with("failed to get the service account: "));
         make_account(&api, "sa", "u1");
-        assert_eq!(asked(Some("sa"), wants("x", "a")).await, "required annotation x not found");
-        assert_eq!(asked(Some("sa"), wants("a", "x")).await, "n/sa/u1 1 token-of-3600-r-u1-p");
-        assert_eq!(asked(Some("sa"), wants("b", "a")).await, "n/sa/u1 1,2 token-of-3600-r-u1-p");
+        assert_eq!(requested(Some("sa"), wants("x", "a")).await, "required annotation x not found");
+        assert_eq!(requested(Some("sa"), wants("a", "x")).await, "n/sa/u1 1 token-of-3600-r-u1-p");
+        assert_eq!(requested(Some("sa"), wants("b", "a")).await, "n/sa/u1 1,2 token-of-3600-r-u1-p");
         // A recreated account does not get its predecessor's token.
         make_account(&api, "sa", "u2");
-        assert_eq!(asked(Some("sa"), wants("a", "x")).await, "n/sa/u2 1 token-of-3600-r-u2-p");
+        assert_eq!(requested(Some("sa"), wants("a", "x")).await, "n/sa/u2 1 token-of-3600-r-u2-p");
     }
 }

@@ -53,11 +53,11 @@ pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
         errors.required(&providers, "at least 1 item in plugins is required");
     }
     let mut names = BTreeSet::new();
-    for (place, told) in list.iter().enumerate() {
+    for (place, reported) in list.iter().enumerate() {
         let path = providers.index(place);
-        told.validate(&path, &mut errors);
-        if !names.insert(&told.name) {
-            errors.duplicate(&path.child("name"), told.name.as_str());
+        reported.validate(&path, &mut errors);
+        if !names.insert(&reported.name) {
+            errors.duplicate(&path.child("name"), reported.name.as_str());
         }
     }
     errors
@@ -177,8 +177,8 @@ mod tests {
             "apiVersion": VERSIONS[0], "tokenAttributes": {"serviceAccountTokenAudience": "registry",
             "cacheType": "Token", "requireServiceAccount": true}});
         let changed = api_machinery::patch::merge::apply(&sound, changes);
-        let told = serde_json::from_value(changed).expect("known fields");
-        validate(&[told]).iter().map(ToString::to_string).collect()
+        let configured = serde_json::from_value(changed).expect("known fields");
+        validate(&[configured]).iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(super) const VERSIONS: [&str; 3] = [
 #[derive(Clone, Debug)]
 pub struct Provider {
     program: PathBuf,
-    told: ProviderConfiguration,
+    reported: ProviderConfiguration,
 }
 
 impl Provider {
@@ -45,12 +45,12 @@ impl Provider {
         if !errors.is_empty() {
             return Err(aggregate(&errors));
         }
-        let provider = |(place, told): (usize, &ProviderConfiguration)| {
-            let program = directory.join(&told.name);
+        let provider = |(place, reported): (usize, &ProviderConfiguration)| {
+            let program = directory.join(&reported.name);
             let is_program = std::fs::metadata(&program)
                 .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
             if is_program {
-                return Ok(Provider { program, told: told.clone() });
+                return Ok(Provider { program, reported: reported.clone() });
             }
             let program = program.display();
             Err(format!("providers[{place}].name: plugin binary executable {program} did not exist"))
@@ -58,13 +58,13 @@ impl Provider {
         list.iter().enumerate().map(provider).collect()
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         runner: &dyn Runner,
         repository: &str,
         account: Option<&Account>,
     ) -> Result<Response, String> {
-        let version = &self.told.api_version;
+        let version = &self.reported.api_version;
         let mut question =
             json!({"apiVersion": version, "kind": "CredentialProviderRequest", "image": repository});
         if let Some(account) = account {
@@ -73,10 +73,12 @@ impl Provider {
                 question["serviceAccountAnnotations"] = json!(account.annotations);
             }
         }
-        let mut command =
-            Command::new(&self.program).args(&self.told.args).stdin(question.to_string()).limit(EXEC_TIMEOUT);
+        let mut command = Command::new(&self.program)
+            .args(&self.reported.args)
+            .stdin(question.to_string())
+            .limit(EXEC_TIMEOUT);
         command.env =
-            self.told.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect();
+            self.reported.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect();
         let output = runner.run(&command).await.map_err(|error| error.to_string())?;
         // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)
@@ -102,7 +104,7 @@ impl Provider {
     }
 
     fn is_for_token(&self) -> bool {
-        self.told.token_attributes.as_ref().is_some_and(|wanted| wanted.is_for_token())
+        self.reported.token_attributes.as_ref().is_some_and(|wanted| wanted.is_for_token())
     }
 
     /// The service account part of the cache key, and the latest expiry of the entry.
@@ -181,11 +183,11 @@ impl CredentialProviders {
     ) -> Vec<Credentials> {
         let mut found = Vec::new();
         for (provider, cache) in &self.all {
-            if !provider.told.match_images.iter().any(|pattern| keyring::means(pattern, repository)) {
+            if !provider.reported.match_images.iter().any(|pattern| keyring::means(pattern, repository)) {
                 continue;
             }
             let program = provider.program.display();
-            let account = match &provider.told.token_attributes {
+            let account = match &provider.reported.token_attributes {
                 None => None,
                 Some(wanted) => match account(context, tokens, pod, wanted).await {
                     Ok(account) => account,
@@ -228,11 +230,11 @@ impl CredentialProviders {
         let logins = match cached(cache, repository, &holder, now) {
             Some(logins) => logins,
             None => {
-                let response = provider.ask(self.runner.as_ref(), repository, account).await?;
+                let response = provider.send_request(self.runner.as_ref(), repository, account).await?;
                 let holds = match &response.cache_duration {
                     // An invalid duration disables caching.
                     Some(text) => SignedDuration::from_nanos(nanoseconds(text).unwrap_or(0)),
-                    None => provider.told.default_cache_duration.unwrap_or_default(),
+                    None => provider.reported.default_cache_duration.unwrap_or_default(),
                 };
                 let until = now.checked_add(holds).unwrap_or(Timestamp::MAX).min(limit);
                 let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
@@ -257,8 +259,8 @@ impl CredentialProviders {
 fn cached(cache: &Mutex<Cache>, repository: &str, holder: &str, now: Timestamp) -> Option<Logins> {
     let cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
     let kinds = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
-    let mut answers = kinds.iter().filter_map(|kind| cache.get(&(kind.key(repository), holder.to_owned())));
-    answers.find(|(until, _)| *until > now).map(|(_, logins)| logins.clone())
+    let mut responses = kinds.iter().filter_map(|kind| cache.get(&(kind.key(repository), holder.to_owned())));
+    responses.find(|(until, _)| *until > now).map(|(_, logins)| logins.clone())
 }
 
 #[cfg(test)]
@@ -273,8 +275,8 @@ mod tests {
 
     /// A fake plugin that returns a set response and records its requests.
     struct Programs {
-        answer: Value,
-        asked: Mutex<Vec<Value>>,
+        reply: Value,
+        requested: Mutex<Vec<Value>>,
     }
 
     #[async_trait]
@@ -285,13 +287,13 @@ mod tests {
             let question: Value = serde_json::from_slice(&command.stdin).expect("JSON");
             // `TOKEN` in the response stands for the request's token.
             let token = question["serviceAccountToken"].as_str().unwrap_or_default().to_owned();
-            self.asked.lock().expect("no panic").push(question);
-            let stdout = self.answer.to_string().replace("TOKEN", &token).into_bytes();
+            self.requested.lock().expect("no panic").push(question);
+            let stdout = self.reply.to_string().replace("TOKEN", &token).into_bytes();
             Ok(Output { status: 0, stdout, stderr: Vec::new() })
         }
     }
 
-    fn told(change: &Value) -> Result<Vec<Provider>, String> {
+    fn reported(change: &Value) -> Result<Vec<Provider>, String> {
         let directory = tempfile::tempdir().expect("a directory");
         host::files::write_atomic(&directory.path().join("ecr"), b"", 0o755).expect("a program");
         host::files::write_atomic(&directory.path().join("notes"), b"", 0o644).expect("a file");
@@ -311,12 +313,12 @@ mod tests {
     }
 
     impl Node {
-        fn new(change: &Value, answer: Value) -> Self {
+        fn new(change: &Value, reply: Value) -> Self {
             let api = FakeApi::default();
             make_account(&api, "sa", "u1");
             make_account(&api, "other", "u2");
-            let programs = Arc::new(Programs { answer, asked: Mutex::default() });
-            let providers = CredentialProviders::new(told(change).expect("sound"), programs.clone());
+            let programs = Arc::new(Programs { reply, requested: Mutex::default() });
+            let providers = CredentialProviders::new(reported(change).expect("sound"), programs.clone());
             Self { programs, providers, context: context(&api), tokens: TokenManager::default() }
         }
 
@@ -325,15 +327,15 @@ mod tests {
         }
 
         /// This field of every request.
-        fn asked(&self, field: &str) -> Vec<String> {
-            let asked = self.programs.asked.lock().expect("no panic");
-            asked.iter().map(|question| question[field].as_str().unwrap_or("-").to_owned()).collect()
+        fn requested(&self, field: &str) -> Vec<String> {
+            let requested = self.programs.requested.lock().expect("no panic");
+            requested.iter().map(|question| question[field].as_str().unwrap_or("-").to_owned()).collect()
         }
     }
 
     #[test]
     fn a_wrong_configuration_names_the_field() {
-        told(&json!({})).expect("sound");
+        reported(&json!({})).expect("sound");
         for (change, detail) in [
             (json!({"name": "missing"}), "providers[0].name: plugin binary executable"),
             (json!({"name": "notes"}), "providers[0].name: plugin binary executable"),
@@ -341,14 +343,14 @@ mod tests {
             (json!({"matchImages": [], "apiVersion": "v1"}), "[providers[0].apiVersion: Unsupported value"),
             (json!({"colour": "red"}), "unknown field `colour`"),
         ] {
-            let error = told(&change).expect_err(detail);
+            let error = reported(&change).expect_err(detail);
             assert!(error.starts_with(detail), "{error}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn responses_are_cached_by_their_key_type_and_duration() {
-        let answer = |kind: &str, holds: Value| {
+        let reply = |kind: &str, holds: Value| {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": kind,
                 "cacheDuration": holds,
                 "auth": {"*.example": {"username": "u", "password": "p"}, "b.example/x": {"username": "x"}}})
@@ -361,7 +363,7 @@ mod tests {
             ("Global", json!("0s"), "a.example/x a.example/x a.example/y b.example/x a.example/x"),
         ];
         for (kind, holds, expected) in cases {
-            let node = Node::new(&json!({}), answer(kind, holds));
+            let node = Node::new(&json!({}), reply(kind, holds));
             let mut users = Vec::new();
             for (wait, image) in [
                 (0, "a.example/x"),
@@ -377,8 +379,8 @@ mod tests {
                 users.push(found.into_iter().map(|found| found.auth.username).collect::<String>());
             }
             assert_eq!(users, ["u", "u", "u", "xu", "u", ""]);
-            assert_eq!(node.asked("image").join(" "), expected, "{kind}");
-            assert_eq!(node.asked("serviceAccountToken")[0], "-");
+            assert_eq!(node.requested("image").join(" "), expected, "{kind}");
+            assert_eq!(node.requested("serviceAccountToken")[0], "-");
         }
     }
 
@@ -389,7 +391,7 @@ mod tests {
                 "requireServiceAccount": false, "requiredServiceAccountAnnotationKeys": null,
                 "optionalServiceAccountAnnotationKeys": ["a"]}})
         };
-        let answer = |password: &str| {
+        let reply = |password: &str| {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": "Global",
                 "auth": {"*.example": {"username": "u", "password": password}}})
         };
@@ -402,7 +404,7 @@ mod tests {
             ("ServiceAccount", "TOKEN", vec![p, q, other, "-", p], ""),
         ];
         for (kind, password, expected, shown) in cases {
-            let node = Node::new(&wants(kind), answer(password));
+            let node = Node::new(&wants(kind), reply(password));
             let mut holders = Vec::new();
             for (name, account) in [("p", Some("sa")), ("q", Some("sa")), ("o", Some("other")), ("s", None)] {
                 let found = node.credentials(&pod(name, account), "a.example/x").await;
@@ -410,8 +412,8 @@ mod tests {
             }
             let again = node.credentials(&pod("p", Some("sa")), "a.example/x").await;
             assert_eq!(again.into_iter().map(|found| found.auth.password).collect::<String>(), shown);
-            assert_eq!(node.asked("serviceAccountToken"), expected, "{kind} {password}");
-            let question = node.programs.asked.lock().expect("no panic")[0].clone();
+            assert_eq!(node.requested("serviceAccountToken"), expected, "{kind} {password}");
+            let question = node.programs.requested.lock().expect("no panic")[0].clone();
             assert_eq!(question["serviceAccountAnnotations"], json!({"a": "1"}));
             let [sa, other] = ["serviceaccount n/sa/u1", "serviceaccount n/other/u2"];
             assert_eq!(holders, if shown.is_empty() { vec![""] } else { vec![sa, sa, other, ""] });
@@ -425,10 +427,10 @@ mod tests {
             json!({"apiVersion": "v1", "kind": "CredentialProviderResponse", "cacheKeyType": "Image", "auth": {"*.example": {}}}),
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": "Moon", "auth": {"*.example": {}}}),
         ];
-        for answer in strange {
-            let node = Node::new(&json!({}), answer);
+        for reply in strange {
+            let node = Node::new(&json!({}), reply);
             assert!(node.credentials(&pod("p", None), "a.example/x").await.is_empty());
-            assert_eq!(node.asked("image"), ["a.example/x"]);
+            assert_eq!(node.requested("image"), ["a.example/x"]);
         }
     }
 }

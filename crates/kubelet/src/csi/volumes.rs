@@ -115,8 +115,8 @@ impl CsiManager {
             add("ephemeral", wanted.record.ephemeral.to_string());
         }
         let mut issued = BTreeMap::new();
-        for asked in about.token_requests.iter().flatten() {
-            let (audience, lifetime) = (asked.audience.as_str(), asked.expiration_seconds);
+        for requested in about.token_requests.iter().flatten() {
+            let (audience, lifetime) = (requested.audience.as_str(), requested.expiration_seconds);
             let token = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
             let token = self.tokens.get(&self.context, pod, token).await?;
             issued.insert(

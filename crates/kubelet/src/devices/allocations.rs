@@ -197,7 +197,7 @@ impl DeviceAllocations {
         let each = given.flat_map(|(name, given)| given.ids.iter().map(move |id| (name, id)));
         each.map(|(name, id)| {
             let known = self.resources.get(name).and_then(|resource| resource.devices.get(id));
-            told(name, id, known)
+            reported(name, id, known)
         })
         .collect()
     }
@@ -205,7 +205,7 @@ impl DeviceAllocations {
     /// The health of a container's devices; unknown if their plugin is gone.
     pub fn health_of(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let given = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
-        let told = given.map(|(name, given)| {
+        let reported = given.map(|(name, given)| {
             let plugin = self.resources.get(name).filter(|resource| resource.is_served);
             let health = |id: &String| {
                 let device = plugin.and_then(|resource| resource.devices.get(id));
@@ -218,19 +218,19 @@ impl DeviceAllocations {
             };
             ResourceStatus { name: name.clone(), resources: Some(given.ids.iter().map(health).collect()) }
         });
-        told.collect()
+        reported.collect()
     }
 
     /// All healthy devices, allocated or not.
     pub fn usable(&self) -> Vec<ContainerDevices> {
         let each = self.resources.iter().flat_map(|(name, resource)| {
-            resource.usable().map(move |device| told(name, &device.id, Some(device)))
+            resource.usable().map(move |device| reported(name, &device.id, Some(device)))
         });
         each.collect()
     }
 }
 
-fn told(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
+fn reported(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
     ContainerDevices {
         resource_name: resource.to_owned(),
         device_ids: vec![id.to_owned()],
@@ -310,12 +310,13 @@ mod tests {
         assert!(allocations.take(&request("w", 1, &none), &[]).is_err());
         assert_eq!(figures(&allocations), (2, 2), "what is used counts all the same");
         let health = |allocations: &DeviceAllocations| {
-            let told = allocations
+            let reported = allocations
                 .health_of("v", "c")
                 .into_iter()
-                .flat_map(|told| told.resources.unwrap_or_default());
-            let told = told.map(|one| format!("{} {}", one.resource_id, one.health.unwrap_or_default()));
-            told.collect::<Vec<_>>()
+                .flat_map(|reported| reported.resources.unwrap_or_default());
+            let reported =
+                reported.map(|one| format!("{} {}", one.resource_id, one.health.unwrap_or_default()));
+            reported.collect::<Vec<_>>()
         };
         assert_eq!(health(&allocations), ["b Healthy"]);
         allocations.list(GPU, 1, devices("a b!"));
@@ -325,7 +326,7 @@ mod tests {
         allocations.list(GPU, 1, devices("a b"));
         allocations.release("u");
         assert_eq!(allocations.take(&request("w", 1, &none), &[]), Ok(ids("a")));
-        assert_eq!(allocations.devices_of("w", "c"), [told(GPU, "a", None)]);
+        assert_eq!(allocations.devices_of("w", "c"), [reported(GPU, "a", None)]);
         assert!(
             allocations.devices_of("w", "other").is_empty() && allocations.devices_of("u", "c").is_empty()
         );

@@ -71,8 +71,9 @@ pub(crate) fn are_wanted(pod: &Pod) -> bool {
 
 fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
     let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
-    let asked = Resources::of(limits).extended.into_iter().filter(|(name, _)| is_extended(name));
-    asked.filter_map(|(name, count)| Some((name, usize::try_from(count).ok().filter(|count| *count > 0)?)))
+    let requested = Resources::of(limits).extended.into_iter().filter(|(name, _)| is_extended(name));
+    requested
+        .filter_map(|(name, count)| Some((name, usize::try_from(count).ok().filter(|count| *count > 0)?)))
 }
 
 impl DeviceManager {

@@ -45,16 +45,16 @@ impl Plugin {
         };
         let question = PreferredAllocationRequest { container_requests: vec![request] };
         let path = "/v1beta1.DevicePlugin/GetPreferredAllocation";
-        let answer: PreferredAllocationResponse =
+        let reply: PreferredAllocationResponse =
             self.connection.unary(path, question, OPTIONS_TIMEOUT).await?;
-        Ok(answer.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
+        Ok(reply.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
     pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
         let question = AllocateRequest { container_requests: vec![request(ids)] };
         let path = "/v1beta1.DevicePlugin/Allocate";
-        let answer: AllocateResponse = self.connection.unary(path, question, ALLOCATE_TIMEOUT).await?;
-        Ok(answer.container_responses.into_iter().next())
+        let response: AllocateResponse = self.connection.unary(path, question, ALLOCATE_TIMEOUT).await?;
+        Ok(response.container_responses.into_iter().next())
     }
 
     /// Calls `PreStartContainer`, if the plugin requires it.

@@ -88,14 +88,14 @@ mod tests {
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
         };
         let soft = list(soft);
-        let told = Fields {
+        let reported = Fields {
             hard: Some(list(hard)),
             soft_grace: soft.keys().map(|name| (name.clone(), Duration::from_secs(30))).collect(),
             soft,
             minimum_reclaim: list(reclaim),
             merge_defaults: false,
         };
-        Settings { transition: Duration::from_secs(60), ..Settings::new(&told).expect("sound") }
+        Settings { transition: Duration::from_secs(60), ..Settings::new(&reported).expect("sound") }
     }
 
     /// Each step: the second, the available amounts out of 1000, the conditions, and the signal that causes an

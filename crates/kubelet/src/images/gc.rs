@@ -195,8 +195,8 @@ impl ImageGcManager {
     async fn place(&self) -> Option<PathBuf> {
         let mut place = self.place.lock().await;
         if place.is_none() {
-            let told = self.runtime.filesystems().await.ok()?;
-            let first = told.image_filesystems.into_iter().next()?;
+            let reported = self.runtime.filesystems().await.ok()?;
+            let first = reported.image_filesystems.into_iter().next()?;
             *place = Some(PathBuf::from(first.fs_id?.mountpoint));
         }
         place.clone()

@@ -201,7 +201,7 @@ impl ImageManager {
             return Err(Waiting::new("InvalidImageName", message));
         }
         let full = with_tag(name);
-        let asked = Instant::now();
+        let started_at = Instant::now();
         let _lock = self.locks.lock(full.clone()).await;
         let found = self.runtime.image(&full).await.map_err(|error| {
             let message = format!("Failed to inspect image {name:?}: {error}");
@@ -233,7 +233,7 @@ impl ImageManager {
         match self.pull(pod, wanted, sandbox).await {
             Ok((image, took)) => {
                 self.succeeded(&key);
-                let (took, waited) = (go_duration(took), go_duration(asked.elapsed()));
+                let (took, waited) = (go_duration(took), go_duration(started_at.elapsed()));
                 let note = format!(
                     "Successfully pulled image {name:?} in {took} ({waited} including waiting). Image size: {} bytes.",
                     image.size
@@ -309,7 +309,7 @@ impl ImageManager {
         if candidates.is_empty() {
             candidates.push(None);
         }
-        let tell = |progress| {
+        let report = |progress| {
             let note = format!("Pulling image {:?}: {progress}", wanted.name);
             wanted.event(&self.events, pod, EventType::Normal, "Pulling", &note);
         };
@@ -320,7 +320,7 @@ impl ImageManager {
                 auth: with.as_ref().map(|with| with.auth.clone()),
                 sandbox_config: Some(sandbox.clone()),
             };
-            match self.follow(&name, request, tell).await {
+            match self.follow(&name, request, report).await {
                 Ok(()) => return Ok(with),
                 Err(error) => last = error.to_string(),
             }
@@ -333,7 +333,7 @@ impl ImageManager {
         &self,
         name: &str,
         request: PullImageRequest,
-        tell: impl Fn(Progress),
+        report: impl Fn(Progress),
     ) -> Result<(), cri::Error> {
         let mut pulled = self.runtime.pull(request);
         let mut pause = FIRST_PROGRESS_DELAY;
@@ -343,7 +343,7 @@ impl ImageManager {
             }
             pause *= 2;
             match self.runtime.progress(&repository(name)).await {
-                Ok(progress) => progress.into_iter().for_each(&tell),
+                Ok(progress) => progress.into_iter().for_each(&report),
                 // The pull continues regardless.
                 Err(error) => tracing::debug!(%error, name, "failed to get image pull progress"),
             }

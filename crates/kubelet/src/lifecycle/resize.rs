@@ -18,7 +18,7 @@ pub type Grants = BTreeMap<String, ResourceRequirements>;
 const WHOLE: &str = "";
 
 /// The resources in the pod's spec.
-pub fn asked(pod: &Pod) -> Grants {
+pub fn requested(pod: &Pod) -> Grants {
     let all = init_containers(pod).iter().chain(&spec(pod).containers);
     let of =
         |container: &ContainerSpec| (container.name.clone(), container.resources.clone().unwrap_or_default());
@@ -29,7 +29,7 @@ pub fn asked(pod: &Pod) -> Grants {
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
 /// status.
 pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> Grants {
-    let mut grants = asked(pod);
+    let mut grants = requested(pod);
     for (name, resources) in &mut grants {
         if let Some(has) = runtime.newest(name).and_then(|found| has(memory, found)) {
             resources.clone_from(has);

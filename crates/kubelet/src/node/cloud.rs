@@ -64,8 +64,8 @@ mod tests {
             (wanted[0].key.as_str(), wanted[0].value.as_deref(), wanted[0].effect.as_str()),
             (UNINITIALIZED_TAINT, Some("true"), "NoSchedule")
         );
-        let told = Config { taints: wanted.clone(), ..external() };
-        assert_eq!(taints(&told), wanted, "once is enough");
+        let reported = Config { taints: wanted.clone(), ..external() };
+        assert_eq!(taints(&reported), wanted, "once is enough");
     }
 
     #[test]
@@ -82,10 +82,10 @@ mod tests {
             "what was not told is not known"
         );
         assert_eq!(addresses(&external(), &own, &said), None);
-        let told = Config { node_ips: own.clone(), ..external() };
-        assert_eq!(kinds(addresses(&told, &own, &none)), ["InternalIP", "Hostname"]);
+        let reported = Config { node_ips: own.clone(), ..external() };
+        assert_eq!(kinds(addresses(&reported, &own, &none)), ["InternalIP", "Hostname"]);
         assert_eq!(
-            annotations(&told).expect("a hint").get(PROVIDED_IP_ANNOTATION).map(String::as_str),
+            annotations(&reported).expect("a hint").get(PROVIDED_IP_ANNOTATION).map(String::as_str),
             Some("192.0.2.1")
         );
         assert_eq!(annotations(&external()), None);

@@ -391,10 +391,10 @@ mod tests {
     }
 
     fn status(facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
-        told(&Config::new("n", "/d"), facts, old, second)
+        reported(&Config::new("n", "/d"), facts, old, second)
     }
 
-    fn told(config: &Config, facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
+    fn reported(config: &Config, facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
         let now = Timestamp::from_second(second).expect("a time");
         node_status(config, &["192.0.2.1".parse().expect("an address")], Some(10250), facts, old, now)
     }
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn events_tell_which_conditions_began_and_ended() {
+    fn events_report_which_conditions_began_and_ended() {
         let good = status(&facts(), &NodeStatus::default(), 1);
         let mut broken = facts();
         broken.pressure = [Condition::DiskPressure].into();
@@ -514,7 +514,7 @@ mod tests {
         assert_eq!(amount(&status.allocatable, "ephemeral-storage"), (90_u64 << 30).to_string());
         let mut config = Config::new("n", "/d");
         config.reserved = Reserved { cpu_millis: 250, memory: 1 << 30, ephemeral_storage: 10 << 30, pids: 0 };
-        let less = told(&config, &facts(), &NodeStatus::default(), 1);
+        let less = reported(&config, &facts(), &NodeStatus::default(), 1);
         assert_eq!(less.capacity, status.capacity);
         assert_eq!(amount(&less.allocatable, "memory"), "3043328Ki");
         assert_eq!(amount(&less.allocatable, "cpu"), "1750m");

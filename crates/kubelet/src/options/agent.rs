@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn an_agent_refuses_standalone_fields() {
         let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
-        let tell = |text: &str| {
+        let report = |text: &str| {
             let mut config = crate::Config::new("n", "/d");
             let file = KubeletConfiguration::parse(&format!("{head}{text}")).expect("sound");
             file.apply_inside(&mut config)
@@ -87,11 +87,11 @@ mod tests {
         };
         let usual = crate::Config::new("n", "/d");
         let config =
-            tell("maxPods: 7\nserializeImagePulls: true\nshutdownGracePeriod: 30s\nevictionHard: {pid.available: 5%}").expect("told");
+            report("maxPods: 7\nserializeImagePulls: true\nshutdownGracePeriod: 30s\nevictionHard: {pid.available: 5%}").expect("told");
         assert_eq!((config.max_pods, config.cluster_dns), (7, usual.cluster_dns));
         assert_eq!((config.parallel_pulls, usual.parallel_pulls), (1, usize::MAX));
         assert!(!config.shutdown.is_empty() && config.pressure != usual.pressure);
-        let error = tell("clusterDomain: x.y").expect_err("the server's to say");
+        let error = report("clusterDomain: x.y").expect_err("the server's to say");
         assert_eq!(error.to_string(), "clusterDomain: only supported by a standalone kubelet");
     }
 

@@ -251,12 +251,12 @@ impl KubeletConfiguration {
             priority: period.priority,
             time: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
         });
-        let told = Fields {
+        let configured = Fields {
             grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
             critical: time("shutdownGracePeriodCriticalPods", &self.shutdown_grace_period_critical_pods)?,
             by_priority: by_priority.collect(),
         };
-        Ok(Settings::new(&told)?)
+        Ok(Settings::new(&configured)?)
     }
 
     /// Applies the file, except the serving and eviction settings, which are merged with flags elsewhere.

@@ -45,9 +45,9 @@ impl CredentialFlags {
         let mut providers = Vec::new();
         for file in files(config)? {
             let text = read_yaml(FLAG, &file)?;
-            let told = CredentialProviderConfig::parse(&text)
+            let configured = CredentialProviderConfig::parse(&text)
                 .with_context(|| format!("{FLAG}: {}", file.display()))?;
-            providers.extend(told.providers);
+            providers.extend(configured.providers);
         }
         Provider::all(&providers, directory).map_err(|words| anyhow!("{FLAG}: {}: {words}", config.display()))
     }

@@ -188,7 +188,7 @@ impl KubeletFlags {
     pub fn addresses(&self) -> Vec<IpAddr> {
         match self.node_ip.as_slice() {
             [] => vec![host::system::primary_address()],
-            told => told.to_vec(),
+            reported => reported.to_vec(),
         }
     }
 

@@ -8,9 +8,9 @@ use api_machinery::quantity::Quantity;
 use serde::Deserialize;
 
 /// Overwrites the field if there is a value.
-pub(super) fn set<T: Clone>(field: &mut T, told: &Option<T>) {
-    if let Some(told) = told {
-        field.clone_from(told);
+pub(super) fn set<T: Clone>(field: &mut T, configured: &Option<T>) {
+    if let Some(configured) = configured {
+        field.clone_from(configured);
     }
 }
 

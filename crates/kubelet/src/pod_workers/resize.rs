@@ -9,7 +9,7 @@ use pod_rules::resources::{Resources, spec_requests};
 
 use super::PodWorker;
 use crate::allocation::{PendingResize, ResizeOutcome};
-use crate::lifecycle::resize::{Grants, as_granted, asked, event, granted_before, is_same};
+use crate::lifecycle::resize::{Grants, as_granted, event, granted_before, is_same, requested};
 use crate::lifecycle::{ResizeState, RuntimePod, Waiting, WorkerState};
 use crate::pod::{spec, uid};
 
@@ -32,7 +32,7 @@ pub(super) fn remember(memory: &mut WorkerState, status: Option<&PodStatus>) {
 impl PodWorker {
     /// Requests a pending resize, and updates `self.granted`.
     pub(super) fn grant(&mut self, runtime: &RuntimePod, ending: bool) {
-        let wanted = asked(&self.pod);
+        let wanted = requested(&self.pod);
         let mut grants = match self.grants.take() {
             Some(grants) => grants,
             None => {

@@ -320,9 +320,9 @@ async fn a_startup_probe_holds_the_others_back() {
     .await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(!node.runtime.calls("exec alive").is_empty());
-    let asked = node.runtime.calls("exec up").len();
+    let requested = node.runtime.calls("exec up").len();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(node.runtime.calls("exec up").len(), asked, "started is started");
+    assert_eq!(node.runtime.calls("exec up").len(), requested, "started is started");
 }
 
 #[tokio::test(start_paused = true)]
@@ -432,8 +432,8 @@ async fn a_running_pod_is_resized_as_far_as_the_node_allows() {
     {
         assert_eq!(node.events(reason).len(), count, "{reason}: {:?}", node.events(reason));
     }
-    let told = "Pod resize started: {\"containers\":[{\"name\":\"main\",\"resources\":{\"limits\":{\"cpu\":\"1500m\"";
-    assert!(node.events("ResizeStarted")[0].starts_with(told), "{:?}", node.events("ResizeStarted"));
+    let reported = "Pod resize started: {\"containers\":[{\"name\":\"main\",\"resources\":{\"limits\":{\"cpu\":\"1500m\"";
+    assert!(node.events("ResizeStarted")[0].starts_with(reported), "{:?}", node.events("ResizeStarted"));
     assert_eq!(node.runtime.calls("start").len(), 1);
 }
 
@@ -442,12 +442,12 @@ async fn static_pods_need_no_api_and_their_mirrors_follow() {
     const WEB: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: \
         [{name: c, image: 'image:1', imagePullPolicy: IfNotPresent}]}}";
     let node = Node::idle();
-    let folder = node._data.path().join("manifests");
-    std::fs::create_dir(&folder).expect("a folder");
-    std::fs::write(folder.join("web.yaml"), WEB).expect("a manifest");
+    let directory = node._data.path().join("manifests");
+    std::fs::create_dir(&directory).expect("a folder");
+    std::fs::write(directory.join("web.yaml"), WEB).expect("a manifest");
     node.api.set_away(true);
     let config = Config::new("node-1", node._data.path());
-    node.start(&Config { static_pod_path: Some(folder.clone()), ..config });
+    node.start(&Config { static_pod_path: Some(directory.clone()), ..config });
     while node.runtime.calls("start").is_empty() {
         assert!(node.seconds() < 60, "it does not start");
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -463,11 +463,11 @@ async fn static_pods_need_no_api_and_their_mirrors_follow() {
     node.api.until(path, "another mirror", another).await;
     assert!(node.runtime.calls("stop").is_empty(), "a mirror's end is nothing to the pod");
 
-    std::fs::write(folder.join("web.yaml"), WEB.replace("name: c", "name: d")).expect("another manifest");
+    std::fs::write(directory.join("web.yaml"), WEB.replace("name: c", "name: d")).expect("another manifest");
     let renamed = |status: &Value| is_ready(status) && status["containerStatuses"][0]["name"] == "d";
     node.status(path, "another pod", renamed).await;
     assert_eq!((node.runtime.calls("start").len(), node.runtime.calls("remove sandbox").len()), (2, 1));
-    std::fs::remove_file(folder.join("web.yaml")).expect("no manifest");
+    std::fs::remove_file(directory.join("web.yaml")).expect("no manifest");
     node.gone(path).await;
     assert_eq!(node.runtime.calls("remove sandbox").len(), 2);
 }

@@ -12,7 +12,7 @@ use crate::pod::uid;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodGroups {
     root: String,
-    told: Driver,
+    reported: Driver,
     /// The runtime's cgroup driver, which must be matched.
     said: Arc<OnceLock<Driver>>,
     /// The runtime's name, on which the names of container cgroups depend.
@@ -21,15 +21,15 @@ pub struct PodGroups {
 
 impl PodGroups {
     /// For `kubepods` below `root`. `told` is the driver unless the runtime reports another.
-    pub fn new(root: &str, told: Driver) -> Self {
+    pub fn new(root: &str, reported: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
-        Self { root, told, said: Arc::default(), runtime: Arc::default() }
+        Self { root, reported, said: Arc::default(), runtime: Arc::default() }
     }
 
     /// Adopts the runtime's cgroup driver. Only the first call has an effect.
     pub(crate) fn follow_runtime(&self, said: Driver) {
         let driver = *self.said.get_or_init(|| said);
-        if driver != self.told {
+        if driver != self.reported {
             tracing::info!(
                 ?driver,
                 "using the container runtime's cgroup driver instead of the configured one"
@@ -54,7 +54,7 @@ impl PodGroups {
 
     /// The cgroup driver.
     pub fn driver(&self) -> Driver {
-        self.said.get().copied().unwrap_or(self.told)
+        self.said.get().copied().unwrap_or(self.reported)
     }
 
     /// The parent cgroup of all pods.

@@ -158,8 +158,8 @@ fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let asked = request(container, "memory").map_or(0, Quantity::units);
-            let share = i128::from(asked) * 1000 / i128::from(node.memory_capacity.max(1));
+            let requested = request(container, "memory").map_or(0, Quantity::units);
+            let share = i128::from(requested) * 1000 / i128::from(node.memory_capacity.max(1));
             i64::try_from(1000 - share).unwrap_or(3).clamp(3, 999)
         }
     }

@@ -14,9 +14,9 @@ const MAX_HOSTNAME: usize = 63;
 
 pub fn hostname(pod: &Pod) -> String {
     let found = spec(pod);
-    let asked =
+    let requested =
         found.hostname_override.as_deref().or(found.hostname.as_deref()).filter(|name| !name.is_empty());
-    let text = asked.unwrap_or_else(|| name(pod));
+    let text = requested.unwrap_or_else(|| name(pod));
     let cut: String = text.chars().take(MAX_HOSTNAME).collect();
     cut.trim_end_matches(['-', '.']).to_owned()
 }

@@ -122,10 +122,10 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
 }
 
 fn capabilities(own: &SecurityContext) -> Capability {
-    let asked = own.capabilities.clone().unwrap_or_default();
+    let requested = own.capabilities.clone().unwrap_or_default();
     Capability {
-        add_capabilities: asked.add.unwrap_or_default(),
-        drop_capabilities: asked.drop.unwrap_or_default(),
+        add_capabilities: requested.add.unwrap_or_default(),
+        drop_capabilities: requested.drop.unwrap_or_default(),
         add_ambient_capabilities: Vec::new(),
     }
 }

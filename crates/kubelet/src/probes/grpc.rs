@@ -22,14 +22,14 @@ const SERVING_STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVI
 /// Checks a service once. An empty name checks the whole server.
 pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
     let address = join(host, port);
-    let asking = async {
+    let requesting = async {
         let stream = TcpStream::connect(&address).await.map_err(|error| {
             let words = words(&error);
             format!("error: failed to connect service at {address:?}: dial tcp {address}: connect: {words}")
         })?;
-        ask(stream, &address, service).await
+        send_request(stream, &address, service).await
     };
-    match tokio::time::timeout(limit, asking).await {
+    match tokio::time::timeout(limit, requesting).await {
         Ok(Ok("SERVING")) => Outcome::Success,
         Ok(Ok(state)) => Outcome::Failure(format!("service unhealthy (responded with {state:?})")),
         Ok(Err(words)) => Outcome::Failure(words),
@@ -39,7 +39,7 @@ pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) 
     }
 }
 
-async fn ask(stream: TcpStream, address: &str, service: &str) -> Result<&'static str, String> {
+async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result<&'static str, String> {
     let failed = |words: &dyn std::fmt::Display| format!("error: health rpc probe failed: {words}");
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(|error| failed(&error))?;
@@ -49,7 +49,7 @@ async fn ask(stream: TcpStream, address: &str, service: &str) -> Result<&'static
         .header("user-agent", "kube-probe/1.37")
         .body(Full::new(request(service)))
         .map_err(|error| failed(&error))?;
-    let answer = async {
+    let reply = async {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| failed(&error))?;
@@ -69,7 +69,7 @@ async fn ask(stream: TcpStream, address: &str, service: &str) -> Result<&'static
         }
     };
     tokio::select! {
-        answer = answer => answer,
+        reply = reply => reply,
         ended = connection => Err(match ended {
             Ok(()) => failed(&"the connection was closed"),
             Err(error) => failed(&error),
@@ -130,8 +130,8 @@ mod tests {
                 (request.uri().path(), request.headers()["te"].as_bytes()),
                 (METHOD, &b"trailers"[..])
             );
-            let asked = request.into_body().collect().await.expect("a message").to_bytes();
-            let state = match &asked[5..] {
+            let requested = request.into_body().collect().await.expect("a message").to_bytes();
+            let state = match &requested[5..] {
                 [] => vec![0, 0, 0, 0, 2, 8, 1],
                 _ => vec![0, 0, 0, 0, 2, 8, 2],
             };
@@ -152,7 +152,7 @@ mod tests {
     async fn a_grpc_server_is_probed() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
-        let asking = async {
+        let requesting = async {
             let limit = Duration::from_secs(20);
             assert_eq!(grpc("127.0.0.1", port, "", limit).await, Outcome::Success);
             let words = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
@@ -160,7 +160,7 @@ mod tests {
         };
         tokio::select! {
             () = serve(listener) => unreachable!("it serves for ever"),
-            () = asking => {}
+            () = requesting => {}
         }
         let Outcome::Failure(words) = grpc("127.0.0.1", port, "", Duration::from_secs(20)).await else {
             panic!("nobody listens")

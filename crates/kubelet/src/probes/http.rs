@@ -226,7 +226,7 @@ async fn exchange(
         request = request.header(name, value);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let answer = async {
+    let reply = async {
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let status = response.status().as_u16();
         let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
@@ -246,12 +246,12 @@ async fn exchange(
         body.truncate(MAX_BODY_BYTES);
         Ok(Response { status, location, body })
     };
-    tokio::pin!(answer);
+    tokio::pin!(reply);
     tokio::select! {
-        result = &mut answer => result,
+        result = &mut reply => result,
         result = connection => match result {
             // The response may still be buffered when the connection closes.
-            Ok(()) => answer.await,
+            Ok(()) => reply.await,
             Err(error) => Err(error.to_string()),
         },
     }

@@ -128,14 +128,14 @@ impl PodProbers {
         };
         let (pending, signals, own) = (self.pending.clone(), self.signals.clone(), key.clone());
         let runtime = self.manager.runtime.clone();
-        let tell = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
+        let report = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
             let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
             let update = pending.entry(own.clone()).or_default();
             update.verdict = verdict.or(update.verdict);
             update.outcome = outcome.or(update.outcome.take());
             signals.raise(Signal::Probes);
         };
-        let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), tell).await });
+        let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), report).await });
         self.running.insert(key, handle);
     }
 

@@ -83,10 +83,10 @@ async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, secon
     let timeout = i64::try_from(seconds).unwrap_or(1);
     let request = ExecSyncRequest { container_id: target.container_id.clone(), cmd: cmd.clone(), timeout };
     match runtime.exec(request).await {
-        Ok(answer) if answer.exit_code == 0 => Outcome::Success,
-        Ok(answer) => {
-            let mut said = answer.stdout.to_vec();
-            said.extend_from_slice(&answer.stderr);
+        Ok(reply) if reply.exit_code == 0 => Outcome::Success,
+        Ok(reply) => {
+            let mut said = reply.stdout.to_vec();
+            said.extend_from_slice(&reply.stderr);
             Outcome::Failure(String::from_utf8_lossy(&said[..said.len().min(10 << 10)]).into_owned())
         }
         Err(cri::Error::Deadline(_)) => {

@@ -74,7 +74,7 @@ impl Prober {
     pub async fn run(
         self,
         runtime: &dyn Runtime,
-        mut tell: impl FnMut(Probe, Option<Verdict>, Option<Outcome>),
+        mut report: impl FnMut(Probe, Option<Verdict>, Option<Outcome>),
     ) {
         let seconds = |value: Option<i32>, usual| {
             Duration::from_secs(u64::try_from(value.unwrap_or(usual)).unwrap_or(0))
@@ -82,7 +82,7 @@ impl Prober {
         let period = seconds(self.spec.period_seconds, 10).max(Duration::from_secs(1));
         let delay = seconds(self.spec.initial_delay_seconds, 0).saturating_sub(self.age);
         let mut counter = ThresholdCounter::new(&self.spec);
-        let mut told = None;
+        let mut reported = None;
         // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
@@ -109,12 +109,12 @@ impl Prober {
                 Outcome::Unknown(_) => None,
             };
             let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
-            let news = verdict.filter(|verdict| told != Some(*verdict));
+            let news = verdict.filter(|verdict| reported != Some(*verdict));
             if news.is_some() {
-                told = news;
+                reported = news;
             }
             if news.is_some() || outcome.is_some() {
-                tell(self.kind, news, outcome);
+                report(self.kind, news, outcome);
             }
             let done = match (self.kind, verdict) {
                 // A started container stays started; one that is to be killed needs no more probing.

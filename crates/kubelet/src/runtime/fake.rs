@@ -96,7 +96,7 @@ impl FakeRuntime {
     }
 
     /// Reports image layers from now on, as containerd does.
-    pub fn tell_layers(&self) {
+    pub fn report_layers(&self) {
         self.lock().layers = true;
     }
 

@@ -105,8 +105,9 @@ impl Authorizer {
         if let Some(known) = self.owners.get(&key) {
             return known.ok_or_else(nobody);
         }
-        let asked = tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
-        let found = match asked {
+        let requested =
+            tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
+        let found = match requested {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "TokenReview failed");
@@ -132,9 +133,9 @@ impl Authorizer {
             name: Some(self.node.clone()),
             ..ResourceAttributes::default()
         }));
-        let asked = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, wanted)).await;
+        let requested = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, wanted)).await;
         let allowed =
-            asked.map_err(|_| crate::api::TIMED_OUT.to_owned())?.map_err(|error| error.to_string())?;
+            requested.map_err(|_| crate::api::TIMED_OUT.to_owned())?.map_err(|error| error.to_string())?;
         self.verdicts.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)
     }

@@ -160,9 +160,7 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerStat
     let client = certificate.map(|certificate| Arc::new(component::clients::holder(certificate)));
     let service = service_fn(move |request: Request<Incoming>| {
         let (source, client, handle) = (source.clone(), client.clone(), handle.clone());
-        async move {
-            Ok::<_, std::convert::Infallible>(answer(&source, client.as_deref(), &handle, request).await)
-        }
+        async move { Ok::<_, std::convert::Infallible>(reply(&source, client.as_deref(), &handle, request).await) }
     });
     let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
@@ -186,7 +184,7 @@ fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
 }
 
 /// Handles one request. `client` is the subject of the connection's certificate.
-async fn answer(
+async fn reply(
     source: &ServerState,
     client: Option<&UserInfo>,
     connection: &ConnectionHandle,
@@ -212,8 +210,8 @@ async fn answer(
     if request.method() != Method::GET {
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
-    let answer = pages::answer(source, &page, query).await;
-    answer.unwrap_or_else(|(status, detail)| text(status, detail))
+    let response = pages::reply(source, &page, query).await;
+    response.unwrap_or_else(|(status, detail)| text(status, detail))
 }
 
 type ErrorResponse = (StatusCode, String);

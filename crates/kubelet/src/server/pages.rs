@@ -69,7 +69,7 @@ impl<'a> Page<'a> {
     }
 }
 
-pub(super) async fn answer(
+pub(super) async fn reply(
     source: &ServerState,
     page: &Page<'_>,
     query: &str,
@@ -224,17 +224,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_kubelet_that_hangs_is_not_healthy() {
-        let ask = async |part, verbose, minutes: u64| {
+        let send_request = async |part, verbose, minutes: u64| {
             let response = health(part, verbose, Duration::from_secs(60 * minutes));
             let code = response.status().as_u16();
             let body = response.into_body().collect().await.expect("readable").to_bytes();
             (code, String::from_utf8(body.to_vec()).expect("text"))
         };
-        assert_eq!(ask(None, false, 0).await, (200, "ok".to_owned()));
-        assert_eq!(ask(Some("ping"), false, 9).await, (200, "ok".to_owned()));
-        let (code, detail) = ask(None, false, 9).await;
+        assert_eq!(send_request(None, false, 0).await, (200, "ok".to_owned()));
+        assert_eq!(send_request(Some("ping"), false, 9).await, (200, "ok".to_owned()));
+        let (code, detail) = send_request(None, false, 9).await;
         assert!(code == 500 && detail.contains("[+]ping ok\n[+]log ok\n[-]syncloop failed"), "{detail}");
-        assert_eq!(ask(Some("syncloop"), true, 1).await.1, "[+]syncloop ok\nhealthz check passed\n");
+        assert_eq!(send_request(Some("syncloop"), true, 1).await.1, "[+]syncloop ok\nhealthz check passed\n");
     }
 
     #[tokio::test]

@@ -156,16 +156,16 @@ async fn begin(
     client: Option<OnUpgrade>,
 ) -> Result<Response<Body>, ErrorResponse> {
     let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
-    let asked = stream_request(source, wanted, request.uri().query().unwrap_or_default())?;
+    let requested = stream_request(source, wanted, request.uri().query().unwrap_or_default())?;
     let client = client.filter(|_| request.headers().contains_key(UPGRADE));
     let client = client.ok_or((StatusCode::BAD_REQUEST, "Upgrade request required".to_owned()))?;
     let place = source.streams.clone().try_acquire_owned();
     let place = place.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()))?;
-    let written_to = match &asked {
+    let written_to = match &requested {
         StreamRequest::Exec(command) if command.stdin => Some(command.container_id.clone()),
         _ => None,
     };
-    let url = source.runtime.open_stream(asked).await.map_err(|error| failed(error.to_string()))?;
+    let url = source.runtime.open_stream(requested).await.map_err(|error| failed(error.to_string()))?;
     let url = streaming_url(&url).map_err(|error| {
         failed(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
     })?;
@@ -270,21 +270,21 @@ async fn dial(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // It completes once the response has arrived, and must not be polled again.
     let mut connection = pin!(connection.with_upgrades().fuse());
-    let mut answer = pin!(sender.send_request(passed_on(url, authority, request)?));
-    let mut answer = tokio::select! {
-        answer = answer.as_mut() => answer?,
-        ended = connection.as_mut() => { ended?; answer.await? }
+    let mut response = pin!(sender.send_request(passed_on(url, authority, request)?));
+    let mut response = tokio::select! {
+        response = response.as_mut() => response?,
+        ended = connection.as_mut() => { ended?; response.await? }
     };
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let upgrade = hyper::upgrade::on(&mut answer);
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let upgrade = hyper::upgrade::on(&mut response);
         let mut upgrade = pin!(upgrade);
         let upgraded = tokio::select! {
             upgraded = upgrade.as_mut() => upgraded?,
             ended = connection.as_mut() => { ended?; upgrade.await? }
         };
-        return Ok((agreed(answer.headers().clone()), Some(upgraded)));
+        return Ok((agreed(response.headers().clone()), Some(upgraded)));
     }
-    let (parts, body) = answer.into_parts();
+    let (parts, body) = response.into_parts();
     let mut reading = pin!(Limited::new(body, MAX_ERROR_BYTES).collect());
     let body = tokio::select! {
         body = reading.as_mut() => body?,

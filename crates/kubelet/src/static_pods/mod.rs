@@ -35,10 +35,10 @@ const WATCH_BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Reads the directory now and whenever it changes, until the receiver is dropped.
 pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
-    let Some(folder) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
-    let files = read(&context.clock, config, &folder, &BTreeMap::new()).unwrap_or_default();
+    let Some(directory) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
+    let files = read(&context.clock, config, &directory, &BTreeMap::new()).unwrap_or_default();
     let (sender, receiver) = watch::channel(manifest::by_name(&files));
-    let reading = keep_reading(context.clock.clone(), config.clone(), folder, files, sender);
+    let reading = keep_reading(context.clock.clone(), config.clone(), directory, files, sender);
     context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(reading));
     receiver
 }
@@ -46,12 +46,12 @@ pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<Desi
 fn read(
     clock: &Clock,
     config: &Config,
-    folder: &Path,
+    dir: &Path,
     before: &BTreeMap<String, Pod>,
 ) -> Option<BTreeMap<String, Pod>> {
-    let read = manifest::read(folder, config, clock.now(), before);
+    let read = manifest::read(dir, config, clock.now(), before);
     read.map_err(
-        |error| tracing::warn!(directory = %folder.display(), %error, "failed to read the static pod directory"),
+        |error| tracing::warn!(directory = %dir.display(), %error, "failed to read the static pod directory"),
     )
     .ok()
 }
@@ -65,8 +65,8 @@ async fn keep_reading(
 ) {
     let mut backoff = WATCH_BACKOFF;
     while !sender.is_closed() {
-        let mut folder = match Watch::of_directory(&path) {
-            Ok(folder) => folder,
+        let mut dir = match Watch::of_directory(&path) {
+            Ok(dir) => dir,
             Err(error) => {
                 tracing::warn!(directory = %path.display(), %error, "failed to watch the static pod directory; retrying");
                 backoff.wait().await;
@@ -86,7 +86,7 @@ async fn keep_reading(
                     !same
                 });
             }
-            if let Err(error) = folder.changed().await {
+            if let Err(error) = dir.changed().await {
                 tracing::warn!(directory = %path.display(), %error, "lost the watch on the static pod directory; retrying");
                 backoff.wait().await;
                 break;

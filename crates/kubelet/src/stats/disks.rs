@@ -107,15 +107,15 @@ impl Stats {
 }
 
 /// Combines the runtime's usage of a file system with its capacity.
-pub(crate) fn filesystem(told: &cri::messages::FilesystemUsage) -> Option<Filesystem> {
-    let disk = host::system::disk(Path::new(&told.fs_id.as_ref()?.mountpoint)).ok()?;
-    Some(Filesystem { disk, used: space(told) })
+pub(crate) fn filesystem(reported: &cri::messages::FilesystemUsage) -> Option<Filesystem> {
+    let disk = host::system::disk(Path::new(&reported.fs_id.as_ref()?.mountpoint)).ok()?;
+    Some(Filesystem { disk, used: space(reported) })
 }
 
-fn space(told: &cri::messages::FilesystemUsage) -> DiskUsage {
+fn space(reported: &cri::messages::FilesystemUsage) -> DiskUsage {
     DiskUsage {
-        bytes: told.used_bytes.unwrap_or_default().value,
-        inodes: told.inodes_used.unwrap_or_default().value,
+        bytes: reported.used_bytes.unwrap_or_default().value,
+        inodes: reported.inodes_used.unwrap_or_default().value,
     }
 }
 

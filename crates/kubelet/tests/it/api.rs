@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-type Answer = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
+type Reply = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
 #[derive(Default)]
 struct State {
@@ -39,15 +39,15 @@ pub struct FakeApi {
     changes: watch::Sender<usize>,
 }
 
-fn answer(code: u16, value: &Value) -> Answer {
+fn reply(code: u16, value: &Value) -> Reply {
     let body = Full::new(Bytes::from(value.to_string())).map_err(|never: Infallible| match never {});
     let mut response = Response::new(body.boxed_unsync());
     *response.status_mut() = http::StatusCode::from_u16(code).expect("a code of ours");
     response
 }
 
-fn refusal(code: u16, reason: &str) -> Answer {
-    answer(
+fn refusal(code: u16, reason: &str) -> Reply {
+    reply(
         code,
         &json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason,
         "message": reason, "metadata": {}}),
@@ -184,7 +184,7 @@ impl FakeApi {
         }
     }
 
-    async fn serve(&self, request: Request<Body>) -> Result<Answer, std::io::Error> {
+    async fn serve(&self, request: Request<Body>) -> Result<Reply, std::io::Error> {
         let (parts, body) = request.into_parts();
         let bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
         let away = {
@@ -206,7 +206,7 @@ impl FakeApi {
         Ok(match parts.method {
             Method::GET if is_collection(&path) => self.list(&path, &query),
             Method::GET => {
-                self.get(&path).map_or_else(|| refusal(404, "NotFound"), |found| answer(200, &found))
+                self.get(&path).map_or_else(|| refusal(404, "NotFound"), |found| reply(200, &found))
             }
             Method::POST if path.ends_with("/token") => token(&value),
             Method::POST if path == "tokenreviews" => owner(&value),
@@ -218,16 +218,16 @@ impl FakeApi {
         })
     }
 
-    fn create(&self, collection: &str, value: Value) -> Answer {
+    fn create(&self, collection: &str, value: Value) -> Reply {
         let name = value.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default().to_owned();
         let path = format!("{collection}/{name}");
         if self.get(&path).is_some() {
             return refusal(409, "AlreadyExists");
         }
-        answer(201, &self.put(&path, value))
+        reply(201, &self.put(&path, value))
     }
 
-    fn patch(&self, path: &str, patch: &Value) -> Answer {
+    fn patch(&self, path: &str, patch: &Value) -> Reply {
         let Some(mut object) = self.get(path) else { return refusal(404, "NotFound") };
         let uid = patch.pointer("/metadata/uid");
         if uid.is_some_and(|uid| object.pointer("/metadata/uid") != Some(uid)) {
@@ -236,22 +236,22 @@ impl FakeApi {
         let before = object.clone();
         merge(&mut object, patch);
         if before == object {
-            return answer(200, &object);
+            return reply(200, &object);
         }
-        answer(200, &self.put(path, object))
+        reply(200, &self.put(path, object))
     }
 
-    fn remove(&self, path: &str, options: &Value) -> Answer {
+    fn remove(&self, path: &str, options: &Value) -> Reply {
         let mut state = self.lock();
         let Some(object) = state.objects.get(path).cloned() else { return refusal(404, "NotFound") };
         let uid = options.pointer("/preconditions/uid");
         if uid.is_some_and(|uid| object.pointer("/metadata/uid") != Some(uid)) {
             return refusal(409, "Conflict");
         }
-        answer(200, &self.record(&mut state, path, "DELETED", object))
+        reply(200, &self.record(&mut state, path, "DELETED", object))
     }
 
-    fn list(&self, path: &str, query: &BTreeMap<String, String>) -> Answer {
+    fn list(&self, path: &str, query: &BTreeMap<String, String>) -> Reply {
         let selector = query.get("fieldSelector").cloned().unwrap_or_default();
         if query.get("watch").is_some_and(|watch| watch == "true" || watch == "1") {
             let from = query.get("resourceVersion").and_then(|from| from.parse().ok()).unwrap_or(0);
@@ -260,14 +260,14 @@ impl FakeApi {
         let state = self.lock();
         let found = state.objects.iter().filter(|(at, object)| is_in(at, path) && selects(&selector, object));
         let items: Vec<_> = found.map(|(_, object)| object.clone()).collect();
-        answer(
+        reply(
             200,
             &json!({"kind": "List", "apiVersion": "v1", "items": items,
             "metadata": {"resourceVersion": state.log.len().to_string()}}),
         )
     }
 
-    fn follow(&self, path: String, selector: String, from: usize) -> Answer {
+    fn follow(&self, path: String, selector: String, from: usize) -> Reply {
         let start = (self.clone(), self.changes.subscribe(), from);
         let lines = stream::unfold(start, move |(api, mut changes, mut at)| {
             let (path, selector) = (path.clone(), selector.clone());
@@ -296,7 +296,7 @@ impl FakeApi {
     }
 }
 
-fn token(request: &Value) -> Answer {
+fn token(request: &Value) -> Reply {
     let seconds = request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(3600);
     let mut answered = request.clone();
     let text = |path: &str| request.pointer(path).and_then(Value::as_str).unwrap_or_default();
@@ -306,27 +306,27 @@ fn token(request: &Value) -> Answer {
     // Far in the future on every clock that tests use.
     answered["status"] =
         json!({"token": format!("token-of-{seconds}{more}"), "expirationTimestamp": "2126-01-01T00:00:00Z"});
-    answer(201, &answered)
+    reply(201, &answered)
 }
 
 /// The token `of-NAME` authenticates as NAME; all others are invalid.
-fn owner(review: &Value) -> Answer {
+fn owner(review: &Value) -> Reply {
     let name =
         review.pointer("/spec/token").and_then(Value::as_str).and_then(|token| token.strip_prefix("of-"));
     let mut answered = review.clone();
     answered["status"] = json!({"authenticated": name.is_some(), "user": {"username": name}});
-    answer(201, &answered)
+    reply(201, &answered)
 }
 
 /// The user `may-VERB-SUBRESOURCE` is allowed exactly that on node-1.
-fn right(review: &Value) -> Answer {
+fn right(review: &Value) -> Reply {
     let text = |path: &str| review.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
     let attributes = |field: &str| text(&format!("/spec/resourceAttributes/{field}"));
     let wanted = format!("may-{}-{}", attributes("verb"), attributes("subresource"));
     let known = (attributes("resource"), attributes("name")) == ("nodes".to_owned(), "node-1".to_owned());
     let mut answered = review.clone();
     answered["status"] = json!({"allowed": known && text("/spec/user") == wanted});
-    answer(201, &answered)
+    reply(201, &answered)
 }
 
 /// `pods`, `namespaces/NAME/pods`; but `nodes/NAME` and `namespaces/NAME/pods/NAME` are objects.

@@ -72,8 +72,8 @@ fn only_leaked_networks_are_released() {
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
-            let names = |folder: &Path| {
-                let names = std::fs::read_dir(folder).expect("a folder").flatten();
+            let names = |directory: &Path| {
+                let names = std::fs::read_dir(directory).expect("a folder").flatten();
                 names.map(|entry| entry.file_name()).collect::<std::collections::BTreeSet<_>>()
             };
             let before = (names(&addresses), names(&namespaces));

@@ -161,7 +161,7 @@ impl Driver {
                 unstage.note(format!("unstage {}", request.volume_id));
                 ready(unstage.unmount(&unstage.real(&request.path)))
             });
-        let told = self.clone();
+        let reported = self.clone();
         let registrar = Service::default()
             .unary("/pluginregistration.Registration/GetInfo", move |Empty {}| {
                 ready(Ok(PluginInfo {
@@ -174,7 +174,7 @@ impl Driver {
             .unary(
                 "/pluginregistration.Registration/NotifyRegistrationStatus",
                 move |said: RegistrationStatus| {
-                    told.note(format!("registered {}{}", said.plugin_registered, said.error));
+                    reported.note(format!("registered {}{}", said.plugin_registered, said.error));
                     ready(Ok(Empty {}))
                 },
             );

@@ -38,22 +38,22 @@ async fn node_has(machine: &Machine, capacity: &str, allocatable: &str) {
 }
 
 /// Containers and their devices, from the PodResources API.
-async fn told(data: &Path) -> Vec<String> {
+async fn reported(data: &Path) -> Vec<String> {
     let kubelet = Connection::new(&data.join("pod-resources/kubelet.sock"));
     let limit = Duration::from_secs(20);
     let all = kubelet.unary::<_, ListPodResourcesResponse>("/v1.PodResourcesLister/List", Empty {}, limit);
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for pod in all.await.expect("an answer").pod_resources {
         for container in pod.containers {
             let ids: Vec<_> = container.devices.iter().flat_map(|found| &found.device_ids).cloned().collect();
-            told.push(format!("{}/{} {}", pod.name, container.name, ids.join(" ")));
+            reported.push(format!("{}/{} {}", pod.name, container.name, ids.join(" ")));
         }
     }
     let path = "/v1.PodResourcesLister/GetAllocatableResources";
     let usable: AllocatableResourcesResponse = kubelet.unary(path, Empty {}, limit).await.expect("an answer");
-    told.push(format!("{} usable", usable.devices.len()));
-    told.sort();
-    told
+    reported.push(format!("{} usable", usable.devices.len()));
+    reported.sort();
+    reported
 }
 
 /// A node with a plugin whose containers can write to the returned directory.
@@ -78,8 +78,8 @@ async fn end(machine: Machine, pods: &[&str]) {
     machine.end().await;
 }
 
-fn read(folder: &Path, name: &str) -> String {
-    std::fs::read_to_string(folder.join(name)).unwrap_or_default()
+fn read(directory: &Path, name: &str) -> String {
+    std::fs::read_to_string(directory.join(name)).unwrap_or_default()
 }
 
 #[test]
@@ -104,11 +104,12 @@ fn containers_get_only_healthy_devices() {
             .await;
             assert_eq!(read(&seen, "sockets"), "kubelet.sock\nthing.sock\n");
             assert_eq!(plugin.calls(), ["allocate b", "allocate b", "start b", "start b"]);
-            assert_eq!(told(&data).await, ["2 usable", "has/main b"]);
+            assert_eq!(reported(&data).await, ["2 usable", "has/main b"]);
 
             let is = |health: &'static str| {
-                let told = json!([{"name": RESOURCE, "resources": [{"resourceID": "b", "health": health}]}]);
-                move |status: &Value| status["containerStatuses"][0]["allocatedResourcesStatus"] == told
+                let reported =
+                    json!([{"name": RESOURCE, "resources": [{"resourceID": "b", "health": health}]}]);
+                move |status: &Value| status["containerStatuses"][0]["allocatedResourcesStatus"] == reported
             };
             machine.status(&has, "with a device that is well", is("Healthy")).await;
 

@@ -48,14 +48,14 @@ fn lists(devices: watch::Receiver<&'static str>) -> impl Stream<Item = Result<Li
     })
 }
 
-fn allocate(calls: &Calls, folder: &Path, request: AllocateRequest) -> AllocateResponse {
-    let answer = |asked: ContainerAllocateRequest| {
-        note(calls, "allocate", &asked.devices_ids);
+fn allocate(calls: &Calls, directory: &Path, request: AllocateRequest) -> AllocateResponse {
+    let response = |requested: ContainerAllocateRequest| {
+        note(calls, "allocate", &requested.devices_ids);
         ContainerAllocateResponse {
-            envs: [("THING".to_owned(), asked.devices_ids.join(" "))].into(),
+            envs: [("THING".to_owned(), requested.devices_ids.join(" "))].into(),
             mounts: vec![Mount {
                 container_path: "/thing".to_owned(),
-                host_path: folder.to_string_lossy().into_owned(),
+                host_path: directory.to_string_lossy().into_owned(),
                 read_only: false,
             }],
             devices: vec![DeviceSpec {
@@ -66,22 +66,22 @@ fn allocate(calls: &Calls, folder: &Path, request: AllocateRequest) -> AllocateR
             ..ContainerAllocateResponse::default()
         }
     };
-    AllocateResponse { container_responses: request.container_requests.into_iter().map(answer).collect() }
+    AllocateResponse { container_responses: request.container_requests.into_iter().map(response).collect() }
 }
 
 /// Prefers the last available devices.
 fn prefer(request: PreferredAllocationRequest) -> PreferredAllocationResponse {
-    let answer = |asked: ContainerPreferredAllocationRequest| ContainerPreferredAllocationResponse {
-        devices_ids: asked.available.last().cloned().into_iter().collect(),
+    let response = |requested: ContainerPreferredAllocationRequest| ContainerPreferredAllocationResponse {
+        devices_ids: requested.available.last().cloned().into_iter().collect(),
     };
     PreferredAllocationResponse {
-        container_responses: request.container_requests.into_iter().map(answer).collect(),
+        container_responses: request.container_requests.into_iter().map(response).collect(),
     }
 }
 
 impl FakePlugin {
     /// Starts in the kubelet's plugin directory; containers with its devices see `folder`.
-    pub fn start(directory: &Path, folder: &Path, devices: &'static str) -> Self {
+    pub fn start(directory: &Path, dir: &Path, devices: &'static str) -> Self {
         let socket = directory.join("thing.sock");
         if socket.exists() {
             std::fs::remove_file(&socket).expect("an old socket");
@@ -89,7 +89,7 @@ impl FakePlugin {
         let listener = UnixListener::bind(socket).expect("a socket");
         let (devices, seen) = watch::channel(devices);
         let calls = Calls::default();
-        let (allocated, told, folder) = (calls.clone(), calls.clone(), folder.to_owned());
+        let (allocated, reported, dir) = (calls.clone(), calls.clone(), dir.to_owned());
         let options =
             DevicePluginOptions { pre_start_required: true, get_preferred_allocation_available: true };
         let ready = |value| std::future::ready(Ok::<_, Status>(value));
@@ -102,10 +102,10 @@ impl FakePlugin {
                 std::future::ready(Ok(prefer(request)))
             })
             .unary("/v1beta1.DevicePlugin/Allocate", move |request| {
-                std::future::ready(Ok(allocate(&allocated, &folder, request)))
+                std::future::ready(Ok(allocate(&allocated, &dir, request)))
             })
-            .unary("/v1beta1.DevicePlugin/PreStartContainer", move |asked: ContainerAllocateRequest| {
-                note(&told, "start", &asked.devices_ids);
+            .unary("/v1beta1.DevicePlugin/PreStartContainer", move |requested: ContainerAllocateRequest| {
+                note(&reported, "start", &requested.devices_ids);
                 ready(Empty {})
             });
         let mut serving = JoinSet::new();
@@ -122,8 +122,8 @@ impl FakePlugin {
         };
         let kubelet = Connection::new(&self.directory.join("kubelet.sock"));
         let limit = Duration::from_secs(20);
-        let answer = kubelet.unary::<_, Empty>("/v1beta1.Registration/Register", request, limit).await;
-        answer.expect("registered");
+        let response = kubelet.unary::<_, Empty>("/v1beta1.Registration/Register", request, limit).await;
+        response.expect("registered");
     }
 
     /// From now on it has these devices.

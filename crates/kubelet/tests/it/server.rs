@@ -77,11 +77,11 @@ async fn connect(port: u16, authority: &Authority, client: Option<(String, Strin
 }
 
 /// The whole response to one request.
-async fn ask(stream: TlsStream<TcpStream>, method: &str, path: &str) -> (u16, String) {
-    ask_with(stream, method, path, "").await
+async fn send_request(stream: TlsStream<TcpStream>, method: &str, path: &str) -> (u16, String) {
+    send_request_with(stream, method, path, "").await
 }
 
-async fn ask_with(
+async fn send_request_with(
     mut stream: TlsStream<TcpStream>,
     method: &str,
     path: &str,
@@ -89,19 +89,19 @@ async fn ask_with(
 ) -> (u16, String) {
     let request = format!("{method} {path} HTTP/1.0\r\nHost: node-1\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = Vec::new();
-    if let Err(error) = stream.read_to_end(&mut answer).await {
+    let mut response = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut response).await {
         assert_eq!(error.kind(), std::io::ErrorKind::UnexpectedEof, "{error}");
     }
-    let answer = String::from_utf8(answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let response = String::from_utf8(response).expect("text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     (head.split(' ').nth(1).expect("a code").parse().expect("a number"), body.to_owned())
 }
 
 /// A request with the API server's client certificate.
 pub async fn get(authority: &Authority, path: &str) -> (u16, String) {
     let client = authority.issue("kube-apiserver");
-    ask(connect(10250, authority, Some(client)).await, "GET", path).await
+    send_request(connect(10250, authority, Some(client)).await, "GET", path).await
 }
 
 const LOG: &str = "/containerLogs/default/app/main";
@@ -129,7 +129,7 @@ fn logs_are_served_to_the_api_server_only() {
                 std::fs::read_to_string(data.join(file)).is_ok_and(|log| log.contains("three"))
             })
             .await;
-            check_answers(&authority).await;
+            check_responses(&authority).await;
             check_rights(&authority).await;
             refused_by_another_authority(&authority, &other).await;
 
@@ -145,7 +145,7 @@ fn logs_are_served_to_the_api_server_only() {
                 })
                 .await;
             let previous = format!("{LOG}?previous=true&tailLines=1");
-            let (code, body) = ask(connect(10250, &authority, good()).await, "GET", &previous).await;
+            let (code, body) = send_request(connect(10250, &authority, good()).await, "GET", &previous).await;
             assert_eq!((code, body.as_str()), (200, "bye\n"));
             machine.api.delete_pod(&path, 1);
             machine.gone(&path).await;
@@ -155,7 +155,7 @@ fn logs_are_served_to_the_api_server_only() {
 }
 
 /// Every kind of request, from authorized and unauthorized clients.
-async fn check_answers(authority: &Authority) {
+async fn check_responses(authority: &Authority) {
     let good = || Some(authority.issue("kube-apiserver"));
     let log = LOG;
     let cases = [
@@ -193,7 +193,8 @@ async fn check_answers(authority: &Authority) {
         ("GET", log, Some(authority.issue("system:node:node-2")), 403, "Forbidden"),
     ];
     for (method, path, client, code, words) in cases {
-        let (found, body) = within(ask(connect(10250, authority, client).await, method, path), path).await;
+        let (found, body) =
+            within(send_request(connect(10250, authority, client).await, method, path), path).await;
         assert!(found == code && body.contains(words), "{method} {path}: {found} {body:?}");
     }
 }
@@ -201,11 +202,11 @@ async fn check_answers(authority: &Authority) {
 /// A client without a certificate is authenticated by its token and authorized by the API server. Anonymous requests
 /// are always rejected.
 async fn check_rights(authority: &Authority) {
-    let ask = async |method: &str, path: &str, token: &str| {
+    let send_request = async |method: &str, path: &str, token: &str| {
         let header =
             if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
         let stream = connect(10250, authority, None).await;
-        within(ask_with(stream, method, path, &header), path).await
+        within(send_request_with(stream, method, path, &header), path).await
     };
     for (method, path) in [
         ("GET", "/pods"),
@@ -222,7 +223,7 @@ async fn check_rights(authority: &Authority) {
         ("GET", "/stats/summary"),
     ] {
         for token in ["", "nobody"] {
-            let (code, body) = ask(method, path, token).await;
+            let (code, body) = send_request(method, path, token).await;
             assert_eq!((code, body.as_str()), (401, "Unauthorized\n"), "{method} {path} {token}");
         }
     }
@@ -247,7 +248,7 @@ async fn check_rights(authority: &Authority) {
         (LOG, "pods", 403, "subresource(s)=[proxy]"),
         ("/metrics", "proxy", 403, "subresource(s)=[metrics]"),
     ] {
-        let (found, body) = ask("GET", path, &format!("of-may-get-{right}")).await;
+        let (found, body) = send_request("GET", path, &format!("of-may-get-{right}")).await;
         assert!(found == code && body.contains(words), "{path} with {right}: {found} {body:?}");
     }
 }
@@ -256,9 +257,13 @@ async fn check_rights(authority: &Authority) {
 async fn refused_by_another_authority(authority: &Authority, other: &Authority) {
     let mut stream = connect(10250, authority, Some(other.issue("kube-apiserver"))).await;
     let sent = stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await;
-    let mut answer = Vec::new();
-    let read = stream.read_to_end(&mut answer).await;
-    assert!((sent.is_err() || read.is_err()) && answer.is_empty(), "{}", String::from_utf8_lossy(&answer));
+    let mut response = Vec::new();
+    let read = stream.read_to_end(&mut response).await;
+    assert!(
+        (sent.is_err() || read.is_err()) && response.is_empty(),
+        "{}",
+        String::from_utf8_lossy(&response)
+    );
 }
 
 async fn read_until(stream: &mut TlsStream<TcpStream>, end: &str) {

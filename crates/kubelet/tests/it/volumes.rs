@@ -101,10 +101,10 @@ const PODS: u32 = 4;
 
 /// A volume with the directory `part`, and secret files beside the volume; all files have the same names.
 fn guarded_volume(data: &Path) -> std::path::PathBuf {
-    for (folder, word) in [("volume/part", "inside"), ("outside", "secret")] {
-        let folder = data.join(folder);
-        std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(folder.join("file"), word).expect("a file");
+    for (directory, word) in [("volume/part", "inside"), ("outside", "secret")] {
+        let directory = data.join(directory);
+        std::fs::create_dir_all(&directory).expect("a folder");
+        std::fs::write(directory.join("file"), word).expect("a file");
     }
     data.join("volume")
 }
@@ -211,12 +211,12 @@ async fn pods_read(data: &Path, volume: &Path) {
             status.pointer(&format!("/containerStatuses/0/state/{path}")).cloned()
         };
         let waits = |status: &serde_json::Value| state(status, "waiting/message");
-        let is_told = |status: &serde_json::Value| {
+        let is_reported = |status: &serde_json::Value| {
             waits(status).is_some_and(|words| words.to_string().contains("failed to prepare subPath"))
         };
         let has_read = |status: &serde_json::Value| state(status, "terminated").is_some();
         let status =
-            machine.status(path, "over or refused", |status| has_read(status) || is_told(status)).await;
+            machine.status(path, "over or refused", |status| has_read(status) || is_reported(status)).await;
         if has_read(&status) {
             assert_eq!(state(&status, "terminated/message"), Some(json!("inside")), "{status:#}");
         }

@@ -149,8 +149,8 @@ fn the_monitor_reports_external_changes() {
             ("ip", "link delete skiff-vxlan"),
         ] {
             line(program, damage).await;
-            let told = tokio::time::timeout(limit, monitor.changed()).await;
-            told.unwrap_or_else(|_| panic!("not told: {damage}")).expect("readable");
+            let reported = tokio::time::timeout(limit, monitor.changed()).await;
+            reported.unwrap_or_else(|_| panic!("not told: {damage}")).expect("readable");
         }
     });
 }

@@ -36,7 +36,9 @@ pub(super) fn is_of_pods(name: &str) -> bool {
         return true;
     }
     match (name.strip_prefix("requests."), name.strip_prefix("limits.")) {
-        (Some(asked), _) => STANDARD.contains(&asked) || asked.starts_with(HUGE_PAGES) || is_extended(asked),
+        (Some(requested), _) => {
+            STANDARD.contains(&requested) || requested.starts_with(HUGE_PAGES) || is_extended(requested)
+        }
         (_, Some(limited)) => STANDARD.contains(&limited),
         (None, None) => false,
     }
@@ -161,10 +163,10 @@ pub(super) fn of_claim(claim: &Value) -> Amounts {
     let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
     let class = old.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
     let storage = |pointer: &str| claim.pointer(pointer).and_then(Quantity::from_json);
-    let asked =
+    let requested =
         storage("/spec/resources/requests/storage").max(storage("/status/allocatedResources/storage"));
     let mut all = Amounts::from([("count/persistentvolumeclaims".to_owned(), number(1))]);
-    let counted = [("persistentvolumeclaims", Some(number(1))), ("requests.storage", asked)];
+    let counted = [("persistentvolumeclaims", Some(number(1))), ("requests.storage", requested)];
     for (name, amount) in counted {
         let Some(amount) = amount else { continue };
         all.insert(name.to_owned(), amount);

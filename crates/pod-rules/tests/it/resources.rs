@@ -71,8 +71,8 @@ fn scoring_defaults_missing_requests() {
 
 #[test]
 fn while_a_pod_is_resized_the_larger_counts() {
-    let of = |asked: &str, conditions: Value| {
-        let container = json!({"name": "c", "resources": {"requests": {"cpu": asked}}});
+    let of = |requested: &str, conditions: Value| {
+        let container = json!({"name": "c", "resources": {"requests": {"cpu": requested}}});
         let has = json!({"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
             "allocatedResources": {"cpu": "2"}, "resources": {"requests": {"cpu": "3"}}});
         let status = json!({"containerStatuses": [has], "conditions": conditions});

@@ -34,7 +34,7 @@ fn one_toleration_and_one_taint() {
 }
 
 #[test]
-fn the_first_taint_of_the_asked_effects_that_is_not_tolerated() {
+fn the_first_taint_of_the_requested_effects_that_is_not_tolerated() {
     let pod = pod(json!({"spec": {"containers": [], "tolerations": [{"key": "a", "operator": "Exists"}]}}));
     let all = [taint("a", "", "NoSchedule"), taint("b", "", "PreferNoSchedule"), taint("c", "", "NoExecute")];
     let key = |effects: &[&str]| taints::untolerated(&pod, &all, effects).map(|taint| taint.key.as_str());

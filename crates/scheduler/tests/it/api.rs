@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::merge;
 
-type Answer = Response<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
+type Reply = Response<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 
 #[derive(Default)]
 pub struct State {
@@ -53,9 +53,10 @@ impl Api {
             async move {
                 let (head, body) = request.into_parts();
                 let body = body.collect_bytes().await?;
-                let answer = api.answer(&head.method, head.uri.path(), head.uri.query().unwrap_or(""), &body);
+                let response =
+                    api.reply(&head.method, head.uri.path(), head.uri.query().unwrap_or(""), &body);
                 api.changed.notify_one();
-                Ok::<_, kube::Error>(answer)
+                Ok::<_, kube::Error>(response)
             }
         });
         kube::Client::new(service, "default")
@@ -79,7 +80,7 @@ impl Api {
         );
     }
 
-    fn answer(&self, method: &Method, path: &str, query: &str, body: &[u8]) -> Answer {
+    fn reply(&self, method: &Method, path: &str, query: &str, body: &[u8]) -> Reply {
         let body: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
         let parts: Vec<&str> = path.trim_start_matches("/api/v1/").split('/').collect();
         match (method.as_str(), parts.as_slice()) {
@@ -123,7 +124,7 @@ impl Api {
         }
     }
 
-    fn read(&self, plural: &'static str, query: &str) -> Answer {
+    fn read(&self, plural: &'static str, query: &str) -> Reply {
         let mut state = self.state();
         if !query.contains("watch=true") {
             let items: Vec<&Value> = match plural {
@@ -154,14 +155,14 @@ impl Api {
     }
 }
 
-fn whole(code: u16, value: &Value) -> Answer {
+fn whole(code: u16, value: &Value) -> Reply {
     let body = http_body_util::Full::new(Bytes::from(value.to_string()));
     let mut response = Response::new(body.boxed_unsync());
     *response.status_mut() = http::StatusCode::from_u16(code).expect("a code");
     response
 }
 
-fn failure(code: u16, message: &str) -> Answer {
+fn failure(code: u16, message: &str) -> Reply {
     whole(
         code,
         &json!({"kind": "Status", "status": "Failure", "code": code, "reason": "Because", "message": message}),
@@ -176,14 +177,14 @@ impl State {
             "pods" => self.pods.insert(name.to_owned(), object.clone()).is_some(),
             _ => self.objects.insert((plural, name.to_owned()), object.clone()).is_some(),
         };
-        self.tell(plural, if known { "MODIFIED" } else { "ADDED" }, &object);
+        self.report(plural, if known { "MODIFIED" } else { "ADDED" }, &object);
     }
 
     pub fn claim(&self, name: &str) -> &Value {
         &self.objects[&("resourceclaims", name.to_owned())]
     }
 
-    fn replace_claim(&mut self, name: &str, part: &str, new: &Value) -> Answer {
+    fn replace_claim(&mut self, name: &str, part: &str, new: &Value) -> Reply {
         let mut claim = self.claim(name).clone();
         if new["metadata"]["resourceVersion"] != claim["metadata"]["resourceVersion"] {
             return failure(409, "the object has been modified");
@@ -200,16 +201,16 @@ impl State {
         let mut pod = self.pods.remove(name).expect("the pod is there");
         self.version += 1;
         pod["metadata"]["resourceVersion"] = self.version.to_string().into();
-        self.tell("pods", "DELETED", &pod);
+        self.report("pods", "DELETED", &pod);
     }
 
-    fn tell(&mut self, plural: &'static str, kind: &str, object: &Value) {
+    fn report(&mut self, plural: &'static str, kind: &str, object: &Value) {
         let line = Bytes::from(format!("{}\n", json!({"type": kind, "object": object})));
         self.log.push((self.version, plural, line.clone()));
         self.watchers.retain(|(watched, sender)| *watched != plural || sender.send(line.clone()).is_ok());
     }
 
-    fn bind(&mut self, name: &str, binding: &Value) -> Answer {
+    fn bind(&mut self, name: &str, binding: &Value) -> Reply {
         self.bindings += 1;
         if self.broken > 0 {
             self.broken -= 1;
@@ -225,7 +226,7 @@ impl State {
         whole(201, &json!({"kind": "Status", "status": "Success", "code": 201}))
     }
 
-    fn set_status(&mut self, name: &str, patch: &Value) -> Answer {
+    fn set_status(&mut self, name: &str, patch: &Value) -> Reply {
         let Some(mut pod) = self.pods.get(name).cloned() else { return failure(404, "not found") };
         if patch["metadata"]["resourceVersion"] != pod["metadata"]["resourceVersion"] {
             return failure(409, "the object has been modified");

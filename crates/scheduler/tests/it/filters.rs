@@ -4,7 +4,7 @@ use scheduler::decide::{Decision, decide};
 use scheduler::preempt::{self, Budgets};
 use serde_json::{Value, json};
 
-use crate::{asking, cache, pending, place};
+use crate::{cache, pending, place, requesting};
 
 /// The reasons of the one node there is, or nothing if the pod fits.
 fn reasons(node: &Value, pod: &Value) -> String {
@@ -46,17 +46,17 @@ fn every_filter_has_upstreams_message() {
     let ports = "node(s) didn't have free ports for the requested pod ports";
     let cases = [
         (&plain, json!({}), ""),
-        (&plain, asking(json!({"cpu": "3", "memory": "7Gi", "example.com/gpu": "1"})), ""),
-        (&plain, asking(json!({"cpu": "3001m"})), "Insufficient cpu"),
-        (&plain, asking(json!({"memory": "7169Mi"})), "Insufficient memory"),
-        (&plain, asking(json!({"cpu": "5", "memory": "9Gi"})), "Insufficient cpu, Insufficient memory"),
-        (&plain, asking(json!({"ephemeral-storage": "11Gi"})), "Insufficient ephemeral-storage"),
-        (&plain, asking(json!({"example.com/gpu": "2"})), "Insufficient example.com/gpu"),
-        (&plain, asking(json!({"example.com/fpga": "1"})), "Insufficient example.com/fpga"),
+        (&plain, requesting(json!({"cpu": "3", "memory": "7Gi", "example.com/gpu": "1"})), ""),
+        (&plain, requesting(json!({"cpu": "3001m"})), "Insufficient cpu"),
+        (&plain, requesting(json!({"memory": "7169Mi"})), "Insufficient memory"),
+        (&plain, requesting(json!({"cpu": "5", "memory": "9Gi"})), "Insufficient cpu, Insufficient memory"),
+        (&plain, requesting(json!({"ephemeral-storage": "11Gi"})), "Insufficient ephemeral-storage"),
+        (&plain, requesting(json!({"example.com/gpu": "2"})), "Insufficient example.com/gpu"),
+        (&plain, requesting(json!({"example.com/fpga": "1"})), "Insufficient example.com/fpga"),
         (&json!({"status": {"allocatable": {"pods": "1"}}}), json!({}), "Too many pods"),
         (
             &json!({"status": {"allocatable": {"pods": "1", "cpu": "1"}}}),
-            asking(json!({"cpu": "1"})),
+            requesting(json!({"cpu": "1"})),
             "Too many pods, Insufficient cpu",
         ),
         (&cordoned, json!({}), "node(s) were unschedulable"),
@@ -106,7 +106,7 @@ fn message(nodes: &[(&str, Value)], pod: &Value) -> String {
 fn a_refusal_counts_the_reasons_of_all_nodes() {
     let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
     let full = json!({"status": {"allocatable": {"pods": "0"}}});
-    let big = asking(json!({"cpu": "4500m"}));
+    let big = requesting(json!({"cpu": "4500m"}));
     let suffix = "no new claims to deallocate, preemption:";
     assert_eq!(message(&[], &json!({})), "no nodes available to schedule pods");
     assert_eq!(

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::{Api, State};
-use crate::{asking, node, pod};
+use crate::{node, pod, requesting};
 
 struct Running {
     tasks: TaskTracker,
@@ -58,9 +58,9 @@ async fn pods_are_bound_and_those_that_are_not_say_why() {
     let api = Api::default();
     let running = Running::start(&api);
     put_node(&api, "n", &json!({}));
-    put_pod(&api, "fits", &asking(json!({"cpu": "3"})));
+    put_pod(&api, "fits", &requesting(json!({"cpu": "3"})));
     api.until("bound", |state| on(state, "fits") == "n").await;
-    put_pod(&api, "waits", &asking(json!({"cpu": "2"})));
+    put_pod(&api, "waits", &requesting(json!({"cpu": "2"})));
     api.until("refused", |state| condition(state, "waits", "reason") == "Unschedulable").await;
     let expected = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: \
                     0/1 nodes are available: 1 No preemption victims found for incoming pod.";
@@ -104,7 +104,7 @@ async fn a_new_scheduler_takes_over_where_the_last_one_was_cut_off() {
     put_node(&api, "a", &json!({}));
     put_node(&api, "b", &json!({}));
     for name in ["p0", "p1", "p2"] {
-        put_pod(&api, name, &asking(json!({"cpu": "3"})));
+        put_pod(&api, name, &requesting(json!({"cpu": "3"})));
     }
     let running = Running::start(&api);
     api.until("two are bound", |state| {
@@ -130,7 +130,7 @@ async fn many_pods_at_once_fill_nodes_to_the_brim_and_not_beyond() {
         put_node(&api, &format!("n{number}"), &json!({}));
     }
     for number in 0..210 {
-        put_pod(&api, &format!("p{number}"), &asking(json!({"cpu": "400m"})));
+        put_pod(&api, &format!("p{number}"), &requesting(json!({"cpu": "400m"})));
     }
     let running = Running::start(&api);
     let bound = |state: &State| state.pods.values().filter(|pod| !pod["spec"]["nodeName"].is_null()).count();

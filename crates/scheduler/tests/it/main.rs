@@ -63,17 +63,17 @@ fn pod(name: &str, over: &Value) -> Arc<PartialPod> {
 }
 
 /// A spec whose container has these requests.
-fn asking(requests: Value) -> Value {
+fn requesting(requests: Value) -> Value {
     json!({"spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}})
 }
 
 /// A pending pod with the default profile.
-fn asked(pod: Arc<PartialPod>) -> PendingPod {
+fn requested(pod: Arc<PartialPod>) -> PendingPod {
     PendingPod::of(pod, Arc::new(Profile::new("default-scheduler")))
 }
 
 fn pending(over: &Value) -> PendingPod {
-    asked(pod("new", over))
+    requested(pod("new", over))
 }
 
 fn cache(nodes: &[(&str, Value)]) -> SchedulerCache {

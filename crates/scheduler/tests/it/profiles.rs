@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::scores::among;
-use crate::{asking, cache, key, node, place, pod};
+use crate::{cache, key, node, place, pod, requesting};
 
 fn read(all: Value) -> Result<Profiles, String> {
     let all: Vec<ProfileConfiguration> = serde_json::from_value(all).map_err(|error| error.to_string())?;
@@ -30,8 +30,8 @@ fn args(plugin: &str, args: Value) -> Value {
 #[test]
 fn score_configuration() {
     let strategy = |strategy: Value| args("NodeResourcesFit", json!({"scoringStrategy": strategy}));
-    let half = asking(json!({"cpu": "2", "memory": "4Gi"}));
-    let little = asking(json!({"cpu": "100m", "memory": "200Mi"}));
+    let half = requesting(json!({"cpu": "2", "memory": "4Gi"}));
+    let little = requesting(json!({"cpu": "100m", "memory": "200Mi"}));
     let shape = |points: [(i32, i32); 3]| {
         let points = points.map(|(utilization, score)| json!({"utilization": utilization, "score": score}));
         strategy(json!({"type": "RequestedToCapacityRatio", "requestedToCapacityRatio": {"shape": points}}))
@@ -47,7 +47,7 @@ fn score_configuration() {
     for (what, profile, expected) in cases {
         let mut cache = cache(&[("a", json!({})), ("b", json!({})), ("c", json!({}))]);
         place(&mut cache, "large", "a", &half);
-        place(&mut cache, "small", "b", &asking(json!({"cpu": "1", "memory": "2Gi"})));
+        place(&mut cache, "small", "b", &requesting(json!({"cpu": "1", "memory": "2Gi"})));
         assert_eq!(among(&mut cache, &pending(&little, profile)), expected, "{what}");
     }
 }
@@ -56,7 +56,7 @@ fn score_configuration() {
 fn filter_configuration() {
     let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
     let off = |point: &str, name: &str| json!({"plugins": {point: {"disabled": [{"name": name}]}}});
-    let gpu = asking(json!({"example.com/gpu": "1"}));
+    let gpu = requesting(json!({"example.com/gpu": "1"}));
     let only_fast = args(
         "NodeAffinity",
         json!({"addedAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {
@@ -105,12 +105,12 @@ async fn pods_choose_a_profile_by_name() {
     for name in ["a", "b"] {
         scheduler.node_changed(name, Some(node(name, &json!({}))));
     }
-    let mut there = asking(json!({"cpu": "1", "memory": "2Gi"}));
+    let mut there = requesting(json!({"cpu": "1", "memory": "2Gi"}));
     there["spec"]["nodeName"] = "a".into();
     let now = Instant::now();
     scheduler.pod_changed(&key("there"), Some(pod("there", &there)), now);
     let mut bound = |name: &str, scheduler_name: &str, cpu: &str| {
-        let mut over = asking(json!({"cpu": cpu, "memory": "1Gi"}));
+        let mut over = requesting(json!({"cpu": cpu, "memory": "1Gi"}));
         over["spec"]["schedulerName"] = scheduler_name.into();
         scheduler.pod_changed(&key(name), Some(pod(name, &over)), now);
         match scheduler.next(now, |_| 0) {

@@ -8,10 +8,10 @@ use scheduler::queue::Queue;
 use serde_json::json;
 use tokio::time::{Instant, advance};
 
-use crate::{asked, key, pod};
+use crate::{key, pod, requested};
 
 fn offer(queue: &mut Queue, name: &str, over: &serde_json::Value) {
-    queue.offer(key(name), Arc::new(asked(pod(name, over))), Instant::now());
+    queue.offer(key(name), Arc::new(requested(pod(name, over))), Instant::now());
 }
 
 fn take(queue: &mut Queue) -> Option<String> {

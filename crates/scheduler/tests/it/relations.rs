@@ -22,11 +22,11 @@ fn reasons(nodes: &[(&str, Value)], there: &[(&str, Value)], pod: &Value) -> Vec
     let refused = refusals(&cache, &pending);
     let fits = matches!(decide(&cache, &pending), Decision::Assign(_));
     assert_eq!(fits, refused.len() < nodes.len());
-    let told = |slot: usize| {
+    let reported = |slot: usize| {
         let found = refused.iter().find(|(refused, _)| *refused == slot);
         found.map_or_else(String::new, |(_, reject)| reject.reasons(&pending).join(", "))
     };
-    (0..nodes.len()).map(told).collect()
+    (0..nodes.len()).map(reported).collect()
 }
 
 fn zoned(zone: &str) -> Value {
@@ -232,7 +232,7 @@ fn read(nodes: &[Option<usize>], there: &[Random], new: &Random, node: usize) ->
 #[test]
 fn random_clusters_are_read_alike() {
     const NAMES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", "n5"];
-    let mut told = std::collections::BTreeMap::<String, usize>::new();
+    let mut reported = std::collections::BTreeMap::<String, usize>::new();
     for seed in 0..2000 {
         let chance = Entropy::seeded(seed);
         let below = |bound: usize| usize::try_from(chance.below(bound as u64)).expect("small");
@@ -249,7 +249,10 @@ fn random_clusters_are_read_alike() {
         let pods: Vec<(&str, Value)> = there.iter().map(|pod| (NAMES[pod.node], pod.manifest())).collect();
         let found = reasons(&manifests, &pods, &new.manifest());
         assert_eq!(found, expected, "seed {seed}: {nodes:?} {there:?} {new:?}");
-        found.into_iter().for_each(|reason| *told.entry(reason).or_default() += 1);
+        found.into_iter().for_each(|reason| *reported.entry(reason).or_default() += 1);
     }
-    assert!(told.values().all(|times| *times > 100) && told.len() == 6, "everything occurs: {told:?}");
+    assert!(
+        reported.values().all(|times| *times > 100) && reported.len() == 6,
+        "everything occurs: {reported:?}"
+    );
 }

@@ -12,7 +12,7 @@ use scheduler::scheduler::{Action, Reported, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{asking, cache, key, merge, node, pending, place, pod};
+use crate::{cache, key, merge, node, pending, place, pod, requesting};
 
 /// A thousand nodes in four zones, of which node 777 alone has the label `rare`.
 fn large() -> SchedulerCache {
@@ -119,7 +119,7 @@ async fn a_pod_that_waits_for_another_is_not_retried_for_strangers() {
 
 #[test]
 fn only_some_updates_of_a_bound_pod_matter() {
-    let mut bound = asking(json!({"cpu": "1"}));
+    let mut bound = requesting(json!({"cpu": "1"}));
     bound["spec"]["nodeName"] = "n".into();
     let resized =
         json!([{"name": "c", "allocatedResources": {"cpu": "2"}, "resources": {"requests": {"cpu": "2"}}}]);

@@ -8,7 +8,7 @@ use scheduler::pod_info::PendingPod;
 use scheduler::profile::Profile;
 use serde_json::{Value, json};
 
-use crate::{asking, cache, node, pending, place, pod};
+use crate::{cache, node, pending, place, pod, requesting};
 
 /// The best nodes among `a`, `b` and `c`.
 fn best(nodes: [Value; 3], there: &[(&str, Value)], pod: &Value) -> Vec<String> {
@@ -33,8 +33,8 @@ pub fn among(cache: &mut SchedulerCache, pending: &PendingPod) -> Vec<String> {
 fn the_best_nodes() {
     let plain = || [json!({}), json!({}), json!({})];
     let soft = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
-    let cpu = asking(json!({"cpu": "1"}));
-    let even = asking(json!({"cpu": "1", "memory": "2Gi"}));
+    let cpu = requesting(json!({"cpu": "1"}));
+    let even = requesting(json!({"cpu": "1", "memory": "2Gi"}));
     let owned = json!({"metadata": {"ownerReferences": [
         {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "owner", "controller": true}]}});
     let preferring = json!({"spec": {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
@@ -53,7 +53,11 @@ fn the_best_nodes() {
         ),
         (
             "the balanced one",
-            best(plain(), &[("a", cpu.clone()), ("b", asking(json!({"memory": "2Gi"}))), ("c", even)], &cpu),
+            best(
+                plain(),
+                &[("a", cpu.clone()), ("b", requesting(json!({"memory": "2Gi"}))), ("c", even)],
+                &cpu,
+            ),
             vec!["b"],
         ),
         ("no soft taint", best([soft.clone(), json!({}), soft], &[("b", cpu.clone())], &cpu), vec!["b"]),

@@ -7,7 +7,7 @@ use scheduler::scheduler::{Action, Report, Reported, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::{Instant, advance};
 
-use crate::{asking, key, node, pod};
+use crate::{key, node, pod, requesting};
 
 #[derive(Default)]
 struct World(Scheduler);
@@ -74,7 +74,7 @@ fn pair(pod: &str, node: &str) -> (String, String) {
 #[tokio::test(start_paused = true)]
 async fn an_assumed_pod_takes_its_place_before_the_api_says_so() {
     let mut world = World::default();
-    let three = asking(json!({"cpu": "3"}));
+    let three = requesting(json!({"cpu": "3"}));
     world.node("n", &json!({}));
     world.pod("a", &three);
     world.pod("b", &three);
@@ -98,7 +98,7 @@ async fn an_assumed_pod_takes_its_place_before_the_api_says_so() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_binding_frees_the_node_and_backs_off() {
     let mut world = World::default();
-    let three = asking(json!({"cpu": "3"}));
+    let three = requesting(json!({"cpu": "3"}));
     world.node("n", &json!({}));
     world.pod("a", &three);
     world.bind();
@@ -150,7 +150,7 @@ async fn only_events_that_help_wake_a_pod() {
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_still_does_not_fit_says_the_new_reason() {
     let mut world = World::default();
-    world.pod("large", &asking(json!({"cpu": "5"})));
+    world.pod("large", &requesting(json!({"cpu": "5"})));
     assert_eq!(world.refuse().message, "no nodes available to schedule pods");
     world.node("n", &json!({"spec": {"taints": [{"key": "not-ready", "effect": "NoSchedule"}]}}));
     advance(Duration::from_secs(1)).await;
@@ -167,7 +167,7 @@ async fn a_pod_that_still_does_not_fit_says_the_new_reason() {
 #[tokio::test(start_paused = true)]
 async fn freed_capacity_is_used_at_once_and_not_exceeded() {
     let mut world = World::default();
-    let three = asking(json!({"cpu": "3"}));
+    let three = requesting(json!({"cpu": "3"}));
     let mut there = three.clone();
     there["spec"]["nodeName"] = "n".into();
     world.node("n", &json!({}));
@@ -224,11 +224,11 @@ async fn pods_that_are_not_ours_to_place_are_left_alone() {
 #[tokio::test(start_paused = true)]
 async fn a_restart_learns_everything_from_what_it_sees() {
     let mut world = World::default();
-    let mut there = asking(json!({"cpu": "3"}));
+    let mut there = requesting(json!({"cpu": "3"}));
     there["spec"]["nodeName"] = "n".into();
     // Pods may be seen before their node.
     world.pod("there", &there);
-    world.pod("new", &asking(json!({"cpu": "2"})));
+    world.pod("new", &requesting(json!({"cpu": "2"})));
     world.node("n", &json!({}));
     assert!(world.refuse().message.contains("1 Insufficient cpu"));
     let mut done = there.clone();
@@ -251,7 +251,7 @@ async fn a_thousand_pods_on_a_hundred_nodes() {
             &json!({"status": {"allocatable": {"cpu": "16", "memory": "64Gi", "pods": "110"}}}),
         );
     }
-    let mut wanted = asking(json!({"cpu": "100m", "memory": "128Mi"}));
+    let mut wanted = requesting(json!({"cpu": "100m", "memory": "128Mi"}));
     wanted["metadata"] = json!({"ownerReferences": [
         {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "owner", "controller": true}]});
     for number in 0..1000 {

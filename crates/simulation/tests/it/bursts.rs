@@ -51,20 +51,20 @@ async fn a_burst_of_ready_pods_is_written_once() {
     while let Ok(Some(event)) = timeout_at(deadline, watch.next()).await {
         writes.push(event.expect("an event"));
     }
-    for (folder, last, expected) in [
+    for (directory, last, expected) in [
         ("replicasets", "/status/availableReplicas", json!(REPLICAS)),
         ("deployments", "/status/availableReplicas", json!(REPLICAS)),
         ("poddisruptionbudgets", "/status/currentHealthy", json!(REPLICAS)),
         ("services/endpoints", "/subsets/0/addresses/9/targetRef/kind", json!("Pod")),
         ("endpointslices", "/endpoints/9/conditions/ready", json!(true)),
     ] {
-        let prefix = format!("/registry/{folder}/default/web");
+        let prefix = format!("/registry/{directory}/default/web");
         let states: Vec<Value> = writes
             .iter()
             .filter(|event| event.key.starts_with(&prefix))
             .map(|event| encode::parse(event.value.as_ref().expect("a value"), event.revision).expect("JSON"))
             .collect();
-        assert!(states.len() <= 5, "{folder}: {} writes", states.len());
-        assert_eq!(states.last().and_then(|state| state.pointer(last)), Some(&expected), "{folder}");
+        assert!(states.len() <= 5, "{directory}: {} writes", states.len());
+        assert_eq!(states.last().and_then(|state| state.pointer(last)), Some(&expected), "{directory}");
     }
 }

@@ -26,14 +26,14 @@ patch apps/replicasets web {"spec": {"replicas": 1}}
 wait 2m count pods app=web is = 1
 "#;
 
-fn told(sabotage: &str) -> Result<(), String> {
+fn reported(sabotage: &str) -> Result<(), String> {
     let scenario: Scenario = STORY.replace("SABOTAGE", sabotage).parse().expect("a scenario");
     run(&scenario, 1).map(drop).map_err(|failed| failed.to_string())
 }
 
 #[test]
 fn a_sound_cluster_passes() {
-    assert_eq!(told("# nothing is wrong"), Ok(()));
+    assert_eq!(reported("# nothing is wrong"), Ok(()));
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn planted_bugs_are_found() {
         ("sabotage lost-deletes", "not within 120s"),
     ];
     for (sabotage, expected) in table {
-        let told = told(sabotage).expect_err(sabotage);
-        assert!(told.contains(expected), "{sabotage}: {told}");
+        let reported = reported(sabotage).expect_err(sabotage);
+        assert!(reported.contains(expected), "{sabotage}: {reported}");
     }
 }
 
@@ -53,6 +53,6 @@ fn planted_bugs_are_found() {
 #[test]
 fn what_holds_in_the_end_must_have_held_before() {
     let faulty = STORY.replace("SABOTAGE", "always count pods app=web is <= 1");
-    let told = run(&faulty.parse().expect("a scenario"), 1).expect_err("there were two pods for a while");
-    assert!(told.to_string().contains("must always hold"), "{told}");
+    let reported = run(&faulty.parse().expect("a scenario"), 1).expect_err("there were two pods for a while");
+    assert!(reported.to_string().contains("must always hold"), "{reported}");
 }

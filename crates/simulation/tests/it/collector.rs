@@ -101,12 +101,12 @@ fn cross_namespace_owners_do_not_count_and_one_live_owner_suffices() {
         let kept = stored(&cluster, "configmaps/default/kept").expect("it has an owner");
         let owners = kept["metadata"]["ownerReferences"].as_array().expect("owners");
         assert_eq!((owners.len(), &owners[0]["name"]), (1, &json!("a")));
-        let told: Vec<String> = cluster.observe(|observer| {
+        let reported: Vec<String> = cluster.observe(|observer| {
             let invalid = |event: &Value| event["reason"] == "OwnerRefInvalidNamespace";
             let events = observer.of_kind("events").filter(|(_, event)| invalid(event));
             events.map(|(_, event)| event["involvedObject"]["name"].to_string()).collect()
         });
-        assert_eq!(told, ["\"lost\""]);
+        assert_eq!(reported, ["\"lost\""]);
     });
 }
 

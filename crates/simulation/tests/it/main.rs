@@ -68,12 +68,12 @@ scenarios! {
     zones_go_silent,
 }
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
 }
 
 fn read(test: &str) -> Scenario {
-    let path = folder().join(format!("{}.txt", test.replace('_', "-")));
+    let path = directory().join(format!("{}.txt", test.replace('_', "-")));
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     text.parse().unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
@@ -101,7 +101,7 @@ fn all_seeds(test: &str) {
 /// 200 nodes and 10,000 pods in a soak, and a fifth of that in `make test`. `make check` leaves it out.
 #[test]
 fn a_large_crowd() {
-    let text = std::fs::read_to_string(folder().join("large/crowd.txt")).expect("the scenario is there");
+    let text = std::fs::read_to_string(directory().join("large/crowd.txt")).expect("the scenario is there");
     let divisor = if std::env::var_os("SKIFF_SOAK").is_some() { 1 } else { 5 };
     let mut parts = text.split("SIZE(");
     let mut sized = parts.next().unwrap_or_default().to_owned();
@@ -124,7 +124,7 @@ fn enough_seeds_are_run() {
 
 #[test]
 fn every_scenario_is_run() {
-    let mut files: Vec<String> = std::fs::read_dir(folder())
+    let mut files: Vec<String> = std::fs::read_dir(directory())
         .expect("the folder of scenarios")
         .map(|entry| entry.expect("an entry").file_name().into_string().expect("a plain name"))
         .filter_map(|name| Some(name.strip_suffix(".txt")?.replace('-', "_")))

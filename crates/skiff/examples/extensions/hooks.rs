@@ -13,17 +13,17 @@ use kube_runtime::reflector::Store;
 use serde_json::{Value, json};
 
 use crate::kinds::{self, text};
-use crate::serve::{Answer, respond};
+use crate::serve::{Reply, respond};
 
 /// Answers the API server, and the kubelet's question whether anybody does.
-pub async fn answer(posters: Store<DynamicObject>, request: Request<Bytes>) -> Answer {
+pub async fn reply(posters: Store<DynamicObject>, request: Request<Bytes>) -> Reply {
     match review(&posters, &request).await {
-        Ok(answer) => answer,
+        Ok(reply) => reply,
         Err(error) => respond(400, &error.to_string()).expect("text is JSON"),
     }
 }
 
-async fn review(posters: &Store<DynamicObject>, request: &Request<Bytes>) -> Result<Answer> {
+async fn review(posters: &Store<DynamicObject>, request: &Request<Bytes>) -> Result<Reply> {
     match request.uri().path() {
         "/healthz" => respond(200, &"ok"),
         "/convert" => respond(200, &convert(serde_json::from_slice(request.body())?)?),
@@ -48,11 +48,11 @@ fn convert(review: ConversionReview) -> Result<ConversionReview> {
 /// Answers an admission review with what `judge` says of the request and its poster.
 fn admit(
     request: &Request<Bytes>,
-    judge: impl Fn(&Value, &DynamicObject) -> Result<Value>,
-) -> Result<Answer> {
+    evaluate: impl Fn(&Value, &DynamicObject) -> Result<Value>,
+) -> Result<Reply> {
     let mut review: Value = serde_json::from_slice(request.body())?;
     let request = review["request"].take();
-    let mut response = judge(&request, &serde_json::from_value(request["object"].clone())?)?;
+    let mut response = evaluate(&request, &serde_json::from_value(request["object"].clone())?)?;
     response["uid"] = request["uid"].clone();
     respond(200, &json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response}))
 }

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::SERVICE;
-use crate::serve::{Answer, Certificate, Peer, respond, serve};
+use crate::serve::{Certificate, Peer, Reply, respond, serve};
 
 const GROUP: &str = "notes.example.com";
 const ROOT: &str = "/apis/notes.example.com/v1";
@@ -77,13 +77,13 @@ pub async fn run(client: Client, namespace: &str) -> Result<()> {
         let notes = notes.clone();
         async move {
             let failed = |error: anyhow::Error| failure(500, "InternalError", &error.to_string());
-            notes.answer(&request).await.or_else(failed).expect("a status is JSON")
+            notes.reply(&request).await.or_else(failed).expect("a status is JSON")
         }
     })
     .await
 }
 
-fn failure(code: u16, reason: &str, message: &str) -> Result<Answer> {
+fn failure(code: u16, reason: &str, message: &str) -> Result<Reply> {
     respond(
         code,
         &json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason, "message": message}),
@@ -125,7 +125,7 @@ fn place(path: &str) -> Option<Place<'_>> {
 }
 
 impl Notes {
-    async fn answer(&self, request: &Request<Bytes>) -> Result<Answer> {
+    async fn reply(&self, request: &Request<Bytes>) -> Result<Reply> {
         let path = request.uri().path();
         if path == "/healthz" {
             return respond(200, &"ok");
@@ -176,10 +176,10 @@ impl Notes {
         known.then(|| (user, all("x-remote-group")))
     }
 
-    fn create(&self, place: &Place<'_>, request: &Request<Bytes>, author: String) -> Result<Answer> {
+    fn create(&self, place: &Place<'_>, request: &Request<Bytes>, author: String) -> Result<Reply> {
         let mut note: Value = serde_json::from_slice(request.body())?;
         let name = note["metadata"]["name"].as_str().context("a name")?.to_owned();
-        let mut answer = failure(409, "AlreadyExists", &format!("notes.{GROUP} {name:?} already exists"));
+        let mut response = failure(409, "AlreadyExists", &format!("notes.{GROUP} {name:?} already exists"));
         let (uid, now) = (Entropy::from_os().uuid(), Clock::system().now_rfc3339());
         self.log.send_if_modified(|log| {
             if found(log, place.namespace, Some(&name)).next().is_some() {
@@ -191,15 +191,15 @@ impl Notes {
             own["creationTimestamp"] = now.into();
             own["resourceVersion"] = (log.len() + 1).to_string().into();
             note["author"] = author.into();
-            answer = respond(201, &note);
+            response = respond(201, &note);
             log.push(Event { what: "ADDED", note });
             true
         });
-        answer
+        response
     }
 
     /// One or all, as they are or for the last time.
-    fn look(&self, place: &Place<'_>, verb: &str) -> Result<Answer> {
+    fn look(&self, place: &Place<'_>, verb: &str) -> Result<Reply> {
         let Some(name) = place.name else {
             let log = self.log.borrow();
             let items: Vec<&Value> = found(&log, place.namespace, None).collect();
@@ -209,7 +209,7 @@ impl Notes {
                     "metadata": {"resourceVersion": log.len().to_string()}, "items": items}),
             );
         };
-        let mut answer = failure(404, "NotFound", &format!("notes.{GROUP} {name:?} not found"));
+        let mut response = failure(404, "NotFound", &format!("notes.{GROUP} {name:?} not found"));
         self.log.send_if_modified(|log| {
             let Some(mut note) = found(log, place.namespace, Some(name)).next().cloned() else {
                 return false;
@@ -218,17 +218,17 @@ impl Notes {
             if deleted {
                 note["metadata"]["resourceVersion"] = (log.len() + 1).to_string().into();
             }
-            answer = respond(200, &note);
+            response = respond(200, &note);
             if deleted {
                 log.push(Event { what: "DELETED", note });
             }
             deleted
         });
-        answer
+        response
     }
 
     /// What has happened since a version, and what will. Who names none learns everything.
-    fn watch(&self, place: &Place<'_>, request: &Request<Bytes>) -> Result<Answer> {
+    fn watch(&self, place: &Place<'_>, request: &Request<Bytes>) -> Result<Reply> {
         let mut query = request.uri().query().unwrap_or_default().split('&');
         let since = query.find_map(|pair| pair.strip_prefix("resourceVersion=")).unwrap_or_default();
         let since: usize = if since.is_empty() { 0 } else { since.parse()? };
@@ -243,8 +243,8 @@ impl Notes {
             };
             Some((Ok(Frame::data(Bytes::from(lines))), (log, next, namespace)))
         });
-        let answer = http::Response::builder().header("content-type", "application/json");
-        Ok(answer.body(StreamBody::new(frames).boxed_unsync())?)
+        let response = http::Response::builder().header("content-type", "application/json");
+        Ok(response.body(StreamBody::new(frames).boxed_unsync())?)
     }
 }
 

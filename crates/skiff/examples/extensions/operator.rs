@@ -45,7 +45,7 @@ pub async fn run(client: Client, namespace: String) -> Result<()> {
         .owns(Api::<ConfigMap>::all(client.clone()), all())
         .owns(Api::<Deployment>::all(client.clone()), all());
     let posters = controller.store();
-    let serving = serve(certificate.config(None)?, move |request| hooks::answer(posters.clone(), request));
+    let serving = serve(certificate.config(None)?, move |request| hooks::reply(posters.clone(), request));
     let operating = async {
         install(&client, &namespace, &bundle).await?;
         let printer = Arc::new(Printer { client, namespace });

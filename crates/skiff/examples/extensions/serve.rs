@@ -28,7 +28,7 @@ use tokio_rustls::TlsAcceptor;
 const PORT: u16 = 8443;
 
 /// An answer, whole or without end.
-pub type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+pub type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// The certificate that a client has shown, among a request's extensions.
 #[derive(Clone)]
@@ -66,10 +66,10 @@ impl Certificate {
 }
 
 /// Answers whoever comes.
-pub async fn serve<F, A>(config: ServerConfig, answer: F) -> Result<()>
+pub async fn serve<F, A>(config: ServerConfig, response: F) -> Result<()>
 where
     F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
-    A: Future<Output = Answer> + Send + 'static,
+    A: Future<Output = Reply> + Send + 'static,
 {
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind(("0.0.0.0", PORT)).await.context("cannot listen")?;
@@ -78,7 +78,7 @@ where
         tokio::select! {
             accepted = listener.accept() => {
                 let (stream, client) = accepted?;
-                let served = connection(acceptor.clone(), stream, answer.clone());
+                let served = connection(acceptor.clone(), stream, response.clone());
                 connections.spawn(async move {
                     // A client that hangs up has its reasons; the log is for whoever wonders.
                     if let Err(error) = served.await {
@@ -91,29 +91,29 @@ where
     }
 }
 
-async fn connection<F, A>(acceptor: TlsAcceptor, stream: TcpStream, answer: F) -> Result<()>
+async fn connection<F, A>(acceptor: TlsAcceptor, stream: TcpStream, reply: F) -> Result<()>
 where
     F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
-    A: Future<Output = Answer> + Send + 'static,
+    A: Future<Output = Reply> + Send + 'static,
 {
     let stream = acceptor.accept(stream).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let peer = chain.first().map(|certificate| Peer(certificate.clone().into_owned()));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (answer, peer) = (answer.clone(), peer.clone());
+        let (reply, peer) = (reply.clone(), peer.clone());
         async move {
             let (mut parts, body) = request.into_parts();
             if let Some(peer) = peer {
                 parts.extensions.insert(peer);
             }
-            Ok::<_, hyper::Error>(answer(Request::from_parts(parts, body.collect().await?.to_bytes())).await)
+            Ok::<_, hyper::Error>(reply(Request::from_parts(parts, body.collect().await?.to_bytes())).await)
         }
     });
     Ok(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await?)
 }
 
 /// A whole answer.
-pub fn respond(code: u16, value: &impl Serialize) -> Result<Answer> {
-    let answer = Response::builder().status(code).header("content-type", "application/json");
-    Ok(answer.body(Full::new(serde_json::to_vec(value)?.into()).boxed_unsync())?)
+pub fn respond(code: u16, value: &impl Serialize) -> Result<Reply> {
+    let response = Response::builder().status(code).header("content-type", "application/json");
+    Ok(response.body(Full::new(serde_json::to_vec(value)?.into()).boxed_unsync())?)
 }

@@ -10,13 +10,13 @@ use crate::upstream;
 /// Objects of many kinds: stored as protobuf, as JSON, and in other versions.
 const OBJECTS: &str = "crates/skiff/tests/e2e/adopted.yaml";
 
-fn ask(cluster: &Cluster, kubeconfig: &Path, arguments: &str) -> String {
+fn send_request(cluster: &Cluster, kubeconfig: &Path, arguments: &str) -> String {
     cluster.kubectl(&format!("--kubeconfig {} {arguments}", kubeconfig.display()))
 }
 
 /// All objects of a kind, without empty fields, which only one server writes, and without what controllers set.
 fn list(cluster: &Cluster, kubeconfig: &Path, kind: &str) -> Vec<Value> {
-    let text = ask(cluster, kubeconfig, &format!("get {kind} --all-namespaces --output=json"));
+    let text = send_request(cluster, kubeconfig, &format!("get {kind} --all-namespaces --output=json"));
     let mut list: Value = serde_json::from_str(&text).expect("JSON");
     let mut items = list["items"].as_array_mut().map(std::mem::take).expect("a list");
     // Both servers renew their own Leases between two lists.
@@ -72,10 +72,10 @@ fn both_go_on(cluster: &Cluster, stock: &Path, ours: &Path) {
     let colour = "get configmap settings --output=jsonpath='{.data.COLOUR}'";
     for (writer, reader, value) in [(stock, ours, "red"), (ours, stock, "green"), (stock, ours, "black")] {
         let patch = format!("patch configmap settings --patch '{{\"data\": {{\"COLOUR\": \"{value}\"}}}}'");
-        ask(cluster, writer, &patch);
-        until(60, value, || ask(cluster, reader, colour) == value);
+        send_request(cluster, writer, &patch);
+        until(60, value, || send_request(cluster, reader, colour) == value);
     }
-    ask(cluster, ours, "delete pod one --now");
+    send_request(cluster, ours, "delete pod one --now");
     until(60, "it is gone for both", || {
         cluster.try_kubectl(&format!("--kubeconfig {} get pod one", stock.display())).is_err()
     });
@@ -95,7 +95,7 @@ fn nothing_is_allocated_twice(cluster: &Cluster, stock: &Path, ours: &Path) {
             let error = create(second, "second", port, address).expect_err("it is taken");
             assert!(error.contains("is already allocated"), "{error}");
         }
-        ask(cluster, second, "delete service first");
+        send_request(cluster, second, "delete service first");
     }
     create(ours, "last", 30_021, 21).expect("released by the stock server");
 }

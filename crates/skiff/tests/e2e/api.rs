@@ -10,7 +10,7 @@ in_each_form!(stock_clients_find_what_they_expect);
 fn stock_clients_find_what_they_expect(form: Form) {
     let Some(cluster) = Cluster::start("api", form) else { return };
     let authority = cluster.authority();
-    let ask = |options: &str, path: &str| {
+    let send_request = |options: &str, path: &str| {
         cluster.inside(&format!(
             "curl -s --max-time 5 --cacert {} {options} -w ' %{{http_code}} %{{http_version}}' --path-as-is 'https://127.0.0.1:6443{path}'",
             authority.display()
@@ -18,12 +18,12 @@ fn stock_clients_find_what_they_expect(form: Form) {
     };
     // Anonymous users get health and version only. Wrong credentials are not anonymous.
     for path in ["/livez", "/readyz", "/healthz", "/version"] {
-        assert!(ask("", path).ends_with(" 200 2"), "{path}: {}", ask("", path));
-        assert!(ask("--http1.1", path).ends_with(" 200 1.1"), "{path}");
+        assert!(send_request("", path).ends_with(" 200 2"), "{path}: {}", send_request("", path));
+        assert!(send_request("--http1.1", path).ends_with(" 200 1.1"), "{path}");
     }
-    assert!(ask("", "/api/v1/pods").ends_with(" 401 2"), "{}", ask("", "/api/v1/pods"));
-    assert!(ask("-H 'Authorization: Bearer nonsense'", "/api/v1/pods").ends_with(" 401 2"));
-    assert!(ask("-H 'X-Remote-User: admin'", "/api/v1/pods").ends_with(" 401 2"));
+    assert!(send_request("", "/api/v1/pods").ends_with(" 401 2"), "{}", send_request("", "/api/v1/pods"));
+    assert!(send_request("-H 'Authorization: Bearer nonsense'", "/api/v1/pods").ends_with(" 401 2"));
+    assert!(send_request("-H 'X-Remote-User: admin'", "/api/v1/pods").ends_with(" 401 2"));
 
     discovery(&cluster);
     bad_input(&cluster);

@@ -3,7 +3,7 @@
 
 use crate::machine::{Cluster, installed};
 
-const FOLDER: &str = "crates/skiff/tests/e2e/clients";
+const DIRECTORY: &str = "crates/skiff/tests/e2e/clients";
 
 /// Runs all clients against an existing cluster.
 pub fn official_clients_do_their_work(cluster: &Cluster) {
@@ -12,9 +12,9 @@ pub fn official_clients_do_their_work(cluster: &Cluster) {
     }
     let kubeconfig = cluster.kubeconfig();
     let kubeconfig = kubeconfig.display();
-    let said = cluster.inside(&format!("out/clients/bin/python {FOLDER}/sites.py {kubeconfig}"));
+    let said = cluster.inside(&format!("out/clients/bin/python {DIRECTORY}/sites.py {kubeconfig}"));
     assert!(said.starts_with("converged"), "{said}");
-    let said = cluster.inside(&format!("out/clients/bin/node {FOLDER}/crud.mjs {kubeconfig} out/clients"));
+    let said = cluster.inside(&format!("out/clients/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
     assert!(said.ends_with("events seen"), "{said}");
     helm(cluster);
 }
@@ -31,7 +31,7 @@ fn helm(cluster: &Cluster) {
     };
     let helm =
         |arguments: &str| try_helm(arguments).unwrap_or_else(|error| panic!("helm {arguments}: {error}"));
-    let chart = format!("{FOLDER}/chart");
+    let chart = format!("{DIRECTORY}/chart");
     let is = |text: &str, replicas: &str, revision: &str| {
         let field = |what: &str| cluster.kubectl(&format!("get {what}"));
         assert_eq!(field("configmap page -o jsonpath='{.data.text}'"), text);

@@ -19,9 +19,9 @@ pub struct Moto<'a> {
 }
 
 /// The texts of all elements of a name.
-pub fn values(answer: &str, element: &str) -> Vec<String> {
+pub fn values(response: &str, element: &str) -> Vec<String> {
     let (open, close) = (format!("<{element}>"), format!("</{element}>"));
-    let parts = answer.split(&open).skip(1);
+    let parts = response.split(&open).skip(1);
     parts.filter_map(|part| part.split(&close).next()).map(str::to_owned).collect()
 }
 
@@ -39,7 +39,7 @@ impl<'a> Moto<'a> {
             log.display()
         ));
         let mut moto = Moto { cluster, vpc: String::new(), subnet: String::new() };
-        until(60, "the cloud answers", || moto.try_ask("ec2", "Action=DescribeVpcs").is_ok());
+        until(60, "the cloud answers", || moto.try_request("ec2", "Action=DescribeVpcs").is_ok());
         moto.vpc = moto.value("Action=CreateVpc&CidrBlock=172.30.0.0/16", "vpcId");
         let subnet = |range: &str, zone: &str| {
             let action =
@@ -48,7 +48,7 @@ impl<'a> Moto<'a> {
         };
         let subnets = [subnet("172.30.0.0/24", "us-east-1a"), subnet("172.30.1.0/24", "us-east-1b")];
         let tag = "Tag.1.Key=kubernetes.io/role/elb&Tag.1.Value=1";
-        moto.ask(
+        moto.send_request(
             "ec2",
             &format!("Action=CreateTags&ResourceId.1={}&ResourceId.2={}&{tag}", subnets[0], subnets[1]),
         );
@@ -57,7 +57,7 @@ impl<'a> Moto<'a> {
         Some(moto)
     }
 
-    fn try_ask(&self, service: &str, action: &str) -> Result<String, String> {
+    fn try_request(&self, service: &str, action: &str) -> Result<String, String> {
         let version = if service == "ec2" { "2016-11-15" } else { "2015-12-01" };
         let scope = format!("AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/{service}/aws4_request");
         self.cluster.try_inside(&format!(
@@ -66,13 +66,13 @@ impl<'a> Moto<'a> {
         ))
     }
 
-    pub fn ask(&self, service: &str, action: &str) -> String {
-        self.try_ask(service, action).unwrap_or_else(|error| panic!("{action}: {error}"))
+    pub fn send_request(&self, service: &str, action: &str) -> String {
+        self.try_request(service, action).unwrap_or_else(|error| panic!("{action}: {error}"))
     }
 
     /// The first element of this name in an EC2 response.
     pub fn value(&self, action: &str, element: &str) -> String {
-        values(&self.ask("ec2", action), element).into_iter().next().unwrap_or_default()
+        values(&self.send_request("ec2", action), element).into_iter().next().unwrap_or_default()
     }
 
     /// Starts an instance and returns its ID.
@@ -84,7 +84,7 @@ impl<'a> Moto<'a> {
 
     /// The numbers of load balancers, listeners and target groups.
     fn balancers(&self) -> (usize, usize, usize) {
-        let elb = |action: &str| self.ask("elasticloadbalancing", action);
+        let elb = |action: &str| self.send_request("elasticloadbalancing", action);
         let balancers = values(&elb("Action=DescribeLoadBalancers"), "LoadBalancerArn");
         let listeners = balancers.iter().map(|arn| {
             let action = format!("Action=DescribeListeners&LoadBalancerArn={arn}");
@@ -96,7 +96,7 @@ impl<'a> Moto<'a> {
 
     /// The instances and ports of the only target group.
     fn targets(&self) -> Vec<String> {
-        let elb = |action: &str| self.ask("elasticloadbalancing", action);
+        let elb = |action: &str| self.send_request("elasticloadbalancing", action);
         let groups = values(&elb("Action=DescribeTargetGroups"), "TargetGroupArn");
         let Some(group) = groups.first() else { return Vec::new() };
         let health = elb(&format!("Action=DescribeTargetHealth&TargetGroupArn={group}"));
@@ -187,7 +187,7 @@ fn a_cloud_manages_nodes_load_balancers_and_volumes() {
 
     cluster.kill_nine("secure-port 10258");
     until(60, "the second leads", || holder(&cluster) != leader);
-    moto.ask("ec2", &format!("Action=TerminateInstances&InstanceId.1={two}"));
+    moto.send_request("ec2", &format!("Action=TerminateInstances&InstanceId.1={two}"));
     machine.switch_off();
     until(90, "the node goes with its machine", || {
         cluster.kubectl("get nodes -o name") == format!("node/{FIRST}")

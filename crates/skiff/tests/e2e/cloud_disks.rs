@@ -173,5 +173,5 @@ pub fn disks_reach_pods(cluster: &Cluster, moto: &Moto<'_>, second: &Neighbour<'
     cluster.kubectl("delete pvc --all --timeout=60s");
     until(90, "nothing is left", || cluster.kubectl("get pv,volumeattachments -o name").is_empty());
     let ours = "Action=DescribeVolumes&Filter.1.Name=tag-key&Filter.1.Value.1=skiff.dev/persistent-volume";
-    assert_eq!(values(&moto.ask("ec2", ours), "volumeId"), [""; 0]);
+    assert_eq!(values(&moto.send_request("ec2", ours), "volumeId"), [""; 0]);
 }

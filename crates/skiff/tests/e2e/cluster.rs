@@ -87,7 +87,7 @@ impl Cluster {
         Some(cluster)
     }
 
-    pub fn folder(&self) -> PathBuf {
+    pub fn directory(&self) -> PathBuf {
         self.root.join("default")
     }
 
@@ -114,7 +114,7 @@ impl Cluster {
     }
 
     pub fn kubectl(&self, line: &str) -> Result<String, String> {
-        let kubeconfig = self.folder().join("kubeconfig");
+        let kubeconfig = self.directory().join("kubeconfig");
         let line = format!("out/bin/kubectl --kubeconfig {} {line}", kubeconfig.display());
         text(Command::new("sh").args(["-c", &line]).current_dir(repository()).output().expect("a shell"))
     }
@@ -125,23 +125,23 @@ impl Cluster {
 
     /// Prints diagnostics.
     fn diagnosis(&self) -> String {
-        let asked = QUESTIONS.map(|line| self.kubectl(line).unwrap_or_else(|error| error));
+        let requested = QUESTIONS.map(|line| self.kubectl(line).unwrap_or_else(|error| error));
         let logs = self.kubectl("get nodes -o jsonpath='{.items[*].metadata.name}'").unwrap_or_default();
         let logs = logs.split_whitespace().map(|node| {
             let line = "tail -n 40 /var/lib/skiff/skiff.log; tail -n 20 /var/lib/skiff/agent/agent.log; df -i /var/lib/skiff; df /var/lib/skiff";
             format!("{node}:\n{}", self.on(node, line).unwrap_or_else(|error| error))
         });
-        asked.into_iter().chain(logs).collect::<Vec<_>>().join("\n")
+        requested.into_iter().chain(logs).collect::<Vec<_>>().join("\n")
     }
 
     pub fn apply(&self, manifest: &str) {
-        let file = self.folder().join("web.yaml");
+        let file = self.directory().join("web.yaml");
         std::fs::write(&file, manifest).expect("a manifest");
         self.must(&format!("apply -f {}", file.display()));
     }
 
     pub fn switch(&self) -> String {
-        let line = format!("exec pgrep --oldest --full 'cluster run-switch {}$'", self.folder().display());
+        let line = format!("exec pgrep --oldest --full 'cluster run-switch {}$'", self.directory().display());
         text(Command::new("sh").args(["-c", &line]).output().expect("a shell")).expect("it runs")
     }
 
@@ -261,9 +261,9 @@ fn pods_reach_each_other(cluster: &Cluster) {
             let line = format!(
                 "for i in $(seq 40); do timeout 5 wget -q -O - http://{place}/ || echo failed; done | sort -u"
             );
-            let answers =
+            let responses =
                 cluster.in_pod(from, &line).unwrap_or_else(|error| panic!("{from:?} to {place}: {error}"));
-            assert_eq!(answers.lines().count(), 4, "from {from:?} to {place}: {answers}");
+            assert_eq!(responses.lines().count(), 4, "from {from:?} to {place}: {responses}");
         }
     }
     let sizes = cluster.on("node-2", "ip -o link show skiff-pods; ip -o link show skiff-vxlan");
@@ -287,10 +287,10 @@ fn network_is_repaired(cluster: &Cluster) {
 
 /// The state of this machine that a cluster could leak, except processes.
 pub fn traces(cluster: &Cluster) -> Vec<String> {
-    let folder = cluster.folder();
+    let directory = cluster.directory();
     let shell = |line: &str| text(Command::new("sh").args(["-c", line]).output().expect("a shell"));
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
-    let ours = |line: &&str| line.contains(&*folder.to_string_lossy());
+    let ours = |line: &&str| line.contains(&*directory.to_string_lossy());
     let mut found: Vec<String> = mounts.lines().filter(ours).map(str::to_owned).collect();
     for line in [
         "ip -brief link",
@@ -300,18 +300,18 @@ pub fn traces(cluster: &Cluster) -> Vec<String> {
     ] {
         found.push(shell(line).unwrap_or_else(|error| error));
     }
-    found.push(format!("files: {}", folder.exists()));
+    found.push(format!("files: {}", directory.exists()));
     found
 }
 
 /// The namespaces of all processes whose arguments mention the cluster, and those processes.
 pub fn processes(cluster: &Cluster) -> (BTreeSet<PathBuf>, Vec<PathBuf>) {
-    let folder = cluster.folder().to_string_lossy().into_owned();
+    let directory = cluster.directory().to_string_lossy().into_owned();
     let mut namespaces = BTreeSet::new();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let words = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        if String::from_utf8_lossy(&words).contains(&folder) {
+        if String::from_utf8_lossy(&words).contains(&directory) {
             namespaces.extend(namespaces_of(&entry.path()));
             found.push(entry.path());
         }
@@ -390,12 +390,12 @@ pub fn interrupt(cluster: &Cluster, words: &str, file: &str, signal: &str) {
     let mut making = cluster.command(&words.split(' ').collect::<Vec<_>>());
     let making = making.process_group(0).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     let mut making = making.expect("it starts");
-    until(60, file, || cluster.folder().join(file).exists());
+    until(60, file, || cluster.directory().join(file).exists());
     let (namespaces, _) = processes(cluster);
     let group = if signal == "INT" { "-" } else { "" };
     let who = format!("{group}{}", making.id());
-    let told = Command::new("kill").args([&format!("-{signal}"), "--", &who]).output();
-    text(told.expect("kill starts")).expect("it is told");
+    let reported = Command::new("kill").args([&format!("-{signal}"), "--", &who]).output();
+    text(reported.expect("kill starts")).expect("it is told");
     assert!(!making.wait().expect("it ends").success(), "{signal} at {file}");
     if signal == "KILL" {
         cluster.skiff("delete").expect("deleted");

@@ -155,7 +155,7 @@ fn components_elect_a_leader_and_serve_health() {
     deposed(&cluster);
     refused(&cluster);
     what_others_wrote_is_kept(&cluster);
-    leaders_are_told_to_end(&cluster);
+    leaders_are_terminated(&cluster);
 }
 
 fn holder(cluster: &Cluster, name: &str) -> String {
@@ -164,7 +164,7 @@ fn holder(cluster: &Cluster, name: &str) -> String {
 }
 
 /// Leases are released at shutdown, so a successor need not wait for them to expire.
-fn leaders_are_told_to_end(cluster: &Cluster) {
+fn leaders_are_terminated(cluster: &Cluster) {
     start_scheduler(cluster, "third-scheduler.log", 10259);
     for name in ["kube-scheduler", "kube-controller-manager"] {
         until(30, name, || holder(cluster, name).starts_with("skiff-node_"));
@@ -211,34 +211,34 @@ fn health(cluster: &Cluster) {
     ] {
         for path in ["healthz", "livez", "readyz"] {
             let line = format!("curl -sk --max-time 5 -w ' %{{http_code}}' {url}/{path}");
-            until(60, url, || cluster.try_inside(&line).is_ok_and(|answer| answer == "ok 200"));
+            until(60, url, || cluster.try_inside(&line).is_ok_and(|response| response == "ok 200"));
         }
     }
     for (path, end) in [("10256/healthz", "} 200"), ("10256/livez", "} 200"), ("10256/readyz", "ok 200")] {
         let line = format!("curl -s --max-time 5 -w ' %{{http_code}}' http://127.0.0.1:{path}");
-        until(60, path, || cluster.try_inside(&line).is_ok_and(|answer| answer.ends_with(end)));
+        until(60, path, || cluster.try_inside(&line).is_ok_and(|response| response.ends_with(end)));
     }
 }
 
 /// Only for users whom the API server authorizes.
 fn metrics(cluster: &Cluster) {
-    let ask = |header: &str, port: u16| {
+    let send_request = |header: &str, port: u16| {
         let format = "-w ' %{http_code}'";
         cluster.inside(&format!("curl -sk --max-time 5 {format} {header} https://127.0.0.1:{port}/metrics"))
     };
-    assert!(ask("", 10259).ends_with(" 401"), "{}", ask("", 10259));
+    assert!(send_request("", 10259).ends_with(" 401"), "{}", send_request("", 10259));
     cluster.kubectl("create serviceaccount reader");
     let token = cluster.kubectl("create token reader");
     let header = format!("-H 'Authorization: Bearer {token}'");
-    assert!(ask(&header, 10259).ends_with(" 403"), "{}", ask(&header, 10259));
+    assert!(send_request(&header, 10259).ends_with(" 403"), "{}", send_request(&header, 10259));
     cluster.kubectl("create clusterrole metrics --verb=get --non-resource-url=/metrics");
     cluster
         .kubectl("create clusterrolebinding metrics --clusterrole=metrics --serviceaccount=default:reader");
-    until(60, "the right to read metrics", || ask(&header, 10259).ends_with(" 200"));
+    until(60, "the right to read metrics", || send_request(&header, 10259).ends_with(" 200"));
     let leads = |name: &str, value: u8| format!("leader_election_master_status{{name=\"{name}\"}} {value}\n");
-    assert!(ask(&header, 10259).contains(&leads("kube-scheduler", 1)));
-    assert!(ask(&header, 10260).contains(&leads("kube-scheduler", 0)));
-    assert!(ask(&header, 10257).contains(&leads("kube-controller-manager", 1)));
+    assert!(send_request(&header, 10259).contains(&leads("kube-scheduler", 1)));
+    assert!(send_request(&header, 10260).contains(&leads("kube-scheduler", 0)));
+    assert!(send_request(&header, 10257).contains(&leads("kube-controller-manager", 1)));
 }
 
 /// Invalid flags are reported at once.
@@ -351,16 +351,19 @@ fn pods_of_separate_components_reach_each_other_across_nodes() {
     let address = |pod: &str| cluster.kubectl(&format!("get pod {pod} -o jsonpath='{{.status.podIP}}'"));
     let (here, there) = (address("here"), address("there"));
     // In the network namespace of a pod's process: the images have no shell for `kubectl exec`.
-    let ask = |pod: &str, what: &str| {
+    let send_request = |pod: &str, what: &str| {
         let process = cluster.container_process(pod);
         cluster.try_inside(&format!("nsenter --target {process} --net -- curl -s --max-time 2 {what}"))
     };
     until(30, "the pods reach each other", || {
-        ask("here", &format!("http://{there}:8080/cgi-bin/who")).is_ok_and(|by| by.contains(&here))
+        send_request("here", &format!("http://{there}:8080/cgi-bin/who")).is_ok_and(|by| by.contains(&here))
     });
-    let size = ask("here", &format!("-o /dev/null -w '%{{size_download}}' http://{there}:8080/large"));
+    let size =
+        send_request("here", &format!("-o /dev/null -w '%{{size_download}}' http://{there}:8080/large"));
     assert_eq!(size.as_deref(), Ok("100000"));
     let service = cluster.kubectl("get service pair -o jsonpath='{.spec.clusterIP}'");
     let who = format!("http://{service}/cgi-bin/who");
-    until(30, "the Service leads to the other node", || ask("here", &who).is_ok_and(|by| by.contains(&here)));
+    until(30, "the Service leads to the other node", || {
+        send_request("here", &who).is_ok_and(|by| by.contains(&here))
+    });
 }

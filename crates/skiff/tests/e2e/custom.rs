@@ -52,8 +52,8 @@ pub fn resources_are_there_a_moment_later(cluster: &Cluster) {
     assert!(cluster.kubectl("get crds").contains("boats.harbour.example.com"));
     let found = cluster.kubectl("api-resources --api-group=harbour.example.com");
     assert!(found.contains("bt") && found.contains("Boat"), "{found}");
-    let told = cluster.kubectl("explain boat.spec.oars --api-version=harbour.example.com/v1");
-    assert!(told.contains("How many there are.") && told.contains("<integer>"), "{told}");
+    let reported = cluster.kubectl("explain boat.spec.oars --api-version=harbour.example.com/v1");
+    assert!(reported.contains("How many there are.") && reported.contains("<integer>"), "{reported}");
     values(cluster);
     changes(cluster);
     cluster.kubectl("delete crd boats.harbour.example.com --timeout=30s");

@@ -72,11 +72,11 @@ fn node(cluster: &Arc<Cluster>) -> Service {
             ready(Ok(NodeGetCapabilitiesResponse::default()))
         })
         .unary("/csi.v1.Node/NodeGetInfo", move |Empty {}| ready(Ok(info.clone())))
-        .unary("/csi.v1.Node/NodePublishVolume", move |asked: NodePublishVolumeRequest| {
-            ready(mount(&asked.target_path, &asked.volume_id))
+        .unary("/csi.v1.Node/NodePublishVolume", move |requested: NodePublishVolumeRequest| {
+            ready(mount(&requested.target_path, &requested.volume_id))
         })
-        .unary("/csi.v1.Node/NodeUnpublishVolume", move |asked: GiveBackRequest| {
-            ready(unmount(&asked.path, &asked.volume_id))
+        .unary("/csi.v1.Node/NodeUnpublishVolume", move |requested: GiveBackRequest| {
+            ready(unmount(&requested.path, &requested.volume_id))
         })
 }
 

@@ -132,12 +132,12 @@ fn restart_with(cluster: &Cluster, node: &'static str, flag: &str) {
 
 /// A write fails with a clear error.
 fn no_write_is_acknowledged(api: &Api, number: usize) {
-    let (code, answer) = api.send(30, "POST", MAPS, &map(&format!("late-{number}")));
-    assert!(code == 500 && answer.contains("etcdserver: request timed out"), "{code} {answer}");
+    let (code, reply) = api.send(30, "POST", MAPS, &map(&format!("late-{number}")));
+    assert!(code == 500 && reply.contains("etcdserver: request timed out"), "{code} {reply}");
 }
 
 /// The status code, headers and body of a response.
-fn answer(api: &Api, path: &str) -> String {
+fn reply(api: &Api, path: &str) -> String {
     text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("an answer")
 }
 
@@ -153,7 +153,7 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     let mut watch = api.watch();
     writer.write(&api, "before");
     let first = writer.acknowledged.last().expect("a write").clone();
-    assert!(watch.tells(30, &format!("\"{first}\"")), "the watch has begun");
+    assert!(watch.reports(30, &format!("\"{first}\"")), "the watch has begun");
     let line = format!("exec pgrep --oldest -f \"{SERVER}\"");
     let pids = || NODES.map(|node| cluster.on(node, &line).expect("a server"));
     let before = pids();
@@ -164,7 +164,7 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     let one = format!("{MAPS}/{first}");
     for path in [format!("{one}?resourceVersion=0"), format!("{MAPS}?resourceVersion=0")] {
         for node in NODES {
-            let said = answer(&Api { cluster, node: Some(node) }, &path);
+            let said = reply(&Api { cluster, node: Some(node) }, &path);
             assert!(said.contains(" 200") && said.contains(&first), "{node}: {said}");
             assert!(
                 !said.to_lowercase().contains("\nwarning:"),
@@ -173,9 +173,9 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
         }
     }
     for path in [&one, MAPS] {
-        let said = answer(&Api { cluster, node: Some(STRICT) }, path);
+        let said = reply(&Api { cluster, node: Some(STRICT) }, path);
         assert!(said.contains(" 500"), "who asks for the newest state hears the truth: {said}");
-        let said = answer(&api, path);
+        let said = reply(&api, path);
         let warned = said
             .to_lowercase()
             .contains("\nwarning: 299 - \"the store has no quorum: this is the last known");
@@ -198,7 +198,7 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     let healed = Instant::now();
     writer.write(&api, "after the quorum came back");
     let last = writer.acknowledged.last().expect("a write");
-    assert!(watch.tells(30, &format!("\"{last}\"")), "the watch goes on");
+    assert!(watch.reports(30, &format!("\"{last}\"")), "the watch goes on");
     for node in NODES {
         let api = Api { cluster, node: Some(node) };
         until(30, "it is ready", || api.get("/readyz").0 == 200 && api.get(&one).0 == 200);
@@ -216,7 +216,7 @@ fn the_leader_is_cut_off(cluster: &Cluster, writer: &mut Writer) {
     writer.write(&api, &format!("after {leader}, whose member led, was cut off"));
     let alone = Api { cluster, node: Some(leader) };
     no_write_is_acknowledged(&alone, 200);
-    let said = answer(&alone, &format!("{MAPS}/w1?resourceVersion=0"));
+    let said = reply(&alone, &format!("{MAPS}/w1?resourceVersion=0"));
     assert!(said.contains(" 200"), "{said}");
     until(30, "it says which check failed", || is_not_ready(&alone));
     cluster.skiff("heal").expect("healed");

@@ -39,28 +39,28 @@ subjects:
 const SCRIPT: &str = "python3 crates/skiff/tests/e2e/images.py";
 
 /// Starts the registry and fills it.
-fn start_registry(cluster: &Cluster, folder: &Path) {
-    let at = folder.display();
+fn start_registry(cluster: &Cluster, directory: &Path) {
+    let at = directory.display();
     for (number, (address, login)) in LOGINS.into_iter().enumerate() {
         let mut config = format!(
             "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {at}/store}}}}\nhttp: {{addr: {address}}}\n"
         );
         if !login.is_empty() {
-            std::fs::write(folder.join(format!("{number}.logins")), login).expect("a file");
+            std::fs::write(directory.join(format!("{number}.logins")), login).expect("a file");
             config.push_str(&format!("auth: {{htpasswd: {{realm: test, path: {at}/{number}.logins}}}}\n"));
         }
-        std::fs::write(folder.join(format!("{number}.yml")), config).expect("a file");
+        std::fs::write(directory.join(format!("{number}.yml")), config).expect("a file");
         cluster.inside(&format!("setsid docker-registry serve {at}/{number}.yml >{at}/{number}.log 2>&1 &"));
-        let answers = format!("curl -s -o /dev/null http://{address}/v2/");
-        until(60, "the registry answers", || cluster.try_inside(&answers).is_ok());
+        let responses = format!("curl -s -o /dev/null http://{address}/v2/");
+        until(60, "the registry answers", || cluster.try_inside(&responses).is_ok());
     }
     cluster.inside(&format!("{SCRIPT} push {OPEN} {at}/store out/images/busybox.tar"));
     cluster.inside(&format!("setsid {SCRIPT} hold {SLOW} {OPEN} {at}/go >{at}/hold.log 2>&1 &"));
 }
 
 /// Writes credential providers that record their requests, and returns the flags for them.
-fn providers(folder: &Path) -> String {
-    let at = folder.display();
+fn providers(directory: &Path) -> String {
+    let at = directory.display();
     let version = "credentialprovider.kubelet.k8s.io/v1";
     let mut config =
         "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\nproviders:\n".to_owned();
@@ -70,17 +70,17 @@ fn providers(folder: &Path) -> String {
         ("knower", OF_NODE, String::new()),
         ("asker", OF_ACCOUNTS, format!("  tokenAttributes: {{{wants}}}\n")),
     ] {
-        let answer = format!(
+        let response = format!(
             r#"{{"apiVersion": "{version}", "kind": "CredentialProviderResponse", "cacheKeyType": "Registry", "auth": {{"{door}": {{"username": "robot", "password": "sesame"}}}}}}"#
         );
         let program =
-            format!("#!/bin/sh\ncat >> {at}/{name}.notes; echo >> {at}/{name}.notes; echo '{answer}'\n");
-        std::fs::write(folder.join(name), program).expect("a program");
+            format!("#!/bin/sh\ncat >> {at}/{name}.notes; echo >> {at}/{name}.notes; echo '{response}'\n");
+        std::fs::write(directory.join(name), program).expect("a program");
         config.push_str(&format!(
             "- name: {name}\n  matchImages: ['{door}']\n  defaultCacheDuration: 1h\n  apiVersion: {version}\n{more}"
         ));
     }
-    std::fs::write(folder.join("providers.yaml"), config).expect("a file");
+    std::fs::write(directory.join("providers.yaml"), config).expect("a file");
     format!("--image-credential-provider-config {at}/providers.yaml --image-credential-provider-bin-dir {at}")
 }
 
@@ -96,25 +96,25 @@ fn succeeds(cluster: &Cluster, name: &str) {
 }
 
 /// A pod's event messages, one a line.
-fn told(cluster: &Cluster, name: &str) -> String {
+fn reported(cluster: &Cluster, name: &str) -> String {
     let fields = "{range .items[*]}{.type} {.reason}: {.message}{\"\\n\"}{end}";
     let line = format!("get events --field-selector involvedObject.name={name} -o jsonpath='{fields}'");
     cluster.kubectl(&line) + "\n"
 }
 
 fn hears(cluster: &Cluster, name: &str, words: &str) {
-    until(60, &format!("{name}: {words}"), || told(cluster, name).contains(words));
+    until(60, &format!("{name}: {words}"), || reported(cluster, name).contains(words));
 }
 
 #[test]
 fn images_come_from_a_registry() {
     let Some(cluster) = Cluster::machine("images", Form::Server) else { return };
-    let folder: PathBuf = cluster.state().join("registry");
-    std::fs::create_dir_all(&folder).expect("a folder");
-    start_registry(&cluster, &folder);
+    let directory: PathBuf = cluster.state().join("registry");
+    std::fs::create_dir_all(&directory).expect("a folder");
+    start_registry(&cluster, &directory);
     cluster.prepare();
-    let flags = providers(&folder);
-    cluster.inside(&format!("cd {} && chmod +x knower asker", folder.display()));
+    let flags = providers(&directory);
+    cluster.inside(&format!("cd {} && chmod +x knower asker", directory.display()));
     cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
     cluster.wait_for_server();
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
@@ -122,15 +122,15 @@ fn images_come_from_a_registry() {
 
     // The other pulls run while this one is stalled: pulls are parallel.
     pod(&cluster, "large", &format!("{SLOW}/good/large:1"), "", "exit 0");
-    who_asks_matters(&cluster, &folder);
-    for_whom_it_is_matters(&cluster, &folder);
-    broken_ones_are_told(&cluster);
+    credentials_depend_on_the_caller(&cluster, &directory);
+    for_whom_it_is_matters(&cluster, &directory);
+    broken_ones_are_reported(&cluster);
     none_leads_out(&cluster);
-    a_long_pull_is_told(&cluster, &folder);
+    a_long_pull_is_reported(&cluster, &directory);
     cluster.kubectl("delete pod --all --now");
 }
 
-fn who_asks_matters(cluster: &Cluster, folder: &Path) {
+fn credentials_depend_on_the_caller(cluster: &Cluster, directory: &Path) {
     let secret = format!("--docker-server={OF_PODS} --docker-username=pod --docker-password=secret");
     cluster.kubectl(&format!("create secret docker-registry pull {secret}"));
     pod(cluster, "open", &format!("{OPEN}/good/app:1"), "", "exit 0");
@@ -156,13 +156,14 @@ fn who_asks_matters(cluster: &Cluster, folder: &Path) {
     hears(cluster, "stranger", "Warning Failed: Error: ImagePullBackOff\n");
     let why = cluster.kubectl("get why pod.stranger -o yaml");
     assert!(why.contains("imagePullSecret"), "{why}");
-    let notes = std::fs::read_to_string(folder.join("knower.notes")).expect("the node's program was asked");
+    let notes =
+        std::fs::read_to_string(directory.join("knower.notes")).expect("the node's program was asked");
     assert!(notes.contains("CredentialProviderRequest") && notes.contains(&format!("{OF_NODE}/good/app")));
     assert!(!notes.contains(OF_PODS), "{notes}");
 }
 
 /// An annotated service account pulls with its own token; other accounts cannot use the pulled image.
-fn for_whom_it_is_matters(cluster: &Cluster, folder: &Path) {
+fn for_whom_it_is_matters(cluster: &Cluster, directory: &Path) {
     cluster.apply(GRANT);
     for account in ["member", "guest"] {
         cluster.kubectl(&format!("create serviceaccount {account}"));
@@ -180,22 +181,22 @@ fn for_whom_it_is_matters(cluster: &Cluster, folder: &Path) {
     hears(cluster, "second", "already present on machine and can be accessed by the pod");
     let waiting = ".status.containerStatuses[0].state.waiting.reason";
     cluster.wait_for(60, "pod guest", waiting, |reason| reason == "ImagePullBackOff");
-    let notes = std::fs::read_to_string(folder.join("asker.notes")).expect("the program was asked");
+    let notes = std::fs::read_to_string(directory.join("asker.notes")).expect("the program was asked");
     assert_eq!(notes.lines().count(), 1, "{notes}");
-    let asked: serde_json::Value = serde_json::from_str(&notes).expect("JSON");
-    assert_eq!(asked["serviceAccountAnnotations"], serde_json::json!({"example.com/robot": "yes"}));
-    let token = asked["serviceAccountToken"].as_str().expect("a token");
+    let requested: serde_json::Value = serde_json::from_str(&notes).expect("JSON");
+    assert_eq!(requested["serviceAccountAnnotations"], serde_json::json!({"example.com/robot": "yes"}));
+    let token = requested["serviceAccountToken"].as_str().expect("a token");
     let review = format!(
         "{{apiVersion: authentication.k8s.io/v1, kind: TokenReview, spec: {{audiences: [registry], token: {token}}}}}"
     );
-    let path = folder.join("review.yaml");
+    let path = directory.join("review.yaml");
     std::fs::write(&path, review).expect("a file");
     let whose =
         cluster.kubectl(&format!("create -o jsonpath='{{.status.user.username}}' -f {}", path.display()));
     assert_eq!(whose, "system:serviceaccount:default:member");
 }
 
-fn broken_ones_are_told(cluster: &Cluster) {
+fn broken_ones_are_reported(cluster: &Cluster) {
     let broken = [
         ("short", "unexpected EOF"),
         ("text", "invalid tar header"),
@@ -230,14 +231,14 @@ fn none_leads_out(cluster: &Cluster) {
     assert_eq!(cluster.inside("cat /etc/hostname"), hostname);
 }
 
-fn a_long_pull_is_told(cluster: &Cluster, folder: &Path) {
+fn a_long_pull_is_reported(cluster: &Cluster, directory: &Path) {
     hears(cluster, "large", "good/large:1\": ");
-    let said = told(cluster, "large");
+    let said = reported(cluster, "large");
     let share = said.split("good/large:1\": ").nth(1).and_then(|rest| rest.split('%').next());
     let share: u32 = share.and_then(|share| share.parse().ok()).unwrap_or_else(|| panic!("{said}"));
     assert!((20..80).contains(&share), "{said}");
     let why = cluster.kubectl("get why pod.large -o yaml");
     assert!(why.contains("its image is being pulled") && why.contains('%'), "{why}");
-    std::fs::write(folder.join("go"), "").expect("a file");
+    std::fs::write(directory.join("go"), "").expect("a file");
     succeeds(cluster, "large");
 }

@@ -62,9 +62,9 @@ fn create(laptop: &Cluster, cluster: &str, flags: &str) {
 /// The output of a new pod that fetches from this server, by name and by address.
 fn pod_fetches(laptop: &Cluster, cluster: &str) -> String {
     let kubectl = format!("{} kubectl --", skiff(laptop, cluster));
-    let ask =
+    let send_request =
         |place: &str| format!("timeout 10 wget -q -O - http://{place}/ 2>/dev/null || echo none; echo;");
-    let script = format!("{}{}", ask("anything.example"), ask(WORLD));
+    let script = format!("{}{}", send_request("anything.example"), send_request(WORLD));
     laptop.inside(&format!(
         "{kubectl} run fetch --image=skiff.local/nginx:1.22 --restart=Never -- sh -c '{script}' && \
          {kubectl} wait --for=jsonpath='{{.status.phase}}'=Succeeded pod/fetch --timeout=90s"
@@ -123,7 +123,7 @@ fn pods_have_egress_only_with_the_internet_flag() {
 #[test]
 fn interrupted_egress_setup_is_cleaned_up() {
     let Some(laptop) = laptop("internet-unfinished") else { return };
-    let folder = laptop.state().join("clusters").join(format!("{}-half", laptop.name()));
+    let directory = laptop.state().join("clusters").join(format!("{}-half", laptop.name()));
     laptop.inside(&format!("mkdir -p {}", laptop.state().join("clusters").display()));
     for forwarding in ["0", "1"] {
         laptop.inside(&format!("echo {forwarding} >/proc/sys/net/ipv4/ip_forward"));
@@ -138,11 +138,11 @@ fn interrupted_egress_setup_is_cleaned_up() {
         ] {
             let line = format!(
                 "{} create --nodes 1 --internet >/dev/null 2>&1 & \
-                 until [ -d {folder} ]; do sleep 0.01; done; cd {folder}; \
+                 until [ -d {directory} ]; do sleep 0.01; done; cd {directory}; \
                  for i in $(seq 3000); do {{ {moment}; }} 2>/dev/null && break; sleep 0.01; done; \
                  kill -{signal} $!; wait $!",
                 skiff(&laptop, "half"),
-                folder = folder.display()
+                directory = directory.display()
             );
             laptop.try_inside(&line).expect_err("it was interrupted");
             if signal == "KILL" {

@@ -145,10 +145,10 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
     for (port, other, words) in
         [(7443, "1 hour", " s behind the server;"), (7444, "-1 hour", " s ahead of the server;")]
     {
-        let folder = cluster.state().join(format!("clock-{port}"));
-        let (folder, path) = (folder.display(), "api/v1/namespaces/kube-public/configmaps");
+        let directory = cluster.state().join(format!("clock-{port}"));
+        let (directory, path) = (directory.display(), "api/v1/namespaces/kube-public/configmaps");
         cluster.inside(&format!(
-            "mkdir -p {folder}/{path} && cd {folder} && \
+            "mkdir -p {directory}/{path} && cd {directory} && \
              openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=other -keyout key -out certificate 2>/dev/null && \
              setsid openssl s_server -quiet -accept {port} -key key -cert certificate -HTTP </dev/null >log 2>&1 &"
         ));
@@ -157,7 +157,7 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
         cluster.inside(&format!(
             "date=$(LC_ALL=C date -u -d '{other}' '+%a, %d %b %Y %H:%M:%S GMT') && \
              printf 'HTTP/1.0 200 OK\\r\\nDate: %s\\r\\nContent-Length: 2\\r\\n\\r\\n{{}}' \"$date\" \
-             >{folder}/{path}/cluster-info"
+             >{directory}/{path}/cluster-info"
         ));
         let said = refused(cluster, port, &format!("--token {full}"));
         for words in ["the clocks differ: this node has", words, "is NTP running?"] {

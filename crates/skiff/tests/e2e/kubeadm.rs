@@ -48,8 +48,8 @@ nodeRegistration:
 "#;
 
 /// Writes kubeadm's configuration and returns its path.
-fn configuration(cluster: &Cluster, name: &str, text: &str, told: &[(&str, String)]) -> String {
-    let text = told.iter().fold(text.to_owned(), |text, (word, value)| text.replace(word, value));
+fn configuration(cluster: &Cluster, name: &str, text: &str, reported: &[(&str, String)]) -> String {
+    let text = reported.iter().fold(text.to_owned(), |text, (word, value)| text.replace(word, value));
     let path = cluster.state().join(name);
     std::fs::write(&path, text).expect("a file");
     path.display().to_string()
@@ -67,8 +67,8 @@ fn kubeadm_makes_a_cluster_of_skiff() {
     cluster.inside(&format!("sh {SCRIPT} machine {first} {program} 10.42.0.0/24 {archives}"));
     cluster.start_program("etcd.log", &format!("exec setsid etcd --data-dir {state}/etcd"));
 
-    let told = [("FOLDER", first.clone()), ("CGROUP", format!("/skiff-{}", cluster.name()))];
-    let path = configuration(&cluster, "init.yaml", INIT, &told);
+    let reported = [("FOLDER", first.clone()), ("CGROUP", format!("/skiff-{}", cluster.name()))];
+    let path = configuration(&cluster, "init.yaml", INIT, &reported);
     cluster.inside(&format!("{STOCK}/kubeadm init {FLAGS} {path}"));
     std::fs::copy(format!("{first}/etc/admin.conf"), cluster.kubeconfig())
         .expect("the administrator's kubeconfig");
@@ -82,8 +82,8 @@ fn kubeadm_makes_a_cluster_of_skiff() {
     });
     let key = format!("openssl x509 -pubkey -in {first}/etc/pki/ca.crt | openssl pkey -pubin -outform der");
     let hash = cluster.inside(&format!("{key} | sha256sum | cut -d ' ' -f 1"));
-    let told = [("FOLDER", second.clone()), ("CGROUP", other.cgroup()), ("HASH", hash)];
-    let path = configuration(&cluster, "join.yaml", JOIN, &told);
+    let reported = [("FOLDER", second.clone()), ("CGROUP", other.cgroup()), ("HASH", hash)];
+    let path = configuration(&cluster, "join.yaml", JOIN, &reported);
     other.inside(&format!("{STOCK}/kubeadm join {FLAGS} {path}"));
 
     // Stands in for a pod network add-on.

@@ -19,12 +19,16 @@ fn every_command_does_what_it_says() {
                 cluster.kubeconfig().display(),
                 step.command
             );
-            let told = match (cluster.try_inside(&line), step.fails) {
-                (Ok(told), false) | (Err(told), true) => told,
-                (Ok(told) | Err(told), _) => panic!("{program} {}: {told}", step.command),
+            let reported = match (cluster.try_inside(&line), step.fails) {
+                (Ok(reported), false) | (Err(reported), true) => reported,
+                (Ok(reported) | Err(reported), _) => panic!("{program} {}: {reported}", step.command),
             };
             for wanted in &step.prints {
-                assert!(told.contains(wanted), "{program} {}: {wanted:?} is not in\n{told}", step.command);
+                assert!(
+                    reported.contains(wanted),
+                    "{program} {}: {wanted:?} is not in\n{reported}",
+                    step.command
+                );
             }
         }
         let why = format!(
@@ -32,8 +36,8 @@ fn every_command_does_what_it_says() {
             crate::machine::binary().display(),
             cluster.kubeconfig().display()
         );
-        let told = cluster.inside(&format!("{why} -n {namespace} pod/lost"));
-        assert!(told.contains("is not scheduled."), "{told}");
+        let reported = cluster.inside(&format!("{why} -n {namespace} pod/lost"));
+        assert!(reported.contains("is not scheduled."), "{reported}");
         cluster.kubectl(&format!("delete namespace {namespace} --timeout=60s"));
     }
 }

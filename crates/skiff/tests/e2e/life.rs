@@ -110,9 +110,9 @@ fn resize(cluster: &Cluster) {
 }
 
 fn long_log(cluster: &Cluster) {
-    let folder = "/var/log/pods/default_main_*/main";
+    let directory = "/var/log/pods/default_main_*/main";
     until(40, "the long log is moved aside", || {
-        cluster.try_inside(&format!("ls {folder}/0.log.* {folder}/0.log")).is_ok()
+        cluster.try_inside(&format!("ls {directory}/0.log.* {directory}/0.log")).is_ok()
     });
     until(60, "the log goes on", || cluster.kubectl("logs main --tail=1").starts_with("line "));
     let collected = cluster.inside("tail --lines=1 /var/log/containers/main_default_main-*.log");

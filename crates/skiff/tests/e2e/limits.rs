@@ -97,6 +97,6 @@ fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
         assert_eq!(log, format!("{}\n{length}\n{MANY}", "x".repeat(63)), "of container {number}");
     }
     cluster.kubectl(&format!("delete pod {name} -n {namespace} --grace-period=1 --timeout=30s"));
-    let folders = format!("ls {0}/agent/pods /var/log/pods", cluster.data().display());
-    until(60, "nothing is left of it", || !cluster.inside(&folders).contains("xxx"));
+    let directories = format!("ls {0}/agent/pods /var/log/pods", cluster.data().display());
+    until(60, "nothing is left of it", || !cluster.inside(&directories).contains("xxx"));
 }

@@ -76,7 +76,7 @@ impl Client {
     }
 
     /// One request.
-    fn ask(&self, address: &str) -> Result<String, String> {
+    fn send_request(&self, address: &str) -> Result<String, String> {
         self.run(&format!("curl -s --max-time 2 http://{address}/"))
     }
 
@@ -87,9 +87,9 @@ impl Client {
     }
 
     /// Flushes the ARP entry and sends a request.
-    fn ask_anew(&self, address: &str) -> Result<String, String> {
+    fn request_again(&self, address: &str) -> Result<String, String> {
         self.run("ip neighbour flush dev eth0")?;
-        self.ask(address)
+        self.send_request(address)
     }
 }
 
@@ -119,7 +119,9 @@ fn an_address_is_reachable_fails_over_and_is_withdrawn() {
     let ip = "get service web -o jsonpath='{.status.loadBalancer.ingress[0].ip}'";
     until(60, "an address is given", || cluster.must(ip).starts_with("172.30.0."));
     let address = cluster.must(ip);
-    until(60, "the address is reached", || client.ask(&address).is_ok_and(|answer| answer == "served"));
+    until(60, "the address is reached", || {
+        client.send_request(&address).is_ok_and(|response| response == "served")
+    });
 
     let holder = || cluster.must(&format!("{LEASES} {address} -o jsonpath='{{.spec.holderIdentity}}'"));
     let first = holder();
@@ -127,19 +129,23 @@ fn an_address_is_reachable_fails_over_and_is_withdrawn() {
     let began = Instant::now();
     cluster.skiff(&format!("kill {first}")).expect("killed");
     // The kernel may pass packets on for a moment after the last process of a machine of namespaces.
-    until(60, "the address is reached by another node", || holder() != first && client.ask(&address).is_ok());
+    until(60, "the address is reached by another node", || {
+        holder() != first && client.send_request(&address).is_ok()
+    });
     let took = began.elapsed();
     eprintln!("the address moved within {took:?}");
     assert!(["node-2", "node-3"].contains(&holder().as_str()), "{}", holder());
     for _ in 0..20 {
-        client.ask_anew(&address).expect("it is reached");
+        client.request_again(&address).expect("it is reached");
     }
 
     control_plane_dies(&cluster, &client, &address);
 
     cluster.must("delete service web --timeout=60s");
     // The proxies may forget the address before it is given up.
-    until(60, "nobody answers", || client.ask_anew(&address).is_err() && client.knows(&address).is_none());
+    until(60, "nobody answers", || {
+        client.request_again(&address).is_err() && client.knows(&address).is_none()
+    });
     until(60, "nobody is elected any more", || cluster.must(&format!("{LEASES} {HOLDERS}")).is_empty());
 }
 
@@ -149,11 +155,11 @@ fn control_plane_dies(cluster: &Cluster, client: &Client, address: &str) {
     cluster.kubectl("get nodes --request-timeout=2s").expect_err("nobody answers");
     let until_then = Instant::now() + Duration::from_secs(6);
     while Instant::now() < until_then {
-        client.ask_anew(address).expect("it is reached");
+        client.request_again(address).expect("it is reached");
     }
     cluster.skiff("start node-1").expect("started");
     until(60, "the API server is back", || cluster.kubectl("get --raw /readyz").is_ok());
-    client.ask_anew(address).expect("it is reached");
+    client.request_again(address).expect("it is reached");
 }
 
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -203,7 +209,9 @@ fn components_give_an_address_and_announce_it() {
     cluster.kubectl("rollout status deployment/web --timeout=90s");
     let given = ".status.loadBalancer.ingress[0].ip";
     let address = cluster.wait_for(60, "service/web", given, |address| address.starts_with("172.30.0.20"));
-    until(60, "the address is reached", || client.ask_anew(&address).is_ok_and(|answer| answer == "served"));
+    until(60, "the address is reached", || {
+        client.request_again(&address).is_ok_and(|response| response == "served")
+    });
 
     let hardware = |node: &str| {
         let link =
@@ -217,14 +225,16 @@ fn components_give_an_address_and_announce_it() {
     let began = Instant::now();
     cluster.kill_nine(&format!("skiff announcer .*{first}"));
     until(60, "the other node answers", || {
-        client.ask_anew(&address).is_ok() && client.knows(&address) == Some(hardware(other))
+        client.request_again(&address).is_ok() && client.knows(&address) == Some(hardware(other))
     });
     let took = began.elapsed();
     eprintln!("the address moved within {took:?}");
     its_role_is_small(&cluster);
 
     cluster.kubectl("delete service web --timeout=60s");
-    until(60, "nobody answers", || client.ask_anew(&address).is_err() && client.knows(&address).is_none());
+    until(60, "nobody answers", || {
+        client.request_again(&address).is_err() && client.knows(&address).is_none()
+    });
     until(60, "nobody is elected any more", || cluster.kubectl(&format!("{LEASES} {HOLDERS}")).is_empty());
     let logs = "announcer.log second-announcer.log cloud-controller-manager.log";
     let denied = cluster.try_inside(&format!("cd {} && grep -i forbidden {logs}", cluster.state().display()));
@@ -242,10 +252,10 @@ fn its_role_is_small(cluster: &machine::Cluster) {
         ("patch nodes", false),
         ("patch services/status", false),
     ] {
-        let answer = cluster.inside(&format!(
+        let response = cluster.inside(&format!(
             "out/bin/kubectl --kubeconfig {} auth can-i --as skiff:announcer {what} 2>/dev/null || true",
             cluster.kubeconfig().display()
         ));
-        assert_eq!(answer, if may { "yes" } else { "no" }, "{what}");
+        assert_eq!(response, if may { "yes" } else { "no" }, "{what}");
     }
 }

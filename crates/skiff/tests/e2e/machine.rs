@@ -297,8 +297,8 @@ impl Cluster {
     }
 
     fn certify(&self, what: &str) {
-        let (script, folder) = ("crates/skiff/tests/e2e/certificates.sh", self.certificates());
-        self.inside(&format!("sh {script} {} {what}", folder.display()));
+        let (script, directory) = ("crates/skiff/tests/e2e/certificates.sh", self.certificates());
+        self.inside(&format!("sh {script} {} {what}", directory.display()));
     }
 
     /// The administrator's kubeconfig.

@@ -144,11 +144,11 @@ fn stock_components_on_skiffs_api_server() {
     let pki = pki.parent().map(Path::display).expect("a folder");
     components::start_api_server(&cluster);
     cluster.wait_for_server();
-    let asked = |name: &str| {
+    let requested = |name: &str| {
         let file = format!("{pki}/{name}.kubeconfig");
         format!("--kubeconfig {file} --authentication-kubeconfig {file} --authorization-kubeconfig {file}")
     };
-    start(&cluster, "kube-scheduler", &asked("scheduler"));
+    start(&cluster, "kube-scheduler", &requested("scheduler"));
     start(
         &cluster,
         "kube-controller-manager",
@@ -156,7 +156,7 @@ fn stock_components_on_skiffs_api_server() {
             "{} --root-ca-file {pki}/ca.crt --cluster-signing-cert-file {pki}/ca.crt --cluster-signing-key-file {pki}/ca.key \
              --service-account-private-key-file {pki}/sa.key --use-service-account-credentials --allocate-node-cidrs \
              --cluster-cidr 10.42.0.0/16 --service-cluster-ip-range 10.43.0.0/16",
-            asked("controller-manager")
+            requested("controller-manager")
         ),
     );
     // Skiff's kubelet sets up containerd and the pod network; then the stock one takes over.
@@ -261,8 +261,8 @@ pub fn tokens_in_secrets(cluster: &Cluster) {
     );
     cluster.kubectl("wait --for=jsonpath='{.data.token}' secret/for-tools --timeout=60s");
     let token = cluster.kubectl("get secret for-tools -o jsonpath='{.data.token}' | base64 --decode");
-    let answer = whoami(cluster, &token);
-    assert!(answer.contains("system:serviceaccount:default:default"), "{answer}");
+    let response = whoami(cluster, &token);
+    assert!(response.contains("system:serviceaccount:default:default"), "{response}");
 }
 
 /// The user that the API server reports for a token.

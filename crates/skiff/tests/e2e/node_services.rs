@@ -91,12 +91,12 @@ fn a_node_serves_dns_and_load_balancers_beside_the_hosts_programs() {
 }
 
 /// Starts a dnsmasq on all addresses that gives one answer for every name.
-fn start_dnsmasq(cluster: &Cluster, port: u16, answer: &str) {
+fn start_dnsmasq(cluster: &Cluster, port: u16, response: &str) {
     let options =
         "--keep-in-foreground --conf-file=/dev/null --pid-file= --no-resolv --no-hosts --log-facility=-";
     cluster.start_program(
         "dnsmasq.log",
-        &format!("exec /usr/sbin/dnsmasq {options} --port={port} --address=/#/{answer}"),
+        &format!("exec /usr/sbin/dnsmasq {options} --port={port} --address=/#/{response}"),
     );
 }
 

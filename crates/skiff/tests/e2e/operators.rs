@@ -59,8 +59,8 @@ fn poster(version: &str, name: &str, spec: &str) -> String {
 }
 
 fn refused(cluster: &Cluster, command: &str, why: &str) {
-    let told = cluster.try_kubectl(command).expect_err(why);
-    assert!(told.contains(why), "{why:?} is not in: {told}");
+    let reported = cluster.try_kubectl(command).expect_err(why);
+    assert!(reported.contains(why), "{why:?} is not in: {reported}");
 }
 
 #[test]
@@ -185,8 +185,8 @@ fn an_api_server_behind_an_apiservice_is_part_of_the_cluster() {
     cluster.kubectl(&format!("wait --for=create {NOTES} --timeout=60s"));
     available(&cluster, true);
     is_found_and_described(&cluster);
-    knows_who_asks(&cluster);
-    tells_what_happens(&cluster);
+    knows_the_caller(&cluster);
+    reports_what_happens(&cluster);
     is_cleaned_up(&cluster);
     goes_and_comes_back(&cluster);
 }
@@ -204,11 +204,11 @@ fn available(cluster: &Cluster, yes: bool) {
 fn is_found_and_described(cluster: &Cluster) {
     let found = cluster.kubectl("api-resources --api-group=notes.example.com");
     assert!(found.contains("notes.example.com/v1") && found.contains("Note"), "{found}");
-    let told = cluster.kubectl("explain note.text");
-    assert!(told.contains("What must not be forgotten.") && told.contains("<string>"), "{told}");
+    let reported = cluster.kubectl("explain note.text");
+    assert!(reported.contains("What must not be forgotten.") && reported.contains("<string>"), "{reported}");
 }
 
-fn knows_who_asks(cluster: &Cluster) {
+fn knows_the_caller(cluster: &Cluster) {
     let ann = "--as=ann --as-group=writers";
     // kubectl would read CRDs first, which this user may not.
     let create = |name: &str| format!("create {ann} --validate=false {}", manifest(&[note(name, "")]));
@@ -226,7 +226,7 @@ fn knows_who_asks(cluster: &Cluster) {
     assert!(cluster.inside(&alone).contains("Unauthorized"));
 }
 
-fn tells_what_happens(cluster: &Cluster) {
+fn reports_what_happens(cluster: &Cluster) {
     let seen = cluster.state().join("notes.txt");
     let (seen, kubeconfig) = (seen.display(), cluster.kubeconfig());
     cluster.inside(&format!(
@@ -236,8 +236,8 @@ fn tells_what_happens(cluster: &Cluster) {
     let sees = |line: &str| {
         let line = line.to_owned();
         until(60, &line, || {
-            let told = cluster.inside(&format!("cat {seen}"));
-            told.lines().any(|told| told.split_whitespace().take(2).eq(line.split(' ')))
+            let reported = cluster.inside(&format!("cat {seen}"));
+            reported.lines().any(|reported| reported.split_whitespace().take(2).eq(line.split(' ')))
         });
     };
     sees("ADDED first");

@@ -95,20 +95,20 @@ fn a_pod_gets_its_environment_volumes_and_limits(cluster: &Cluster) {
 }
 
 /// The token authenticates as the pod's ServiceAccount and has only the permissions granted to it.
-fn the_token_works(cluster: &Cluster, folder: &str) {
-    let ask = |path: &str| {
+fn the_token_works(cluster: &Cluster, directory: &str) {
+    let send_request = |path: &str| {
         cluster.inside(&format!(
-            "curl -s --max-time 5 --cacert {folder}/ca.crt -H \"Authorization: Bearer $(cat {folder}/token)\" https://127.0.0.1:6443{path}"
+            "curl -s --max-time 5 --cacert {directory}/ca.crt -H \"Authorization: Bearer $(cat {directory}/token)\" https://127.0.0.1:6443{path}"
         ))
     };
-    let refused = ask("/api/v1/namespaces/default/secrets");
+    let refused = send_request("/api/v1/namespaces/default/secrets");
     assert!(
         refused.contains(
             r#"secrets is forbidden: User \"system:serviceaccount:default:default\" cannot list resource \"secrets\" in API group \"\" in the namespace \"default\""#
         ),
         "{refused}"
     );
-    assert!(ask("/version").contains("gitVersion"));
+    assert!(send_request("/version").contains("gitVersion"));
 }
 
 const PROBED: &str = r#"

@@ -37,11 +37,11 @@ fn a_node_reports_usage_and_evicts_pods_over_their_limits() {
     assert!(cores.is_some_and(|cores| (10_000_000..300_000_000).contains(&cores)), "{busy:#}");
 
     cluster.kubectl("wait --for=jsonpath={.status.phase}=Failed pod/greedy --timeout=60s");
-    let told = cluster.kubectl("describe pod greedy");
+    let reported = cluster.kubectl("describe pod greedy");
     for words in
         ["Reason:           Evicted", "Usage of EmptyDir volume \"scratch\" exceeds the limit \"1Mi\""]
     {
-        assert!(told.contains(words), "{words}: {told}");
+        assert!(reported.contains(words), "{words}: {reported}");
     }
     who_may_know(&cluster);
     for (flags, words) in [
@@ -58,7 +58,7 @@ fn a_node_reports_usage_and_evicts_pods_over_their_limits() {
 
 /// Scrapes the kubelet directly, as monitoring does: with a token and permission for a node subresource.
 fn who_may_know(cluster: &Cluster) {
-    let ask = |path: &str, token: &str| {
+    let send_request = |path: &str, token: &str| {
         let header =
             if token.is_empty() { String::new() } else { format!("-H 'Authorization: Bearer {token}'") };
         cluster.inside(&format!(
@@ -67,13 +67,13 @@ fn who_may_know(cluster: &Cluster) {
     };
     cluster.kubectl("create serviceaccount monitor");
     let token = cluster.kubectl("create token monitor");
-    assert_eq!(ask("/metrics/resource", ""), "Unauthorized\n 401");
+    assert_eq!(send_request("/metrics/resource", ""), "Unauthorized\n 401");
     cluster.kubectl("create clusterrole monitor --verb=get --resource=nodes/metrics");
     cluster
         .kubectl("create clusterrolebinding monitor --clusterrole=monitor --serviceaccount=default:monitor");
-    until(60, "the right to read metrics", || ask("/metrics/resource", &token).ends_with(" 200"));
+    until(60, "the right to read metrics", || send_request("/metrics/resource", &token).ends_with(" 200"));
     let series = "container_cpu_usage_seconds_total{container=\"main\",namespace=\"default\",pod=\"busy\"}";
-    assert!(ask("/metrics/resource", &token).contains(series));
-    let refused = ask("/pods", &token);
+    assert!(send_request("/metrics/resource", &token).contains(series));
+    let refused = send_request("/pods", &token);
     assert!(refused.ends_with(" 403") && refused.contains("subresource(s)=[pods proxy]"), "{refused}");
 }

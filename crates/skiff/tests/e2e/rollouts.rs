@@ -58,11 +58,11 @@ fn start_agent(cluster: &Cluster) {
 /// Each replica's container ID, start time, restart count and PID.
 fn lives(cluster: &Cluster) -> String {
     let path = "{range .items[*]}{.metadata.name} {.metadata.uid} {.status.podIP} {.status.containerStatuses[0]}{\"\\n\"}{end}";
-    let told = cluster.kubectl(&format!("get pods -l app=web -o jsonpath='{path}'"));
+    let reported = cluster.kubectl(&format!("get pods -l app=web -o jsonpath='{path}'"));
     let socket = cluster.data().join("agent/containerd/containerd.sock");
     let list = format!("ctr --address {} --namespace k8s.io tasks list", socket.display());
     // Columns are as wide as the longest number in them.
-    format!("{told}\n{}", cluster.inside(&format!("{list} | awk 'NR > 1 {{ print $1, $2, $3 }}' | sort")))
+    format!("{reported}\n{}", cluster.inside(&format!("{list} | awk 'NR > 1 {{ print $1, $2, $3 }}' | sort")))
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn services_lead_to_pods_by_address_port_and_name(form: Form) {
         spreads(&cluster, url, &pods);
     }
     names_resolve(&cluster, &service);
-    nobody_answers(&cluster);
+    no_endpoint_responds(&cluster);
     rules_come_back(&cluster, &service, &pods);
 
     let counted = cluster.inside("nft list chain ip watch out");
@@ -84,11 +84,11 @@ fn services_lead_to_pods_by_address_port_and_name(form: Form) {
 
 /// Every pod gets requests.
 fn spreads(cluster: &Cluster, url: &str, pods: &[String]) {
-    let answers =
+    let responses =
         cluster.inside(&format!("for i in $(seq 40); do curl -s --max-time 5 {url}; done | sort -u"));
     let mut wanted = pods.to_vec();
     wanted.sort();
-    assert_eq!(answers.lines().collect::<Vec<_>>(), wanted, "through {url}");
+    assert_eq!(responses.lines().collect::<Vec<_>>(), wanted, "through {url}");
 }
 
 fn from_pod(cluster: &Cluster, line: &str) -> Result<String, String> {
@@ -100,8 +100,8 @@ fn names_resolve(cluster: &Cluster, service: &str) {
     for name in ["echo", "echo.default", "echo.default.svc.cluster.local"] {
         until(60, name, || from_pod(cluster, &format!("timeout 5 wget -q -O - http://{name}/")).is_ok());
     }
-    let answer = from_pod(cluster, "nslookup -type=a echo.default.svc.cluster.local").expect("resolved");
-    assert!(answer.contains(service), "{answer}");
+    let response = from_pod(cluster, "nslookup -type=a echo.default.svc.cluster.local").expect("resolved");
+    assert!(response.contains(service), "{response}");
     let headless =
         from_pod(cluster, "nslookup -type=a echo-headless.default.svc.cluster.local").expect("resolved");
     let addresses = cluster.kubectl("get pods -l app=echo -o jsonpath='{.items[*].status.podIP}'");
@@ -115,7 +115,7 @@ fn names_resolve(cluster: &Cluster, service: &str) {
 }
 
 /// A service without endpoints refuses at once; so does an address that no service has.
-fn nobody_answers(cluster: &Cluster) {
+fn no_endpoint_responds(cluster: &Cluster) {
     let nobody = cluster.kubectl("get service nobody -o jsonpath='{.spec.clusterIP}'");
     for address in [&*nobody, "10.43.200.200"] {
         // 7 is curl's code for a refused connection; 28 would be waiting for luck.

@@ -2,7 +2,7 @@
 //! route, and another CNI plugin.
 
 use crate::machine::{Cluster, Form, NODE, binary, installed, until};
-use crate::system::folders_of_its_own;
+use crate::system::use_private_directories;
 
 const NODE_V6: &str = "fd00:30::2";
 /// Two hosts that route through the node: `near` at 192.0.2.2 and fd00:1::2, `far` at 198.51.100.2.
@@ -82,7 +82,7 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
     if !installed(&["/usr/sbin/iptables-legacy", "/usr/sbin/ip6tables-nft"]) {
         return;
     }
-    folders_of_its_own(&cluster);
+    use_private_directories(&cluster);
     cluster.inside(NEIGHBOURS);
     cluster.inside(&format!("ip address add {NODE_V6}/64 dev node0 nodad"));
     cluster.inside("iptables-nft -P FORWARD DROP && ip6tables-nft -P FORWARD DROP");

@@ -30,10 +30,10 @@ const WAYS: [&str; 2] = ["", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PO
 
 /// kubectl as it is called by hand, through a file for each of its outputs, and with its exit code.
 fn run(cluster: &Cluster, way: &str, before: &str, arguments: &str) -> (String, String, String) {
-    let (kubeconfig, folder) = (cluster.kubeconfig(), cluster.state().to_owned());
-    let folder = folder.display();
+    let (kubeconfig, directory) = (cluster.kubeconfig(), cluster.state().to_owned());
+    let directory = directory.display();
     let line = format!(
-        "{before} {way} timeout 60 out/bin/kubectl --kubeconfig {} {arguments} >{folder}/said 2>{folder}/complained; echo $?",
+        "{before} {way} timeout 60 out/bin/kubectl --kubeconfig {} {arguments} >{directory}/said 2>{directory}/complained; echo $?",
         kubeconfig.display()
     );
     let code = cluster.inside(&line);
@@ -117,15 +117,15 @@ fn forwards(cluster: &Cluster, way: &str) {
 }
 
 fn files(cluster: &Cluster) {
-    let folder = cluster.state().join("files");
-    std::fs::create_dir_all(folder.join("deep")).expect("a folder");
-    std::fs::write(folder.join("deep/file"), "from outside").expect("a file");
-    let folder = folder.display();
-    cluster.kubectl(&format!("cp -c web {folder} default/web:/tmp/files"));
+    let directory = cluster.state().join("files");
+    std::fs::create_dir_all(directory.join("deep")).expect("a folder");
+    std::fs::write(directory.join("deep/file"), "from outside").expect("a file");
+    let directory = directory.display();
+    cluster.kubectl(&format!("cp -c web {directory} default/web:/tmp/files"));
     assert_eq!(cluster.kubectl("exec web -c web -- cat /tmp/files/deep/file"), "from outside");
     cluster.kubectl("exec web -c web -- sh -c 'echo from inside > /tmp/files/back'");
-    cluster.kubectl(&format!("cp -c web default/web:/tmp/files/back {folder}/back"));
-    assert_eq!(cluster.inside(&format!("cat {folder}/back")), "from inside");
+    cluster.kubectl(&format!("cp -c web default/web:/tmp/files/back {directory}/back"));
+    assert_eq!(cluster.inside(&format!("cat {directory}/back")), "from inside");
 }
 
 /// Pods that are there for one command.

@@ -72,10 +72,10 @@ impl<'a> Load<'a> {
     fn end(self) {
         self.cluster.inside(&format!("touch {}.stop", self.results.display()));
         until(30, "the load has ended", || self.results.with_extension("complete").exists());
-        let answers = std::fs::read_to_string(&self.results).expect("results");
-        let failed = answers.lines().filter(|line| *line != "ok").count();
-        assert!(answers.lines().count() > 20, "too few requests:\n{answers}");
-        assert_eq!(failed, 0, "of {} requests", answers.lines().count());
+        let responses = std::fs::read_to_string(&self.results).expect("results");
+        let failed = responses.lines().filter(|line| *line != "ok").count();
+        assert!(responses.lines().count() > 20, "too few requests:\n{responses}");
+        assert_eq!(failed, 0, "of {} requests", responses.lines().count());
     }
 }
 
@@ -90,7 +90,7 @@ setsid sh -c "echo \$\$ >/run/main; exec $line" </dev/null >>LOG 2>&1 &
 "#;
 
 /// The machine shares the host's files: what is installed and removed lies on file systems of its own.
-pub fn folders_of_its_own(cluster: &Cluster) {
+pub fn use_private_directories(cluster: &Cluster) {
     cluster.inside(
         "for folder in /run /etc/systemd/system /usr/local/bin; do mkdir -p $folder && mount -t tmpfs skiff-test $folder; done; \
          mkdir -p /run/netns",
@@ -146,7 +146,7 @@ fn what_cannot_take_over_is_refused(cluster: &Cluster, older: &str) {
 #[test]
 fn an_upgrade_takes_over_and_no_container_notices() {
     let Some(mut cluster) = Cluster::machine("upgrade", Form::Server) else { return };
-    folders_of_its_own(&cluster);
+    use_private_directories(&cluster);
     let systemctl = cluster.state().join("systemctl");
     let log = cluster.state().join("server.log");
     std::fs::write(&systemctl, SYSTEMCTL.replace("LOG", &log.display().to_string())).expect("a script");
@@ -200,7 +200,7 @@ fn machine(cluster: &Cluster) -> String {
 #[test]
 fn an_uninstalled_skiff_leaves_nothing() {
     let Some(mut cluster) = Cluster::machine("uninstall", Form::Server) else { return };
-    folders_of_its_own(&cluster);
+    use_private_directories(&cluster);
     let before = machine(&cluster);
     let said = cluster.inside(&format!(
         "{} install server --data-dir {} --node-ip {NODE}",
@@ -236,7 +236,7 @@ fn an_uninstalled_skiff_leaves_nothing() {
 #[test]
 fn uninstall_keeps_files_that_are_not_skiffs() {
     let Some(cluster) = Cluster::machine("uninstall-mounts", Form::Server) else { return };
-    folders_of_its_own(&cluster);
+    use_private_directories(&cluster);
     let shell = |line: &str| cluster.inside(&format!("set -e; cd {}; {line}", cluster.state().display()));
     shell("mkdir disk user; ln -s disk link; echo rows >user/table; touch disk/photo");
     // The data directory is below a symlink, then a symlink itself.

@@ -84,7 +84,7 @@ fn an_unreachable_node_is_reached_through_its_tunnel() {
     let refused = cluster.try_inside(&direct).expect_err("there is no direct way");
     assert!(refused.contains("28"), "curl says that it timed out: {refused}");
     until(60, "the tunnel is open", || cluster.try_kubectl("logs there").is_ok_and(|log| log == "hello"));
-    what_runs_on_the_node_is_asked_through_the_server(&cluster);
+    what_runs_on_the_node_is_called_through_the_server(&cluster);
 
     // All packets are dropped silently.
     cluster.inside(&format!(
@@ -110,7 +110,7 @@ fn an_unreachable_node_is_reached_through_its_tunnel() {
 }
 
 /// `proxy` of pods, Services and nodes, as kubectl asks for it.
-fn what_runs_on_the_node_is_asked_through_the_server(cluster: &Cluster) {
+fn what_runs_on_the_node_is_called_through_the_server(cluster: &Cluster) {
     cluster.apply(SERVED);
     cluster.kubectl("wait --for=condition=Ready pod/web pod/host --timeout=60s");
     let raw = |path: &str| cluster.try_kubectl(&format!("get --raw /api/v1/{path}"));
@@ -125,11 +125,11 @@ fn what_runs_on_the_node_is_asked_through_the_server(cluster: &Cluster) {
         ("nodes/far/proxy/healthz", "ok"),
     ];
     for (path, wanted) in table {
-        until(60, path, || raw(path).is_ok_and(|answer| answer == wanted));
+        until(60, path, || raw(path).is_ok_and(|response| response == wanted));
     }
     // The pod listens here too, without declaring the port.
     let path = "namespaces/default/pods/host:9101/proxy/";
-    until(60, path, || raw(path).is_ok_and(|answer| answer == "on the host"));
+    until(60, path, || raw(path).is_ok_and(|response| response == "on the host"));
     // The same for programs that speak to `kubectl proxy`.
     let line = format!("out/bin/kubectl --kubeconfig {} proxy --port 8001", cluster.kubeconfig().display());
     cluster.inside(&format!("{line} </dev/null >/dev/null 2>&1 &"));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::machine::{Cluster, Form, NODE, installed, times, until};
 
-const FOLDER: &str = "crates/skiff/tests/e2e";
+const DIRECTORY: &str = "crates/skiff/tests/e2e";
 const STOCK: &str = "out/upstream/bin/kube-apiserver";
 /// The port of ours; the stock server has the usual one.
 const PORT: u16 = 7443;
@@ -92,8 +92,8 @@ fn start_both(name: &str) -> Option<(Cluster, PathBuf)> {
 fn nothing_differs_from_the_stock_server_without_a_reason() {
     let Some((cluster, ours)) = start_both("upstream") else { return };
     let said = cluster.inside(&format!(
-        "out/clients/bin/python {FOLDER}/upstream.py {FOLDER}/upstream.txt {} {} \
-         crates/api-catalog/tests/fixtures/invalid {FOLDER}/upstream",
+        "out/clients/bin/python {DIRECTORY}/upstream.py {DIRECTORY}/upstream.txt {} {} \
+         crates/api-catalog/tests/fixtures/invalid {DIRECTORY}/upstream",
         cluster.kubeconfig().display(),
         ours.display()
     ));
@@ -108,7 +108,7 @@ fn generated_requests_show_only_known_differences() {
     };
     let (seed, sequences) = (setting("SKIFF_SEED", 0), setting("SKIFF_SEQUENCES", times(180, 100_000)));
     let report = cluster.inside(&format!(
-        "PYTHONPATH={FOLDER} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
+        "PYTHONPATH={DIRECTORY} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
          --seed {seed} --sequences {sequences} --workers {}",
         ours.display(),
         cluster.kubeconfig().display(),

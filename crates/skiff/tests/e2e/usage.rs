@@ -29,9 +29,10 @@ spec:
     cluster.kubectl("rollout status deployment/busy --timeout=60s");
     cluster.kubectl("autoscale deployment/busy --min=1 --max=2 --cpu=100%");
     until(60, "kubectl shows who is busy", || {
-        let told = cluster.try_kubectl("top pod -l app=busy --containers --no-headers").unwrap_or_default();
+        let reported =
+            cluster.try_kubectl("top pod -l app=busy --containers --no-headers").unwrap_or_default();
         let used = |container: &str| {
-            let mut lines = told.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let mut lines = reported.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
             let line = lines.find(|words| words.get(1) == Some(&container))?;
             line.get(2)?.strip_suffix('m')?.parse::<u32>().ok()
         };
@@ -43,9 +44,9 @@ spec:
     until(90, "the busy pod has company", || {
         cluster.kubectl("get deployment busy -o jsonpath='{.spec.replicas}'") == "2"
     });
-    let told = cluster.kubectl("describe hpa busy");
+    let reported = cluster.kubectl("describe hpa busy");
     let why = "New size: 2; reason: cpu resource utilization (percentage of request) above target";
-    assert!(told.contains(why) && told.contains("ValidMetricFound"), "{told}");
+    assert!(reported.contains(why) && reported.contains("ValidMetricFound"), "{reported}");
     let components = cluster.kubectl("get componentstatuses --no-headers");
     assert_eq!(components.matches("Healthy").count(), 3, "{components}");
     // Manual scaling holds until the autoscaler's next sync.

@@ -26,8 +26,8 @@ fn jobs(cluster: &Cluster) {
     cluster.kubectl(&format!("create job greeting --image={IMAGE} -- echo hello"));
     cluster.kubectl("wait --for=condition=Complete job/greeting --timeout=60s");
     assert_eq!(cluster.kubectl("logs job/greeting"), "hello");
-    let told = cluster.kubectl("describe job greeting");
-    assert!(told.contains("1 Succeeded") && told.contains("Job completed"), "{told}");
+    let reported = cluster.kubectl("describe job greeting");
+    assert!(reported.contains("1 Succeeded") && reported.contains("Job completed"), "{reported}");
     assert!(cluster.kubectl("get job greeting").contains("Complete   1/1"));
     cluster.apply(&format!(
         r#"

@@ -339,9 +339,9 @@ mod tests {
         let cluster = Cluster::new(&EtcdOptions::new(endpoints.into(), "test"), RangeRequest::default())
             .expect("members");
         let next = |heard: bool| {
-            let asked = cluster.preferred().clone();
-            cluster.avoid(&asked, heard);
-            asked.address.trim_start_matches("http://").to_owned()
+            let requested = cluster.preferred().clone();
+            cluster.avoid(&requested, heard);
+            requested.address.trim_start_matches("http://").to_owned()
         };
         assert_eq!([false, true, true, true, true].map(next).concat(), "abcbc");
         tokio::time::advance(UNRESPONSIVE_PERIOD).await;

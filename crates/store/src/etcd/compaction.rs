@@ -27,7 +27,7 @@ impl Inner {
     pub(crate) async fn compact(&self, until: Revision) -> Result<(), StoreError> {
         let current = self.newest.get(self, CALL_TIMEOUT).await?;
         if until > current {
-            return Err(StoreError::Future { asked: until, current });
+            return Err(StoreError::Future { requested: until, current });
         }
         if !self.our_turn(until).await? {
             return Ok(());
@@ -55,17 +55,17 @@ impl Inner {
         };
         // A retry after a lost response conflicts with the first attempt. This round is then skipped, which is
         // harmless.
-        let answer = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, false).await {
-            Ok(answer) => answer,
+        let response = match self.cluster.read::<_, TxnResponse>(CALL_TIMEOUT, TXN, request, false).await {
+            Ok(response) => response,
             // A full etcd needs compaction most. A role that is limited to a prefix does not cover the key.
             Err(Failure::Final(StoreError::DiskFull(_)) | Failure::Denied(_)) => return Ok(true),
             Err(failure) => return Err(self.failed(failure, until).await),
         };
-        if answer.succeeded {
+        if response.succeeded {
             self.compaction.0.store(known + 1, Ordering::Release);
             return Ok(true);
         }
-        let found = txn::read(answer).into_iter().next().flatten();
+        let found = txn::read(response).into_iter().next().flatten();
         self.compaction.0.store(found.map_or(0, |found| found.version), Ordering::Release);
         Ok(false)
     }

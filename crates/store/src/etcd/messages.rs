@@ -251,7 +251,7 @@ pub(crate) trait HasHeader {
     fn header(&self) -> Option<ResponseHeader>;
 }
 
-macro_rules! answers {
+macro_rules! replies {
     ($($message:ty),*) => {$(
         impl HasHeader for $message {
             fn header(&self) -> Option<ResponseHeader> {
@@ -261,7 +261,7 @@ macro_rules! answers {
     )*};
 }
 
-answers!(RangeResponse, DeleteRangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
+replies!(RangeResponse, DeleteRangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
 
 pub(crate) fn revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)

@@ -178,10 +178,12 @@ impl Inner {
     }
 
     /// Converts a failed read of revision `asked` to a store error.
-    async fn failed(&self, failure: Failure, asked: Revision) -> StoreError {
+    async fn failed(&self, failure: Failure, requested: Revision) -> StoreError {
         match failure {
-            Failure::Compacted => StoreError::Compacted { asked, oldest: self.compacted_revision().await },
-            Failure::Future => StoreError::Future { asked, current: self.cluster.revision() },
+            Failure::Compacted => {
+                StoreError::Compacted { requested, oldest: self.compacted_revision().await }
+            }
+            Failure::Future => StoreError::Future { requested, current: self.cluster.revision() },
             Failure::Final(error) => error,
             Failure::Denied(why) => self.denied(&why),
             Failure::Refused(words) | Failure::Unknown(words) => StoreError::Unavailable(words),
@@ -196,7 +198,7 @@ impl Store for EtcdStore {
         let response = self.0.range(txn::get(key)).await;
         self.0.record("get", key, began, response.is_err());
         match response {
-            Ok(answer) => Ok(answer.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.form))),
+            Ok(reply) => Ok(reply.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.form))),
             Err(failure) => Err(self.0.failed(failure, 0).await),
         }
     }
@@ -219,18 +221,18 @@ impl Store for EtcdStore {
             let began = Instant::now();
             let response = self.0.range(request.clone()).await;
             self.0.record("list", prefix, began, response.is_err());
-            let answer = match response {
-                Ok(answer) => answer,
+            let reply = match response {
+                Ok(reply) => reply,
                 Err(failure) => return Err(self.0.failed(failure, at.unwrap_or(0)).await),
             };
-            let listed_at = *at.get_or_insert(answer.header.map_or(0, |header| revision(header.revision)));
-            let found = u64::try_from(answer.kvs.len()).unwrap_or(u64::MAX);
-            let next = answer.kvs.last().map(|last| [&last.key[..], &[0]].concat());
-            let items: Vec<_> = answer.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.form)).collect();
+            let listed_at = *at.get_or_insert(reply.header.map_or(0, |header| revision(header.revision)));
+            let found = u64::try_from(reply.kvs.len()).unwrap_or(u64::MAX);
+            let next = reply.kvs.last().map(|last| [&last.key[..], &[0]].concat());
+            let items: Vec<_> = reply.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.form)).collect();
             // Callers continue after the last item, so a page of ignored keys is skipped here.
-            let Some(next) = next.filter(|_| items.is_empty() && answer.more) else {
-                let remaining = revision(answer.count).saturating_sub(found);
-                return Ok(Listing { revision: listed_at, items, more: answer.more, remaining });
+            let Some(next) = next.filter(|_| items.is_empty() && reply.more) else {
+                let remaining = revision(reply.count).saturating_sub(found);
+                return Ok(Listing { revision: listed_at, items, more: reply.more, remaining });
             };
             (request.key, request.revision) = (next, signed(listed_at));
         }

@@ -27,12 +27,12 @@ pub(crate) struct RevisionReader {
 #[derive(Debug)]
 struct LastRead {
     covers: u64,
-    answer: Result<Revision, StoreError>,
+    reply: Result<Revision, StoreError>,
 }
 
 impl Default for RevisionReader {
     fn default() -> RevisionReader {
-        RevisionReader { tickets: AtomicU64::new(1), turn: Mutex::new(LastRead { covers: 0, answer: Ok(0) }) }
+        RevisionReader { tickets: AtomicU64::new(1), turn: Mutex::new(LastRead { covers: 0, reply: Ok(0) }) }
     }
 }
 
@@ -44,12 +44,12 @@ impl RevisionReader {
         let waiting = tokio::time::timeout(timeout, self.turn.lock());
         let mut turn = waiting.await.map_err(late)?;
         if turn.covers >= ticket {
-            return turn.answer.clone();
+            return turn.reply.clone();
         }
         let covers = self.tickets.load(Ordering::Acquire) - 1;
-        let answer = watchable_revision(inner, timeout).await;
-        *turn = LastRead { covers, answer: answer.clone() };
-        answer
+        let reply = watchable_revision(inner, timeout).await;
+        *turn = LastRead { covers, reply: reply.clone() };
+        reply
     }
 }
 

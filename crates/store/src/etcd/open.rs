@@ -51,8 +51,8 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
     options: &EtcdOptions,
     attempt: impl Fn() -> F,
 ) -> Result<T, StoreError> {
-    let deadline = Instant::now() + options.patience;
-    let mut told = false;
+    let deadline = Instant::now() + options.timeout;
+    let mut reported = false;
     let mut backoff = RETRY_BACKOFF;
     loop {
         let outcome = attempt().await;
@@ -61,8 +61,8 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
         else {
             return outcome;
         };
-        if !std::mem::replace(&mut told, true) {
-            tracing::warn!("waiting up to {:.0?} for etcd: {why}", options.patience);
+        if !std::mem::replace(&mut reported, true) {
+            tracing::warn!("waiting up to {:.0?} for etcd: {why}", options.timeout);
         }
         backoff.wait().await;
     }
@@ -99,15 +99,15 @@ async fn members(inner: &Inner) -> Result<(), StoreError> {
 }
 
 async fn members_within(inner: &Inner, limit: Duration) -> Result<(), StoreError> {
-    let asked = inner.cluster.members().iter().map(|member| async move {
+    let requested = inner.cluster.members().iter().map(|member| async move {
         let status = inner.cluster.call::<_, StatusResponse>(member, STATUS, StatusRequest {});
         let late = |_| Err(Failure::Unknown(format!("no response within {limit:.1?}")));
         (&*member.address, tokio::time::timeout(limit, status).await.unwrap_or_else(late))
     });
     let mut found = 0;
     let mut silent = Vec::new();
-    for (address, answer) in futures::future::join_all(asked).await {
-        match answer {
+    for (address, reply) in futures::future::join_all(requested).await {
+        match reply {
             Ok(status) => {
                 suitable(address, &status)?;
                 found += 1;
@@ -172,7 +172,7 @@ async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<
         ..txn::get(REGISTRY)
     };
     let objects = match inner.range(registry).await {
-        Ok(answer) => answer.count,
+        Ok(reply) => reply.count,
         Err(failure) => return Err(inner.failed(failure, 0).await),
     };
     if objects > 0 && !options.adopt {
@@ -247,8 +247,8 @@ async fn value(inner: &Inner, key: &str) -> Result<Option<bytes::Bytes>, StoreEr
 
 async fn read(inner: &Inner, key: &str) -> Result<Option<(bytes::Bytes, Revision)>, StoreError> {
     match inner.range(txn::get(key)).await {
-        Ok(answer) => {
-            let found = answer.kvs.into_iter().next();
+        Ok(reply) => {
+            let found = reply.kvs.into_iter().next();
             Ok(found.map(|found| (found.value, messages::revision(found.mod_revision))))
         }
         Err(failure) => Err(inner.failed(failure, 0).await),

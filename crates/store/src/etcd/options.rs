@@ -43,7 +43,7 @@ pub struct EtcdOptions {
     /// The source of nonces and transaction IDs.
     pub random: Random,
     /// How long to wait for etcd at start.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl EtcdOptions {
@@ -60,7 +60,7 @@ impl EtcdOptions {
             translate: None,
             resource_names: ResourceNames::new(),
             random: system_random(),
-            patience: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
         }
     }
 }

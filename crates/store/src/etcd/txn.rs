@@ -79,8 +79,8 @@ pub(crate) fn unchanged_since(key: &str, base: Revision) -> messages::Compare {
 }
 
 /// The values that a transaction read.
-pub(crate) fn read(answer: messages::TxnResponse) -> Vec<Option<KeyValue>> {
-    let ranges = answer.responses.into_iter().map(|response| response.range.unwrap_or_default());
+pub(crate) fn read(reply: messages::TxnResponse) -> Vec<Option<KeyValue>> {
+    let ranges = reply.responses.into_iter().map(|response| response.range.unwrap_or_default());
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
@@ -186,10 +186,10 @@ mod tests {
             Some(KeyValue { key: key.into(), value: "v".into(), mod_revision, version: 1 })
         };
         let txn = Txn::new().when("/a", Compare::ModRevision(3)).when("/b", Compare::Absent);
-        let told = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &form);
+        let reported = conflict(&txn, vec![found("/a", 3), found("/b", 9), None], &form);
         let current = Some(Item { key: "/b".into(), value: "v".into(), mod_revision: 9 });
-        assert_eq!(told, Some(Outcome::Conflict { key: "/b".into(), current }));
-        let told = conflict(&txn, vec![None, None, None], &form);
-        assert_eq!(told, Some(Outcome::Conflict { key: "/a".into(), current: None }));
+        assert_eq!(reported, Some(Outcome::Conflict { key: "/b".into(), current }));
+        let reported = conflict(&txn, vec![None, None, None], &form);
+        assert_eq!(reported, Some(Outcome::Conflict { key: "/a".into(), current: None }));
     }
 }

@@ -69,8 +69,8 @@ impl ResumingWatch {
                 received = stream.message() => received,
                 () = self.inner.cluster.abandoned(member) => Err(tonic::Status::unavailable("the member does not respond")),
             };
-            let answer = match received {
-                Ok(Some(answer)) => answer,
+            let response = match received {
+                Ok(Some(response)) => response,
                 Ok(None) => {
                     self.lost("the member closed the watch").await;
                     continue;
@@ -80,20 +80,20 @@ impl ResumingWatch {
                     continue;
                 }
             };
-            if let Err(failure) = self.inner.cluster.note(&member.clone(), answer.header) {
+            if let Err(failure) = self.inner.cluster.note(&member.clone(), response.header) {
                 self.lost(&failure.message()).await;
                 continue;
             }
-            if answer.compact_revision > 0 {
-                let oldest = revision(answer.compact_revision);
-                return Err(StoreError::Compacted { asked: self.after, oldest });
+            if response.compact_revision > 0 {
+                let oldest = revision(response.compact_revision);
+                return Err(StoreError::Compacted { requested: self.after, oldest });
             }
-            if answer.canceled {
+            if response.canceled {
                 member.discard_token();
-                self.lost(&answer.cancel_reason).await;
+                self.lost(&response.cancel_reason).await;
                 continue;
             }
-            if let Some(batch) = self.take(answer.events, answer.fragment) {
+            if let Some(batch) = self.take(response.events, response.fragment) {
                 return Ok(batch);
             }
         }
@@ -141,13 +141,13 @@ impl ResumingWatch {
             self.held.len()
         };
         let reached = at(&self.held[whole.checked_sub(1)?]);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for event in self.held.drain(..whole) {
-            told.extend(translate(event, &self.prefix, &self.inner));
+            reported.extend(translate(event, &self.prefix, &self.inner));
         }
         self.after = reached;
         self.inner.observe(reached);
-        Some(Batch { events: told, revision: reached })
+        Some(Batch { events: reported, revision: reached })
     }
 }
 
@@ -199,14 +199,15 @@ pub(crate) async fn find(
         let request = messages::WatchRequest { create: Some(create) };
         let mut stream = member.watch(request).await?;
         loop {
-            let answer = stream.message().await.map_err(|status| classify(&status))?;
-            let answer = answer.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
-            inner.cluster.note(&member, answer.header)?;
-            if answer.canceled {
+            let response = stream.message().await.map_err(|status| classify(&status))?;
+            let response =
+                response.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
+            inner.cluster.note(&member, response.header)?;
+            if response.canceled {
                 member.discard_token();
-                return Err(Failure::Unknown(answer.cancel_reason));
+                return Err(Failure::Unknown(response.cancel_reason));
             }
-            let changes = || answer.events.iter().filter_map(|event| event.kv.as_ref());
+            let changes = || response.events.iter().filter_map(|event| event.kv.as_ref());
             if let Some(found) = changes().find(|kv| kv.key == wanted && kv.value == value) {
                 return Ok(Some(revision(found.mod_revision)));
             }

@@ -41,7 +41,7 @@ contract!(
     only_what_matches_is_changed_and_every_change_has_its_revision,
     pages_of_a_list_are_of_one_revision,
     compaction_ends_what_reaches_further_back_and_nothing_else,
-    a_watch_tells_kinds_and_what_was_before_and_progress_of_others
+    a_watch_reports_kinds_and_what_was_before_and_progress_of_others
 );
 
 mod check {
@@ -94,7 +94,7 @@ mod check {
         assert!(keys.is_sorted() && keys[6] == "/p/7", "{keys:?}");
         let future = ListOptions { at: Some(99), ..Default::default() };
         let current = store.current_revision();
-        assert_eq!(store.list("/", future).await, Err(StoreError::Future { asked: 99, current }));
+        assert_eq!(store.list("/", future).await, Err(StoreError::Future { requested: 99, current }));
     }
 
     pub async fn compaction_ends_what_reaches_further_back_and_nothing_else(store: &dyn Store) {
@@ -106,11 +106,11 @@ mod check {
         store.compact(at[2]).await.expect("compacted");
         store.compact(at[1]).await.expect("no effect");
         let future = store.compact(99).await;
-        assert!(matches!(future, Err(StoreError::Future { asked: 99, .. })), "{future:?}");
+        assert!(matches!(future, Err(StoreError::Future { requested: 99, .. })), "{future:?}");
         let of = |revision| ListOptions { at: Some(revision), ..Default::default() };
         assert!(matches!(
             store.list("/a", of(at[1])).await,
-            Err(StoreError::Compacted { asked, .. }) if asked == at[1]
+            Err(StoreError::Compacted { requested, .. }) if requested == at[1]
         ));
         assert_eq!(store.list("/a", of(at[2])).await.expect("listed").items[0].value, "3");
         assert!(matches!(store.watch("/", at[1]).await, Err(StoreError::Compacted { .. })));
@@ -118,25 +118,25 @@ mod check {
         assert_eq!(ahead.next().await.expect("an event").expect("not compacted").revision, at[3]);
     }
 
-    pub async fn a_watch_tells_kinds_and_what_was_before_and_progress_of_others(store: &dyn Store) {
+    pub async fn a_watch_reports_kinds_and_what_was_before_and_progress_of_others(store: &dyn Store) {
         let begin = store.current_revision();
         let mut watch = store.watch("/a/", begin).await.expect("watched");
         assert!(watch.next_batch().now_or_never().is_none(), "nothing happened yet");
         put(store, "/a/1", "one").await.expect("put");
         put(store, "/b/1", "other").await.expect("put");
         store.commit(Txn::new().delete("/a/1").put("/a/2", "two")).await.expect("committed");
-        let (mut told, mut seen) = (Vec::new(), begin);
+        let (mut reported, mut seen) = (Vec::new(), begin);
         while seen < begin + 3 {
             let batch = watch.next_batch().await.expect("a batch").expect("not compacted");
             assert!(batch.revision > seen, "progress goes forward");
             seen = batch.revision;
-            told.extend(batch.events);
+            reported.extend(batch.events);
         }
         assert_eq!(seen, begin + 3);
-        let in_short: Vec<_> = told.iter().map(|event| (event.revision - begin, event.kind())).collect();
+        let in_short: Vec<_> = reported.iter().map(|event| (event.revision - begin, event.kind())).collect();
         let expected = [(1, EventKind::Put), (3, EventKind::Delete), (3, EventKind::Put)];
         assert_eq!(in_short, expected);
-        assert_eq!(told[0].value.as_deref(), Some(&b"one"[..]));
+        assert_eq!(reported[0].value.as_deref(), Some(&b"one"[..]));
         put(store, "/b/1", "again").await.expect("put");
         let progress = watch.next_batch().await.expect("a batch").expect("not compacted");
         assert_eq!(progress, Batch { events: vec![], revision: begin + 4 });
@@ -154,7 +154,7 @@ fn a_watch_reports_compaction_and_shutdown() {
         let mut behind = store.watch("/", 2).await.expect("watched");
         store.compact(4).await.expect("compacted");
         assert_eq!(store.compacted_revision(), 4);
-        assert_eq!(behind.next().await, Some(Err(StoreError::Compacted { asked: 2, oldest: 4 })));
+        assert_eq!(behind.next().await, Some(Err(StoreError::Compacted { requested: 2, oldest: 4 })));
         assert_eq!(behind.next().await, None, "nothing follows an error");
         let mut watch = store.watch("/", 5).await.expect("watched");
         store.close().await.expect("closed");
@@ -181,8 +181,8 @@ async fn follow(mut watch: Watch, from: u64, until: u64) {
 fn watches_are_gapless_while_many_write() {
     const WRITERS: u64 = 8;
     const EACH: u64 = 250;
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let disk = Arc::new(FileDisk::new(folder.path().join("store")).expect("a disk"));
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let disk = Arc::new(FileDisk::new(directory.path().join("store")).expect("a disk"));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let options = Options { retention: Retention::manual(), mode: Writer::Thread, ..Options::default() };
@@ -213,12 +213,12 @@ fn watches_are_gapless_while_many_write() {
 
 #[test]
 fn a_directory_has_one_store_at_a_time() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let disk = Arc::new(FileDisk::new(folder.path()).expect("a disk"));
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let disk = Arc::new(FileDisk::new(directory.path()).expect("a disk"));
     let first = EmbeddedStore::open(disk.clone(), Options::default()).expect("opened");
     let refused = EmbeddedStore::open(disk.clone(), Options::default()).expect_err("in use");
     let StoreError::InUse(what) = &refused else { panic!("{refused}") };
-    assert!(what.contains(&folder.path().display().to_string()), "{what}");
+    assert!(what.contains(&directory.path().display().to_string()), "{what}");
     assert!(what.contains(&std::process::id().to_string()), "{what}");
     drop(first);
     EmbeddedStore::open(disk, Options::default()).expect("free again");

@@ -15,10 +15,10 @@ use crate::power::txn;
 use crate::support::{Chance, all, run, soak};
 
 const KILLS: u64 = 100;
-const FOLDER: &str = "SKIFF_STORE_TEST_FOLDER";
+const DIRECTORY: &str = "SKIFF_STORE_TEST_FOLDER";
 const SEED: &str = "SKIFF_STORE_TEST_SEED";
 
-fn open(folder: &Path) -> EmbeddedStore {
+fn open(directory: &Path) -> EmbeddedStore {
     let options = Options {
         segment_bytes: 64 << 10,
         preallocate_bytes: 16 << 10,
@@ -26,7 +26,7 @@ fn open(folder: &Path) -> EmbeddedStore {
         retention: Retention { max_events: 100, ..Retention::manual() },
         ..Options::default()
     };
-    let disk = Arc::new(FileDisk::new(folder).expect("a disk"));
+    let disk = Arc::new(FileDisk::new(directory).expect("a disk"));
     EmbeddedStore::open(disk, options).expect("opened")
 }
 
@@ -37,11 +37,11 @@ fn say(line: &str) {
 #[test]
 #[ignore = "only does something in the process that the test below starts"]
 fn child() {
-    let (Some(folder), Ok(seed)) = (std::env::var_os(FOLDER), std::env::var(SEED)) else { return };
+    let (Some(directory), Ok(seed)) = (std::env::var_os(DIRECTORY), std::env::var(SEED)) else { return };
     let mut chance = Chance::new(seed.parse().expect("a number"));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let store = Arc::new(open(Path::new(&folder)));
+        let store = Arc::new(open(Path::new(&directory)));
         say("\nready");
         let mut writers = tokio::task::JoinSet::new();
         for writer in 0..WRITERS {
@@ -63,14 +63,14 @@ async fn write(store: Arc<EmbeddedStore>, writer: usize, mut chance: Chance) {
     }
 }
 
-fn start(folder: &Path, seed: u64) -> Child {
+fn start(directory: &Path, seed: u64) -> Child {
     #[expect(
         clippy::disallowed_methods,
         reason = "a process of our own to kill; the host crate is not for tests"
     )]
     std::process::Command::new(std::env::current_exe().expect("this binary"))
         .args(["--exact", "kill::child", "--ignored", "--nocapture", "--test-threads=1"])
-        .env(FOLDER, folder)
+        .env(DIRECTORY, directory)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
@@ -79,7 +79,7 @@ fn start(folder: &Path, seed: u64) -> Child {
 }
 
 /// Records the process's output, kills it after this many acknowledgements, and records the rest.
-fn listen_and_kill(mut child: Child, answers: u64, ledger: &mut Ledger) -> u64 {
+fn listen_and_kill(mut child: Child, responses: u64, ledger: &mut Ledger) -> u64 {
     let output = BufReader::new(child.stdout.take().expect("piped"));
     let mut answered = 0;
     let lines = output.lines().map(|line| line.expect("text")).skip_while(|line| line != "ready").skip(1);
@@ -96,7 +96,7 @@ fn listen_and_kill(mut child: Child, answers: u64, ledger: &mut Ledger) -> u64 {
             }
             _ => panic!("the writing process said {line:?}"),
         }
-        if answered == answers {
+        if answered == responses {
             child.kill().expect("killed");
         }
     }
@@ -106,18 +106,18 @@ fn listen_and_kill(mut child: Child, answers: u64, ledger: &mut Ledger) -> u64 {
 
 #[test]
 fn a_hundred_kills_under_eight_writers() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let folder = folder.path().join("store");
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let directory = directory.path().join("store");
     let mut ledger = Ledger::default();
     let mut chance = Chance::new(1);
-    let (mut answers, mut torn) = (0, 0);
+    let (mut responses, mut torn) = (0, 0);
     let kills = KILLS * soak();
     for seed in 0..kills {
-        answers += listen_and_kill(start(&folder, seed), 1 + chance.below(300), &mut ledger);
-        let store = open(&folder);
+        responses += listen_and_kill(start(&directory, seed), 1 + chance.below(300), &mut ledger);
+        let store = open(&directory);
         torn += u64::from(store.recovery().torn.is_some());
         run(async { ledger.check(store.current_revision(), &all(&store).await) });
     }
-    println!("{answers} answers, {torn} unfinished writes");
-    assert!(answers > 50 * kills, "hardly anything was written: {answers}");
+    println!("{responses} answers, {torn} unfinished writes");
+    assert!(responses > 50 * kills, "hardly anything was written: {responses}");
 }

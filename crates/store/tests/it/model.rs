@@ -196,7 +196,7 @@ impl Run {
         let revision = self.model.revision().saturating_sub(back);
         let oldest = self.store.compacted_revision();
         if revision < oldest {
-            let gone = StoreError::Compacted { asked: revision, oldest };
+            let gone = StoreError::Compacted { requested: revision, oldest };
             assert_eq!(
                 self.store.list(&prefix, ListOptions { at: Some(revision), limit, after: None }).await,
                 Err(gone.clone())
@@ -221,12 +221,12 @@ impl Run {
             page = next;
         }
         let mut watch = self.store.watch(&prefix, revision).await.expect("watched");
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         while let Some(event) = watch.next().now_or_never() {
-            told.push(event.expect("open").expect("not compacted"));
+            reported.push(event.expect("open").expect("not compacted"));
         }
         let due = |event: &&Event| event.revision > revision && event.key.starts_with(&prefix);
-        assert_eq!(told, self.model.events.iter().filter(due).cloned().collect::<Vec<_>>());
+        assert_eq!(reported, self.model.events.iter().filter(due).cloned().collect::<Vec<_>>());
         for (key, item) in self.model.at(self.model.revision()) {
             assert_eq!(self.store.get(key).await.as_ref(), Ok(&Some(item.clone())));
         }

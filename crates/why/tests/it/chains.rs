@@ -3,7 +3,7 @@
 use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
-use why::{ObjectQuery, ask, troubled};
+use why::{ObjectQuery, explain_object, troubled};
 
 /// The webhook that rejects all pods also rejects its own.
 const OBJECTS: &str = r#"
@@ -89,7 +89,7 @@ fn api() -> Client {
 }
 
 async fn explain(object: &str) -> Result<String, why::Error> {
-    Ok(ask(&api(), "shop", &ObjectQuery::parse(object)?).await?.to_string())
+    Ok(explain_object(&api(), "shop", &ObjectQuery::parse(object)?).await?.to_string())
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
-mod asking;
 mod chains;
+mod requesting;
 mod terminal;
 
 use std::sync::Arc;
@@ -63,12 +63,12 @@ fn snapshot(objects: &[Value]) -> ClusterSnapshot {
 #[test]
 fn stories() {
     let text = include_str!("stories.yaml");
-    let mut told = 0;
+    let mut reported = 0;
     for part in text.split("\n---\n") {
         let story: Story = serde_saphyr::from_str(part).unwrap_or_else(|error| panic!("{error}\n{part}"));
         let said = explain(&snapshot(&story.objects), &story.objects[0]).to_string();
         assert_eq!(said, story.says, "\n{said}\n--- instead of\n{}", story.says);
-        told += 1;
+        reported += 1;
     }
-    assert!(told > 20, "{told} stories");
+    assert!(reported > 20, "{reported} stories");
 }

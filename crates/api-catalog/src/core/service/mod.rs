@@ -311,11 +311,11 @@ fn validate_ports(ports: &At, kind: &str, e: &mut Errors) {
         check::port(&port.get("targetPort"), e);
         check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
         let node = port.get("nodePort");
-        if let Some(asked) = node.int().filter(|n| *n != 0) {
+        if let Some(requested) = node.int().filter(|n| *n != 0) {
             if kind == CLUSTER_IP {
                 node.forbidden(e, "may not be used when `type` is 'ClusterIP'");
             }
-            if !node_seen.insert((asked, protocol.text())) {
+            if !node_seen.insert((requested, protocol.text())) {
                 node.duplicate(e);
             }
         }

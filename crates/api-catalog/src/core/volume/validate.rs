@@ -31,13 +31,13 @@ pub(crate) fn claim_spec(spec: &At, e: &mut Errors) {
     access_modes(&modes, e);
     let wanted = spec.get("resources");
     let requests = wanted.get("requests");
-    let (size, asked) = (wanted.key("storage"), requests.key("storage"));
+    let (size, requested) = (wanted.key("storage"), requests.key("storage"));
     // Upstream's path leaves `requests` out.
-    match resources::parse(&asked) {
-        None if asked.is_set() => resources::quantity(&asked, "storage", e),
+    match resources::parse(&requested) {
+        None if requested.is_set() => resources::quantity(&requested, "storage", e),
         None => size.required(e, ""),
         Some(amount) if amount.is_zero() || amount.is_negative() => {
-            size.invalid_as(e, resources::shown(&asked), POSITIVE);
+            size.invalid_as(e, resources::shown(&requested), POSITIVE);
         }
         Some(_) => {}
     }

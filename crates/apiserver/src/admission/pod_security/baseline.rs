@@ -69,7 +69,7 @@ fn is_other(holder: &Value, field: &str, allowed: &[&str]) -> bool {
 fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
     let field = "/appArmorProfile/type";
     let annotations = meta::annotations(pod).into_iter().flatten();
-    let mut told: Vec<String> = annotations
+    let mut reported: Vec<String> = annotations
         .filter(|(key, _)| key.starts_with(APP_ARMOR))
         .map(|(key, value)| (key, value.as_str().unwrap_or_default()))
         .filter(|(_, value)| {
@@ -77,16 +77,16 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
         })
         .map(|(key, value)| format!("{key}={value:?}"))
         .collect();
-    told.sort();
+    reported.sort();
     let by_field = setters(pod, |holder| is_other(holder, field, &PROFILES));
     let by_annotation =
-        (!told.is_empty()).then(|| plural(told.len(), "annotation", "annotations").to_owned());
+        (!reported.is_empty()).then(|| plural(reported.len(), "annotation", "annotations").to_owned());
     let who: Vec<String> = by_field.into_iter().chain(by_annotation).collect();
     if who.is_empty() {
         return None;
     }
     let bad: Vec<&str> =
-        values(pod, field, &PROFILES).into_iter().chain(told.iter().map(String::as_str)).collect();
+        values(pod, field, &PROFILES).into_iter().chain(reported.iter().map(String::as_str)).collect();
     let reason = plural(bad.len(), "forbidden AppArmor profile", "forbidden AppArmor profiles");
     let detail = format!("{} must not set AppArmor profile type to {}", who.join(" and "), quoted(bad));
     Some(Violation::new(reason, detail))
@@ -198,8 +198,8 @@ fn seccomp_annotations(pod: &Value) -> Option<Violation> {
     let of_containers = containers(pod)
         .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, text(container, "/name")));
     let keys = std::iter::once(violation::SECCOMP_POD.to_owned()).chain(of_containers);
-    let told = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
-    let bad: BTreeSet<String> = told
+    let reported = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
+    let bad: BTreeSet<String> = reported
         .filter(|(value, _)| {
             !(value == "runtime/default" || value == "docker/default" || value.starts_with("localhost/"))
         })

@@ -118,12 +118,12 @@ fn names<'a>(
 ) -> (Value, Option<(&'static str, String)>) {
     let resources_of = |names: &'a Value| texts(names, &["plural", "singular", "shortNames"]);
     let kinds_of = |names: &'a Value| texts(names, &["kind", "listKind"]);
-    let asked: BTreeSet<&str> =
+    let requested: BTreeSet<&str> =
         texts(&summary.wanted, &["plural", "singular", "shortNames", "kind", "listKind"]).collect();
     let (mut resources, mut kinds) = (BTreeSet::new(), BTreeSet::new());
     for taken in others.map(|other| &other.accepted) {
-        resources.extend(resources_of(taken).filter(|name| asked.contains(name)));
-        kinds.extend(kinds_of(taken).filter(|name| asked.contains(name)));
+        resources.extend(resources_of(taken).filter(|name| requested.contains(name)));
+        kinds.extend(kinds_of(taken).filter(|name| requested.contains(name)));
     }
     let mut accepted = if summary.accepted.is_object() { summary.accepted.clone() } else { json!({}) };
     let mut conflict = None;

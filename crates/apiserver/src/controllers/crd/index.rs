@@ -90,7 +90,7 @@ mod tests {
     }
 
     /// Recomputes all unsettled CRDs and returns their names.
-    fn judged(crds: &mut CrdIndex, all: &[Arc<Cached>]) -> Vec<String> {
+    fn evaluated(crds: &mut CrdIndex, all: &[Arc<Cached>]) -> Vec<String> {
         crds.read(all);
         let open = crds.open();
         for name in &open {
@@ -104,14 +104,14 @@ mod tests {
     fn settled_crds_are_not_recomputed_on_every_change() {
         let mut crds = CrdIndex::default();
         let mut all: Vec<_> = (0..400).map(|at| definition(at, &format!("k{at}"), 1)).collect();
-        assert_eq!(judged(&mut crds, &all).len(), 400);
-        assert!(judged(&mut crds, &all).is_empty());
+        assert_eq!(evaluated(&mut crds, &all).len(), 400);
+        assert!(evaluated(&mut crds, &all).is_empty());
         all.push(definition(400, "new", 2));
-        assert_eq!(judged(&mut crds, &all), ["kinds400.example.com"]);
+        assert_eq!(evaluated(&mut crds, &all), ["kinds400.example.com"]);
         all[7] = definition(7, "other", 3);
-        assert_eq!(judged(&mut crds, &all), ["kinds7.example.com"]);
+        assert_eq!(evaluated(&mut crds, &all), ["kinds7.example.com"]);
         all.remove(3);
-        assert!(judged(&mut crds, &all).is_empty());
+        assert!(evaluated(&mut crds, &all).is_empty());
     }
 
     #[test]
@@ -119,12 +119,12 @@ mod tests {
         let mut crds = CrdIndex::default();
         let mut all: Vec<_> = (0..4).map(|at| definition(at, &format!("k{at}"), 1)).collect();
         all.push(definition(4, "k0", 1));
-        assert_eq!(judged(&mut crds, &all).len(), 5);
+        assert_eq!(evaluated(&mut crds, &all).len(), 5);
         all[2] = definition(2, "k2", 2);
-        assert_eq!(judged(&mut crds, &all), ["kinds2.example.com", "kinds4.example.com"]);
+        assert_eq!(evaluated(&mut crds, &all), ["kinds2.example.com", "kinds4.example.com"]);
         all.remove(0);
-        assert_eq!(judged(&mut crds, &all), ["kinds4.example.com"], "the name is free");
+        assert_eq!(evaluated(&mut crds, &all), ["kinds4.example.com"], "the name is free");
         all.remove(0);
-        assert!(judged(&mut crds, &all).is_empty(), "it lacks nothing any more");
+        assert!(evaluated(&mut crds, &all).is_empty(), "it lacks nothing any more");
     }
 }

@@ -123,7 +123,7 @@ impl Controller {
     async fn put(&self, path: &str, definition: &Value) -> Result<(), kube::Error> {
         match self.context.client.request::<Value>(loopback::send("PUT", path, definition)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
-            answer => answer.map(drop),
+            reply => reply.map(drop),
         }
     }
 
@@ -184,7 +184,7 @@ impl CrdFinalizer {
             match self.context.client.request::<Value>(loopback::send("PUT", &path, &definition)).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => self.context.cache.catch_up().await?,
                 Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
-                answer => return Ok(answer.map(drop)?),
+                reply => return Ok(reply.map(drop)?),
             };
         }
     }

@@ -57,24 +57,24 @@ impl Cost {
             return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
         }
         let knows = self.old.as_ref().is_some_and(|old| quota.has(&self.kind, old));
-        let mut asked = if knows { self.more.clone() } else { self.whole.clone() };
-        asked.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
-        if asked.is_empty() {
+        let mut wanted = if knows { self.more.clone() } else { self.whole.clone() };
+        wanted.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
+        if wanted.is_empty() {
             return Ok(None);
         }
         let mut used = quota.used.clone();
-        amounts::add(&mut used, &asked);
-        asked.retain(|name, _| used[name] > quota.hard[name]);
-        if asked.is_empty() {
+        amounts::add(&mut used, &wanted);
+        wanted.retain(|name, _| used[name] > quota.hard[name]);
+        if wanted.is_empty() {
             return Ok(Some(used));
         }
         let of = |from: &Amounts| {
-            let shown = asked
+            let shown = wanted
                 .keys()
                 .map(|name| format!("{name}={}", from.get(name).copied().unwrap_or(Quantity::ZERO)));
             shown.collect::<Vec<_>>().join(",")
         };
-        let (requested, before, limited) = (of(&asked), of(&quota.used), of(&quota.hard));
+        let (requested, before, limited) = (of(&wanted), of(&quota.used), of(&quota.hard));
         let name = &quota.name;
         Err(format!("exceeded quota: {name}, requested: {requested}, used: {before}, limited: {limited}"))
     }

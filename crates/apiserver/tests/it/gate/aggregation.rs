@@ -31,7 +31,7 @@ use tokio::sync::broadcast;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::proxies::{NodeEnd, ask, endpoint, endpoints, message, pod, read, root, service};
+use super::proxies::{NodeEnd, endpoint, endpoints, message, pod, read, root, send_request, service};
 use super::tunnels::Machine;
 use super::{RBAC, admin, user};
 use crate::fixture::WAIT_TIMEOUT;
@@ -44,7 +44,7 @@ const NAME: &str = "v1.toys.example.com";
 const TOYS: &str = "/apis/toys.example.com/v1/namespaces/default/toys";
 const AUTHENTICATION: &str = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
 
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// An extension API server with in-memory objects and a watch.
 #[derive(Clone)]
@@ -52,16 +52,16 @@ struct Toys {
     stored: Arc<Mutex<BTreeMap<String, Value>>>,
     events: broadcast::Sender<Value>,
     /// The recorded users and requests.
-    asked: Arc<Mutex<Vec<String>>>,
+    requested: Arc<Mutex<Vec<String>>>,
 }
 
 impl Toys {
     /// Serves at an address, to the users that the cluster's front proxies assert.
     async fn start(machine: &Machine, authority: &Authority) -> (Toys, SocketAddr) {
-        let told = machine.cluster.must(&admin(), "GET", AUTHENTICATION, None).await;
-        let proxies = told["data"]["requestheader-client-ca-file"].as_str().expect("an authority");
-        assert_eq!(told["data"]["requestheader-allowed-names"], json!([FRONT_PROXY]).to_string());
-        assert_eq!(told["data"]["client-ca-file"], machine.cluster.pki.ca_certificate());
+        let reported = machine.cluster.must(&admin(), "GET", AUTHENTICATION, None).await;
+        let proxies = reported["data"]["requestheader-client-ca-file"].as_str().expect("an authority");
+        assert_eq!(reported["data"]["requestheader-allowed-names"], json!([FRONT_PROXY]).to_string());
+        assert_eq!(reported["data"]["client-ca-file"], machine.cluster.pki.ca_certificate());
         let mut roots = RootCertStore::empty();
         for proxy in CertificateDer::pem_slice_iter(proxies.as_bytes()) {
             roots.add(proxy.expect("a certificate")).expect("an authority");
@@ -76,7 +76,8 @@ impl Toys {
         let tls = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).expect("a certificate")));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let toys = Toys { stored: Arc::default(), events: broadcast::Sender::new(16), asked: Arc::default() };
+        let toys =
+            Toys { stored: Arc::default(), events: broadcast::Sender::new(16), requested: Arc::default() };
         let (own, tasks, shutdown) = (toys.clone(), machine.tasks.clone(), machine.shutdown.clone());
         let accepting = async move {
             loop {
@@ -87,7 +88,7 @@ impl Toys {
                     let Ok(stream) = tls.accept(stream).await else { return };
                     let service = service_fn(move |request| {
                         let toys = toys.clone();
-                        async move { Ok::<_, Infallible>(toys.answer(request).await) }
+                        async move { Ok::<_, Infallible>(toys.reply(request).await) }
                     });
                     let connection = hyper::server::conn::http1::Builder::new();
                     drop(connection.serve_connection(TokioIo::new(stream), service).with_upgrades().await);
@@ -99,11 +100,11 @@ impl Toys {
         (toys, address)
     }
 
-    fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut *self.asked.lock().expect("notes"))
+    fn requested(&self) -> Vec<String> {
+        std::mem::take(&mut *self.requested.lock().expect("notes"))
     }
 
-    async fn answer(&self, mut request: Request<Incoming>) -> Answer {
+    async fn reply(&self, mut request: Request<Incoming>) -> Reply {
         let upgrade = request.extensions_mut().remove::<OnUpgrade>();
         let (parts, body) = request.into_parts();
         let body = body.collect().await.expect("the whole body").to_bytes();
@@ -117,7 +118,10 @@ impl Toys {
         );
         if who != "system:kube-aggregator/system:masters" {
             let extra = value("x-remote-extra-team").join(",");
-            self.asked.lock().expect("notes").push(format!("{} {} {who} {extra}", parts.method, parts.uri));
+            self.requested
+                .lock()
+                .expect("notes")
+                .push(format!("{} {} {who} {extra}", parts.method, parts.uri));
         }
         let below = parts.uri.path().strip_prefix("/apis/toys.example.com/v1").unwrap_or(parts.uri.path());
         let watching = parts.uri.query().is_some_and(|query| query.contains("watch=true"));
@@ -126,9 +130,11 @@ impl Toys {
         }
         match (parts.method.as_str(), below) {
             ("GET", "/namespaces/default/toys/away") => {
-                let mut answer = respond(302, &json!({}));
-                answer.headers_mut().insert("location", "http://169.254.169.254/".parse().expect("a place"));
-                answer
+                let mut response = respond(302, &json!({}));
+                response
+                    .headers_mut()
+                    .insert("location", "http://169.254.169.254/".parse().expect("a place"));
+                response
             }
             ("GET", "/namespaces/default/toys/talk/connect") => {
                 let upgrade = upgrade.expect("a request to upgrade");
@@ -139,10 +145,10 @@ impl Toys {
                     drop(tokio::io::copy(&mut reader, &mut writer).await);
                     drop(writer.shutdown().await);
                 }));
-                let mut answer = respond(101, &Value::Null);
-                answer.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
-                answer.headers_mut().insert("upgrade", "echo".parse().expect("a value"));
-                answer
+                let mut response = respond(101, &Value::Null);
+                response.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
+                response.headers_mut().insert("upgrade", "echo".parse().expect("a value"));
+                response
             }
             ("GET", "/namespaces/default/toys") if watching => {
                 let frames = futures::stream::unfold(self.events.subscribe(), |mut events| async {
@@ -190,10 +196,10 @@ fn document(path: &str) -> Option<Value> {
     })
 }
 
-fn respond(code: u16, value: &Value) -> Answer {
+fn respond(code: u16, value: &Value) -> Reply {
     let body = if value.is_null() { Bytes::new() } else { Bytes::from(value.to_string()) };
-    let answer = Response::builder().status(code).header("content-type", "application/json");
-    answer.body(Full::new(body).boxed_unsync()).expect("an answer")
+    let response = Response::builder().status(code).header("content-type", "application/json");
+    response.body(Full::new(body).boxed_unsync()).expect("an answer")
 }
 
 fn registration(authority: &Authority) -> Value {
@@ -259,12 +265,12 @@ async fn availability_is_reported_step_by_step() {
         reason(&machine, NAME, "ServiceNotFound").await,
         no("service/web in \"default\" is not present")
     );
-    let (code, answer) = machine.cluster.send(&admin(), "GET", TOYS, None).await;
+    let (code, reply) = machine.cluster.send(&admin(), "GET", TOYS, None).await;
     let words = format!(
         "service unavailable: APIService \"{NAME}\": ServiceNotFound: service/web in \"default\" is not present"
     );
     assert_eq!(
-        (code, &answer["message"], &answer["reason"]),
+        (code, &reply["message"], &reply["reason"]),
         (503, &json!(words), &json!("ServiceUnavailable"))
     );
     service(&machine).await;
@@ -297,7 +303,7 @@ async fn availability_is_reported_step_by_step() {
     machine.cluster.must(&admin(), "DELETE", &path, None).await;
     machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
     assert_eq!(machine.cluster.send(&admin(), "GET", TOYS, None).await.0, 404);
-    assert!(toys.asked().is_empty());
+    assert!(toys.requested().is_empty());
     machine.stop().await;
 }
 
@@ -311,7 +317,7 @@ async fn aggregated_requests_carry_their_user() {
     let refused = machine.cluster.refused(&ann, 403, "GET", TOYS, None).await;
     let words = "toys.toys.example.com is forbidden: User \"ann\" cannot list resource \"toys\" in API group";
     assert!(refused.starts_with(words), "{refused}");
-    assert!(toys.asked().is_empty(), "who may not is not passed on");
+    assert!(toys.requested().is_empty(), "who may not is not passed on");
     grant(&machine).await;
     machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
 
@@ -331,10 +337,11 @@ async fn aggregated_requests_carry_their_user() {
     assert_eq!((code, &gone["message"]), (404, &json!("no such toy")));
     machine.cluster.must(&ann, "DELETE", &format!("{TOYS}/ball"), None).await;
     let who = "ann/system:authenticated,kids red";
-    let asked =
+    let requested =
         ["GET", "POST", "GET", "DELETE", "DELETE"].into_iter().zip(["?watch=true", "", "", "/doll", "/ball"]);
-    let wanted: Vec<String> = asked.map(|(method, rest)| format!("{method} {TOYS}{rest} {who}")).collect();
-    assert_eq!(toys.asked(), wanted);
+    let wanted: Vec<String> =
+        requested.map(|(method, rest)| format!("{method} {TOYS}{rest} {who}")).collect();
+    assert_eq!(toys.requested(), wanted);
     machine.stop().await;
 }
 
@@ -355,7 +362,7 @@ async fn concurrent_requests_share_a_new_apiservice() {
     service(&machine).await;
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", true)])).await;
     let stop = CancellationToken::new();
-    let asking = async {
+    let requesting = async {
         while !stop.is_cancelled() {
             machine.cluster.must(&admin(), "GET", "/apis", None).await;
             tokio::task::yield_now().await;
@@ -370,7 +377,7 @@ async fn concurrent_requests_share_a_new_apiservice() {
         }
         stop.cancel();
     };
-    tokio::join!(asking, registering);
+    tokio::join!(requesting, registering);
     machine.stop().await;
 }
 
@@ -396,16 +403,19 @@ async fn discovery_includes_aggregated_groups() {
     );
     assert_eq!(get("/apis/toys.example.com/v1").await["resources"][0]["kind"], "Toy");
     assert!(get("/").await["paths"].as_array().expect("paths").contains(&json!("/apis/toys.example.com/v1")));
-    let told = discovered(&machine).await;
+    let reported = discovered(&machine).await;
     assert_eq!(
-        (&told["freshness"], &told["resources"][0]["shortNames"]),
+        (&reported["freshness"], &reported["resources"][0]["shortNames"]),
         (&json!("Current"), &json!(["ty"]))
     );
     // It stays listed while its backend is down.
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", false)])).await;
     reason(&machine, NAME, "MissingEndpoints").await;
-    let told = discovered(&machine).await;
-    assert_eq!((&told["freshness"], &told["resources"][0]["resource"]), (&json!("Stale"), &json!("toys")));
+    let reported = discovered(&machine).await;
+    assert_eq!(
+        (&reported["freshness"], &reported["resources"][0]["resource"]),
+        (&json!("Stale"), &json!("toys"))
+    );
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", true)])).await;
     reason(&machine, NAME, "Passed").await;
 
@@ -427,25 +437,29 @@ async fn connections_are_upgraded_or_closed_and_redirects_end_here() {
     let (machine, toys, authority, _node) = served().await;
     available(&machine, &authority).await;
     let root = root(&machine);
-    let (code, _, text) = read(ask(&machine, &root, &format!("GET {TOYS}/away"), &[], "").await).await;
+    let (code, _, text) =
+        read(send_request(&machine, &root, &format!("GET {TOYS}/away"), &[], "").await).await;
     let words = "the backend attempted to redirect this request, which is not permitted";
     assert_eq!((code, message(&text).as_str()), (502, words));
 
     let upgrade = [("connection", "Upgrade"), ("upgrade", "echo")];
-    let answer = ask(&machine, &root, &format!("GET {TOYS}/talk/connect"), &upgrade, "").await;
-    assert_eq!((answer.status().as_u16(), answer.headers()["upgrade"].as_bytes()), (101, &b"echo"[..]));
-    let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.expect("an upgrade"));
+    let response = send_request(&machine, &root, &format!("GET {TOYS}/talk/connect"), &upgrade, "").await;
+    assert_eq!((response.status().as_u16(), response.headers()["upgrade"].as_bytes()), (101, &b"echo"[..]));
+    let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
     stream.write_all(b"hello").await.expect("written");
     let mut heard = [0; 5];
     tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut heard)).await.expect("in time").expect("bytes");
     assert_eq!(&heard, b"hello");
     drop(stream);
 
-    toys.asked();
-    let answer = ask(&machine, &root, &format!("GET {TOYS}/silent/connect"), &upgrade, "").await;
-    assert_eq!((answer.status().as_u16(), answer.headers()["connection"].as_bytes()), (404, &b"close"[..]));
-    let asked = toys.asked();
-    assert_eq!(asked.len(), 1, "what follows a failed upgrade reaches nobody: {asked:?}");
+    toys.requested();
+    let response = send_request(&machine, &root, &format!("GET {TOYS}/silent/connect"), &upgrade, "").await;
+    assert_eq!(
+        (response.status().as_u16(), response.headers()["connection"].as_bytes()),
+        (404, &b"close"[..])
+    );
+    let requested = toys.requested();
+    assert_eq!(requested.len(), 1, "what follows a failed upgrade reaches nobody: {requested:?}");
     machine.stop().await;
 }
 
@@ -474,9 +488,9 @@ async fn only_front_proxies_assert_users() {
     let whoami = async |identity: &Arc<Identity>, headers: &[(&str, &str)]| {
         let headers: Vec<_> = headers.iter().copied().chain([("content-type", "application/json")]).collect();
         let (code, _, text) =
-            read(ask(&machine, identity, &format!("POST {path}"), &headers, body).await).await;
-        let answer: Value = serde_json::from_str(&text).unwrap_or_default();
-        (code, answer["status"]["userInfo"].clone())
+            read(send_request(&machine, identity, &format!("POST {path}"), &headers, body).await).await;
+        let response: Value = serde_json::from_str(&text).unwrap_or_default();
+        (code, response["status"]["userInfo"].clone())
     };
     let vouched = [("x-remote-user", "ann"), ("x-remote-group", "kids"), ("x-remote-extra-Team", "red")];
     let proxy = front_proxy(&machine, FRONT_PROXY);

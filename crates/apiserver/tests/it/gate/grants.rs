@@ -101,7 +101,7 @@ async fn users_cannot_grant_more_than_they_hold() {
 }
 
 #[tokio::test]
-async fn reviews_answer_for_others_and_oneself() {
+async fn reviews_respond_for_others_and_oneself() {
     let cluster = Cluster::new().await;
     cluster.grant("ann", "view").await;
     let authorization = "/apis/authorization.k8s.io/v1";
@@ -114,23 +114,26 @@ async fn reviews_answer_for_others_and_oneself() {
     {
         let own = review("SelfSubjectAccessReview", json!({"resourceAttributes": asks(verb, resource)}));
         let path = format!("{authorization}/selfsubjectaccessreviews");
-        let answer = cluster.must(&ann, "POST", &path, Some(&own)).await;
-        assert_eq!(answer["status"]["allowed"], allowed, "{verb} {resource}");
+        let response = cluster.must(&ann, "POST", &path, Some(&own)).await;
+        assert_eq!(response["status"]["allowed"], allowed, "{verb} {resource}");
         let spec = json!({"user": "ann", "resourceAttributes": asks(verb, resource)});
         let other = review("SubjectAccessReview", spec);
         let path = format!("{authorization}/subjectaccessreviews");
-        let answer = cluster.must(&admin(), "POST", &path, Some(&other)).await;
-        assert_eq!(answer["status"]["allowed"], allowed, "{verb} {resource}");
+        let response = cluster.must(&admin(), "POST", &path, Some(&other)).await;
+        assert_eq!(response["status"]["allowed"], allowed, "{verb} {resource}");
         cluster.refused(&ann, 403, "POST", &path, Some(&other)).await;
     }
     let rules = review("SelfSubjectRulesReview", json!({"namespace": "default"}));
-    let answer =
+    let response =
         cluster.must(&ann, "POST", &format!("{authorization}/selfsubjectrulesreviews"), Some(&rules)).await;
-    assert_eq!(answer["status"]["incomplete"], false);
-    assert!(answer["status"]["resourceRules"].as_array().is_some_and(|rules| rules.len() > 5), "{answer}");
+    assert_eq!(response["status"]["incomplete"], false);
     assert!(
-        answer["status"]["nonResourceRules"].as_array().is_some_and(|rules| !rules.is_empty()),
-        "{answer}"
+        response["status"]["resourceRules"].as_array().is_some_and(|rules| rules.len() > 5),
+        "{response}"
+    );
+    assert!(
+        response["status"]["nonResourceRules"].as_array().is_some_and(|rules| !rules.is_empty()),
+        "{response}"
     );
 }
 

@@ -73,20 +73,20 @@ async fn a_closed_server_rejects_anonymous_requests() {
 #[tokio::test]
 async fn a_clouds_controllers_may_do_their_work_and_no_more() {
     let cluster = Cluster::new().await;
-    let ask = async |method: &str, path: &str| {
+    let send_request = async |method: &str, path: &str| {
         cluster.outside(Some(Client::CloudControllerManager), &[], method, path, None).await.0
     };
     for path in ["/api/v1/nodes", "/api/v1/services", "/apis/storage.k8s.io/v1/volumeattachments"] {
-        assert_eq!(ask("GET", path).await, 200, "{path}");
+        assert_eq!(send_request("GET", path).await, 200, "{path}");
     }
-    assert_eq!(ask("DELETE", "/api/v1/nodes/gone").await, 404, "allowed, and not there");
+    assert_eq!(send_request("DELETE", "/api/v1/nodes/gone").await, 404, "allowed, and not there");
     for (method, path) in [
         ("GET", "/api/v1/secrets"),
         ("DELETE", "/api/v1/namespaces/default/services/kubernetes"),
         ("DELETE", "/api/v1/namespaces/default/pods/x"),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler"),
     ] {
-        assert_eq!(ask(method, path).await, 403, "{method} {path}");
+        assert_eq!(send_request(method, path).await, 403, "{method} {path}");
     }
 }
 
@@ -183,20 +183,20 @@ async fn a_token_lives_as_long_as_its_pod() {
     let review =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
     let path = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let answer = cluster.must(&admin(), "POST", path, Some(&review)).await;
+    let response = cluster.must(&admin(), "POST", path, Some(&review)).await;
     assert_eq!(
-        (&answer["status"]["authenticated"], &answer["status"]["audiences"]),
+        (&response["status"]["authenticated"], &response["status"]["audiences"]),
         (&json!(true), &json!([ISSUER]))
     );
-    assert!(answer["metadata"]["managedFields"].is_array(), "{answer}");
+    assert!(response["metadata"]["managedFields"].is_array(), "{response}");
     let garbage = cluster.must(&admin(), "POST", path, Some(&json!({"spec": {"token": "a"}}))).await;
     assert_eq!(garbage["status"]["error"], "invalid bearer token");
     let mut other = review.clone();
     other["spec"]["audiences"] = json!(["vault"]);
-    let answer = cluster.must(&admin(), "POST", path, Some(&other)).await;
+    let response = cluster.must(&admin(), "POST", path, Some(&other)).await;
     assert!(
-        answer["status"].get("authenticated").is_none() && answer["status"]["error"].is_string(),
-        "{answer}"
+        response["status"].get("authenticated").is_none() && response["status"]["error"].is_string(),
+        "{response}"
     );
 
     let pods = "/api/v1/namespaces/default/pods/p?gracePeriodSeconds=0";

@@ -39,23 +39,23 @@ async fn tokens_are_users_until_they_expire() {
     token(&cluster, "abcdef", 600).await;
     token(&cluster, "uvwxyz", -1).await;
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let ask = async |token: &str| {
+    let send_request = async |token: &str| {
         let header = format!("Bearer {token}");
         cluster.outside(None, &[("authorization", &header)], "POST", WHOAMI, Some(&review)).await
     };
-    let (code, answer) = ask("abcdef.0123456789abcdef").await;
-    assert_eq!(code, 201, "{answer}");
-    let found = &answer["status"]["userInfo"];
+    let (code, reply) = send_request("abcdef.0123456789abcdef").await;
+    assert_eq!(code, 201, "{reply}");
+    let found = &reply["status"]["userInfo"];
     assert_eq!(found["username"], "system:bootstrap:abcdef");
     assert_eq!(
         found["groups"],
         json!(["system:bootstrappers", "system:bootstrappers:x", "system:authenticated"])
     );
     for refused in ["abcdef.0123456789abcdee", "uvwxyz.0123456789abcdef", "nobody.0123456789abcdef"] {
-        assert_eq!(ask(refused).await.0, 401, "{refused}");
+        assert_eq!(send_request(refused).await.0, 401, "{refused}");
     }
     cluster.must(&admin(), "DELETE", &format!("{SECRETS}/bootstrap-token-abcdef"), None).await;
-    assert_eq!(ask("abcdef.0123456789abcdef").await.0, 401, "deleted");
+    assert_eq!(send_request("abcdef.0123456789abcdef").await.0, 401, "deleted");
 }
 
 #[tokio::test]
@@ -77,8 +77,8 @@ async fn anonymous_clients_read_only_cluster_info() {
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
         cluster.must(&admin(), "POST", MAPS, Some(&map)).await;
     }
-    let (code, answer) = cluster.outside(None, &[], "GET", &info, None).await;
-    assert_eq!((code, &answer["data"]["a"]), (200, &json!("b")));
+    let (code, reply) = cluster.outside(None, &[], "GET", &info, None).await;
+    assert_eq!((code, &reply["data"]["a"]), (200, &json!("b")));
     for (method, path) in [
         ("GET", format!("{MAPS}/other")),
         ("GET", MAPS.to_owned()),
@@ -87,7 +87,7 @@ async fn anonymous_clients_read_only_cluster_info() {
         assert_eq!(cluster.outside(None, &[], method, &path, None).await.0, 401, "{method} {path}");
     }
     for method in ["DELETE", "PUT"] {
-        assert_eq!(cluster.outside(None, &[], method, &info, Some(&answer)).await.0, 403, "{method}");
+        assert_eq!(cluster.outside(None, &[], method, &info, Some(&reply)).await.0, 403, "{method}");
     }
 }
 
@@ -188,10 +188,10 @@ async fn what_nobody_is_issued() {
         let mut bad = good();
         let (parent, field) = pointer.rsplit_once('/').expect("a pointer");
         bad.pointer_mut(parent).expect("exists")[field] = value;
-        let (code, answer) = cluster.send(&admin(), "POST", REQUESTS, Some(&bad)).await;
-        let message = answer["message"].as_str().unwrap_or_default();
+        let (code, reply) = cluster.send(&admin(), "POST", REQUESTS, Some(&bad)).await;
+        let message = reply["message"].as_str().unwrap_or_default();
         // An unparsable request is rejected by the first stage that reads it.
-        assert!(code == 422 || (code == 403 && pointer == "/spec/request"), "{code} {answer}");
+        assert!(code == 422 || (code == 403 && pointer == "/spec/request"), "{code} {reply}");
         assert!(message.contains(words), "{message}");
     }
     cluster.must(&admin(), "POST", REQUESTS, Some(&good())).await;

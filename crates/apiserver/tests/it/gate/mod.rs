@@ -45,7 +45,7 @@ struct Cluster {
     server: Arc<ApiServer>,
     pki: Pki,
     tokens: Arc<Tokens>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// An administrator.
@@ -65,11 +65,11 @@ impl Cluster {
 
     /// A cluster with these authentication methods.
     async fn with(config: Config, kubelets: Arc<dyn Kubelets>, methods: Methods) -> Cluster {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let clock = Clock::system();
         let names = Names { node_name: "a".to_owned(), ..Names::default() };
         let pki =
-            Pki::load_or_create(folder.path(), &names, &clock, &Entropy::from_os()).expect("certificates");
+            Pki::load_or_create(directory.path(), &names, &clock, &Entropy::from_os()).expect("certificates");
         let front_proxy = pki.front_proxy_client();
         let proxy_client = ProxyClient::new(vec![front_proxy.certificate().clone()], front_proxy.key());
         let tokens =
@@ -98,12 +98,12 @@ impl Cluster {
             ..config
         };
         let server = ApiServer::start(config, dependencies, gate).await.expect("a server");
-        Cluster { server, pki, tokens, folder }
+        Cluster { server, pki, tokens, directory }
     }
 
     /// The content of a file in the server's data directory.
     fn file(&self, path: &str) -> String {
-        std::fs::read_to_string(self.folder.path().join(path)).expect("a file")
+        std::fs::read_to_string(self.directory.path().join(path)).expect("a file")
     }
 
     /// Sends a request as a user.

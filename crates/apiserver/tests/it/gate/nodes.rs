@@ -55,14 +55,14 @@ async fn a_node_writes_only_its_own_object() {
             let mut changed = stored.clone();
             let (parent, field) = pointer.rsplit_once('/').expect("a pointer");
             changed.pointer_mut(parent).expect("exists")[field] = value.clone();
-            let (code, answer) = cluster.send(&a, "PUT", path, Some(&changed)).await;
+            let (code, reply) = cluster.send(&a, "PUT", path, Some(&changed)).await;
             // Through `/status` a spec does not change at all.
             if path.ends_with("status") && pointer.starts_with("/spec") {
-                assert_eq!(answer["spec"], stored["spec"]);
+                assert_eq!(reply["spec"], stored["spec"]);
                 continue;
             }
-            assert_eq!(code, 403, "{path} {pointer}: {answer}");
-            assert!(answer["message"].as_str().unwrap_or_default().contains(why), "{answer}");
+            assert_eq!(code, 403, "{path} {pointer}: {reply}");
+            assert!(reply["message"].as_str().unwrap_or_default().contains(why), "{reply}");
         }
     }
     let after = cluster.must(&admin(), "GET", "/api/v1/nodes/a", None).await;
@@ -73,7 +73,7 @@ async fn a_node_writes_only_its_own_object() {
 }
 
 #[tokio::test]
-async fn pods_are_told_their_zone() {
+async fn pods_get_their_zone_label() {
     let cluster = Cluster::new().await;
     cluster.account("default").await;
     let labels =

@@ -216,8 +216,8 @@ async fn an_operator_on_kube_rs_converges() {
         (json!({"note": "second"}), "note: Invalid value: \"string\": a note stays"),
         (json!({"diameter": -2}), "nothing is left of the first"),
     ] {
-        let told = refused(&v2, "io", patch).await;
-        assert!(told.contains(why), "{told}");
+        let reported = refused(&v2, "io", patch).await;
+        assert!(reported.contains(why), "{reported}");
     }
     v2.delete("luna", &DeleteParams::default()).await.expect("going");
     let gone = async {

@@ -39,7 +39,7 @@ const POD: &str = "10.42.7.7";
 /// The server in the pod: echoes its request, unless the path says otherwise.
 struct Backend {
     address: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    requested: Arc<Mutex<Vec<String>>>,
     /// What `/stream` writes.
     lines: mpsc::Sender<&'static str>,
 }
@@ -49,10 +49,10 @@ impl Backend {
     async fn start(machine: &Machine, secured: bool) -> Backend {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let asked: Arc<Mutex<Vec<String>>> = Arc::default();
+        let requested: Arc<Mutex<Vec<String>>> = Arc::default();
         let (lines, receiver) = mpsc::channel(1);
         let receiver = Arc::new(Mutex::new(Some(receiver)));
-        let (notes, tasks, shutdown) = (asked.clone(), machine.tasks.clone(), machine.shutdown.clone());
+        let (notes, tasks, shutdown) = (requested.clone(), machine.tasks.clone(), machine.shutdown.clone());
         let tls = secured.then(acceptor);
         let accepting = async move {
             loop {
@@ -65,7 +65,7 @@ impl Backend {
                     };
                     let service = service_fn(move |request| {
                         let (notes, receiver) = (notes.clone(), receiver.clone());
-                        async move { Ok::<_, Infallible>(answer(request, &notes, &receiver).await) }
+                        async move { Ok::<_, Infallible>(reply(request, &notes, &receiver).await) }
                     });
                     let connection = hyper::server::conn::http1::Builder::new();
                     drop(connection.serve_connection(TokioIo::new(stream), service).with_upgrades().await);
@@ -74,11 +74,11 @@ impl Backend {
             }
         };
         drop(machine.tasks.spawn(machine.shutdown.clone().run_until_cancelled_owned(accepting)));
-        Backend { address, asked, lines }
+        Backend { address, requested, lines }
     }
 
-    fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut *self.asked.lock().expect("notes"))
+    fn requested(&self) -> Vec<String> {
+        std::mem::take(&mut *self.requested.lock().expect("notes"))
     }
 }
 
@@ -93,24 +93,24 @@ fn acceptor() -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config.expect("a certificate")))
 }
 
-type Answer = Response<http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>>;
+type Reply = Response<http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>>;
 
-async fn answer(
+async fn reply(
     mut request: Request<Incoming>,
     notes: &Mutex<Vec<String>>,
     receiver: &Mutex<Option<mpsc::Receiver<&'static str>>>,
-) -> Answer {
+) -> Reply {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let (parts, body) = request.into_parts();
     let body = body.collect().await.expect("the whole body").to_bytes();
     let body = String::from_utf8_lossy(&body);
     notes.lock().expect("notes").push(format!("{} {} {body}", parts.method, parts.uri));
     let respond = |code: u16, headers: &[(&str, &str)], text: String| {
-        let mut answer = Response::builder().status(code);
+        let mut response = Response::builder().status(code);
         for (name, value) in headers {
-            answer = answer.header(*name, *value);
+            response = response.header(*name, *value);
         }
-        answer.body(Full::new(Bytes::from(text)).boxed_unsync()).expect("an answer")
+        response.body(Full::new(Bytes::from(text)).boxed_unsync()).expect("an answer")
     };
     match parts.uri.path() {
         "/login" => respond(302, &[("location", "/welcome?a=b")], String::new()),
@@ -232,7 +232,7 @@ pub(super) fn root(machine: &Machine) -> Arc<Identity> {
 }
 
 /// Sends a request as a user, over a new connection.
-pub(super) async fn ask(
+pub(super) async fn send_request(
     machine: &Machine,
     identity: &Arc<Identity>,
     line: &str,
@@ -246,9 +246,9 @@ pub(super) async fn ask(
         request = request.header(*name, *value);
     }
     let request = request.body(Full::new(Bytes::from(body))).expect("a request");
-    let answer = sender(machine, identity).await.send_request(request);
+    let response = sender(machine, identity).await.send_request(request);
     // Dropping the sender closes the connection after the response.
-    tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("in time").expect("an answer")
+    tokio::time::timeout(WAIT_TIMEOUT, response).await.expect("in time").expect("an answer")
 }
 
 pub(super) async fn read(response: Response<Incoming>) -> (u16, HeaderMap, String) {
@@ -352,9 +352,9 @@ async fn requests_reach_the_pod_unchanged() {
         ("OPTIONS", "web/proxy/x", "", "OPTIONS /x "),
     ];
     for (method, rest, body, wanted) in table {
-        let response = ask(&machine, &root, &format!("{method} {PODS}/{rest}"), &[], body).await;
+        let response = send_request(&machine, &root, &format!("{method} {PODS}/{rest}"), &[], body).await;
         let (code, headers, _) = read(response).await;
-        assert_eq!((code, backend.asked()), (200, vec![wanted.to_owned()]), "{method} {rest}");
+        assert_eq!((code, backend.requested()), (200, vec![wanted.to_owned()]), "{method} {rest}");
         assert_eq!(
             (headers.get("x-own").is_some(), headers.get("access-control-allow-origin")),
             (true, None)
@@ -372,26 +372,28 @@ async fn requests_reach_the_pod_unchanged() {
         ("..%2fkube-system/proxy/x", 400, "invalid path segment \"..%2fkube-system\": may not contain '/'"),
     ];
     for (rest, code, words) in refused {
-        let response = ask(&machine, &root, &format!("GET {PODS}/{rest}"), &[], "").await;
+        let response = send_request(&machine, &root, &format!("GET {PODS}/{rest}"), &[], "").await;
         let (got, _, text) = read(response).await;
         assert_eq!((got, message(&text).as_str()), (code, words), "{rest}");
     }
-    assert!(backend.asked().is_empty());
+    assert!(backend.requested().is_empty());
     for (method, query) in [("GET", ""), ("HEAD", "?a=b")] {
         let path = format!("{PODS}/web/proxy");
         let (code, headers, _) =
-            read(ask(&machine, &root, &format!("{method} {path}{query}"), &[], "").await).await;
+            read(send_request(&machine, &root, &format!("{method} {path}{query}"), &[], "").await).await;
         assert_eq!(
             (code, headers["location"].to_str().expect("text")),
             (301, format!("{path}/{query}").as_str())
         );
     }
-    assert!(backend.asked().is_empty(), "the root of a page is below a slash, which the client is told");
+    assert!(backend.requested().is_empty(), "the root of a page is below a slash, which the client is told");
     for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
-        let response = ask(&machine, &root, &format!("{method} {PODS}/web/proxy?a=b"), &[], "").await;
-        assert_eq!((read(response).await.0, backend.asked()), (200, vec![format!("{method} /?a=b ")]));
+        let response =
+            send_request(&machine, &root, &format!("{method} {PODS}/web/proxy?a=b"), &[], "").await;
+        assert_eq!((read(response).await.0, backend.requested()), (200, vec![format!("{method} /?a=b ")]));
     }
-    let (_, _, page) = read(ask(&machine, &root, &format!("GET {PODS}/web/proxy/page"), &[], "").await).await;
+    let (_, _, page) =
+        read(send_request(&machine, &root, &format!("GET {PODS}/web/proxy/page"), &[], "").await).await;
     assert_eq!(page, format!("<a href=\"{PODS}/web/proxy/next\">/next</a>"));
     machine.stop().await;
 }
@@ -413,16 +415,16 @@ async fn methods_map_to_verbs_and_identity_is_not_forwarded() {
     ];
     for (method, verb) in verbs {
         let line = format!("{method} {PODS}/web/proxy/x");
-        let (code, _, text) = read(ask(&machine, &account, &line, &own, "").await).await;
+        let (code, _, text) = read(send_request(&machine, &account, &line, &own, "").await).await;
         if verb.is_empty() {
-            assert_eq!((code, backend.asked().len()), (200, 1), "{method} {text}");
+            assert_eq!((code, backend.requested().len()), (200, 1), "{method} {text}");
         } else {
             let words = format!(
                 "pods \"web\" is forbidden: User \"system:serviceaccount:default:default\" cannot {} resource \"pods/proxy\" \
                  in API group \"\" in the namespace \"default\"",
                 verb.trim()
             );
-            assert_eq!((code, message(&text), backend.asked().len()), (403, words, 0), "{method}");
+            assert_eq!((code, message(&text), backend.requested().len()), (403, words, 0), "{method}");
         }
     }
 
@@ -438,7 +440,7 @@ async fn methods_map_to_verbs_and_identity_is_not_forwarded() {
         ("cookie", "a=b"),
     ];
     let line = format!("GET {PODS}/web/proxy/x?y");
-    let (code, _, text) = read(ask(&machine, &account, &line, &sent, "").await).await;
+    let (code, _, text) = read(send_request(&machine, &account, &line, &sent, "").await).await;
     let wanted = [
         "accept: text/html",
         "cookie: a=b",
@@ -456,13 +458,13 @@ async fn responses_are_forwarded_and_redirects_not_followed() {
     let (machine, backend, _node) = served().await;
     let root = root(&machine);
     let get = |path: &str| format!("GET {PODS}/web/proxy{path}");
-    let (code, headers, _) = read(ask(&machine, &root, &get("/login"), &[], "").await).await;
+    let (code, headers, _) = read(send_request(&machine, &root, &get("/login"), &[], "").await).await;
     let below = "/api/v1/namespaces/default/pods/web/proxy/welcome?a=b";
     assert_eq!((code, headers["location"].to_str().expect("text")), (302, below));
-    let (code, headers, _) = read(ask(&machine, &root, &get("/away"), &[], "").await).await;
+    let (code, headers, _) = read(send_request(&machine, &root, &get("/away"), &[], "").await).await;
     assert_eq!((code, headers["location"].to_str().expect("text")), (307, "http://169.254.169.254/latest"));
-    assert_eq!(backend.asked(), ["GET /login ", "GET /away "]);
-    let (code, headers, text) = read(ask(&machine, &root, &get("/broken"), &[], "").await).await;
+    assert_eq!(backend.requested(), ["GET /login ", "GET /away "]);
+    let (code, headers, text) = read(send_request(&machine, &root, &get("/broken"), &[], "").await).await;
     assert_eq!(
         (code, text.as_str(), headers["content-type"].to_str().expect("text")),
         (500, "it broke", "text/x")
@@ -472,9 +474,10 @@ async fn responses_are_forwarded_and_redirects_not_followed() {
 }
 
 #[tokio::test]
-async fn an_answer_arrives_as_it_is_written_and_ends_with_its_reader() {
+async fn a_response_is_streamed_until_the_client_leaves() {
     let (machine, backend, _node) = served().await;
-    let response = ask(&machine, &root(&machine), &format!("GET {PODS}/web/proxy/stream"), &[], "").await;
+    let response =
+        send_request(&machine, &root(&machine), &format!("GET {PODS}/web/proxy/stream"), &[], "").await;
     assert_eq!(response.status(), 200);
     let mut body = response.into_body();
     for line in ["first\n", "second\n"] {
@@ -504,7 +507,7 @@ async fn services_are_proxied_only_to_their_ready_pods() {
     let root = root(&machine);
     let get = async |name: &str| {
         let line = format!("GET {SERVICES}/{name}/proxy/x");
-        let (code, _, text) = read(ask(&machine, &root, &line, &[], "").await).await;
+        let (code, _, text) = read(send_request(&machine, &root, &line, &[], "").await).await;
         (code, if code == 200 { String::new() } else { message(&text) })
     };
     assert_eq!(get("web:80").await, (404, "services \"web\" not found".to_owned()));
@@ -515,7 +518,7 @@ async fn services_are_proxied_only_to_their_ready_pods() {
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", true)])).await;
     for name in ["web:80", "web:http", "http:web:80"] {
         assert_eq!(
-            (get(name).await, backend.asked()),
+            (get(name).await, backend.requested()),
             (served.clone(), vec!["GET /x ".to_owned()]),
             "{name}"
         );
@@ -531,14 +534,14 @@ async fn services_are_proxied_only_to_their_ready_pods() {
     }
     endpoints(&machine, 8443, json!([endpoint(POD, "default", "web", true)])).await;
     assert_eq!(
-        (get("https:web:80").await, secured.asked().len()),
+        (get("https:web:80").await, secured.requested().len()),
         (served, 1),
         "whoever signed its certificate"
     );
     assert!(get("web:80").await.1.starts_with("error trying to reach service: "), "it speaks TLS only");
 
     // A crafted EndpointSlice cannot redirect the server.
-    drop((backend.asked(), secured.asked(), node.dialed()));
+    drop((backend.requested(), secured.requested(), node.dialed()));
     let forged = [
         ("unready", endpoint(POD, "default", "web", false)),
         ("not the pod's address", endpoint("10.42.7.9", "default", "web", true)),
@@ -555,10 +558,10 @@ async fn services_are_proxied_only_to_their_ready_pods() {
     }
     for pod in ["inward", "metadata"] {
         let line = format!("GET {PODS}/{pod}:{loopback}/proxy/x");
-        let (code, _, text) = read(ask(&machine, &root, &line, &[], "").await).await;
+        let (code, _, text) = read(send_request(&machine, &root, &line, &[], "").await).await;
         assert_eq!((code, message(&text).as_str()), (400, "address not allowed"), "{pod}");
     }
-    assert!(backend.asked().is_empty() && node.dialed().is_empty(), "nothing was connected to");
+    assert!(backend.requested().is_empty() && node.dialed().is_empty(), "nothing was connected to");
     machine.stop().await;
 }
 
@@ -597,7 +600,7 @@ async fn only_the_kubelet_port_gets_the_servers_credentials() {
     let root = root(&machine);
     let get = async |name: &str, path: &str| {
         let line = format!("GET /api/v1/nodes/{name}/proxy/{path}");
-        let (code, _, text) = read(ask(&machine, &root, &line, &[], "").await).await;
+        let (code, _, text) = read(send_request(&machine, &root, &line, &[], "").await).await;
         (code, message(&text))
     };
     for name in ["a".to_owned(), format!("a:{}", kubelet.port()), format!("http:a:{}", kubelet.port())] {
@@ -612,24 +615,24 @@ async fn only_the_kubelet_port_gets_the_servers_credentials() {
     // Permission to proxy to nodes does not reach other ports on the server's loopback address.
     let own = format!("a:{}", backend.address.port());
     assert_eq!(get(&own, "x").await, (400, "address not allowed".to_owned()));
-    assert_eq!(machine.kubelet.asked.lock().expect("notes").len(), 5);
+    assert_eq!(machine.kubelet.requested.lock().expect("notes").len(), 5);
 
     move_node(&machine, "192.0.2.7").await;
     drop(node.dialed());
     assert_eq!(get("a:9100", "metrics").await.0, 200);
     assert_eq!(
-        (backend.asked(), node.dialed()),
+        (backend.requested(), node.dialed()),
         (vec!["GET /metrics ".to_owned()], vec!["192.0.2.7:9100".to_owned()])
     );
     // The kubelet does not learn who the caller is.
     assert_eq!(get("https:a:10255", "plain").await.0, 503);
-    assert_eq!(machine.kubelet.asked.lock().expect("notes").len(), 5);
+    assert_eq!(machine.kubelet.requested.lock().expect("notes").len(), 5);
     machine.stop().await;
 }
 
 /// Bad input 11. Names are not resolved, which rules out DNS rebinding.
 #[tokio::test]
-async fn a_node_that_names_loopback_metadata_or_a_host_is_not_asked() {
+async fn a_node_that_names_loopback_metadata_or_a_host_is_not_called() {
     let outside = Config { advertise_address: [192, 0, 2, 1].into(), ..Config::default() };
     let machine = Machine::start(outside).await;
     for address in ["127.0.0.1", "169.254.169.254", "::1", "localhost", "kube.test"] {
@@ -642,7 +645,7 @@ async fn a_node_that_names_loopback_metadata_or_a_host_is_not_asked() {
             assert_eq!(code, 400, "{address} {status}");
         }
     }
-    assert!(machine.kubelet.asked.lock().expect("notes").is_empty());
+    assert!(machine.kubelet.requested.lock().expect("notes").is_empty());
     machine.stop().await;
 }
 
@@ -654,24 +657,24 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
     let root = root(&machine);
     let headers = [("connection", "Upgrade"), ("upgrade", "echo")];
     for path in [format!("{PODS}/web/proxy/echo"), format!("{SERVICES}/web:80/proxy/echo")] {
-        let response = ask(&machine, &root, &format!("GET {path}"), &headers, "").await;
+        let response = send_request(&machine, &root, &format!("GET {path}"), &headers, "").await;
         let own =
             ["connection", "upgrade", "x-own"].map(|name| response.headers()[name].to_str().expect("text"));
         assert_eq!((response.status().as_u16(), own), (101, ["Upgrade", "echo", "1"]));
         let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
         stream.write_all(b"again").await.expect("written");
         stream.shutdown().await.expect("half closed");
-        let mut answer = Vec::new();
-        let ended = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut answer)).await;
+        let mut reply = Vec::new();
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut reply)).await;
         ended.expect("it ends when the pod does").expect("in peace");
-        assert_eq!(answer, b"hello again");
+        assert_eq!(reply, b"hello again");
     }
     // A backend that does not upgrade gets no relayed connection.
     let (code, _, text) =
-        read(ask(&machine, &root, &format!("GET {PODS}/web/proxy/x"), &headers, "").await).await;
+        read(send_request(&machine, &root, &format!("GET {PODS}/web/proxy/x"), &headers, "").await).await;
     assert_eq!((code, message(&text).as_str()), (500, "invalid upgrade response: status code 200"));
     let (code, _, text) =
-        read(ask(&machine, &root, &format!("GET {PODS}/web:1/proxy/x"), &headers, "").await).await;
+        read(send_request(&machine, &root, &format!("GET {PODS}/web:1/proxy/x"), &headers, "").await).await;
     assert_eq!(
         (code, message(&text).as_str()),
         (500, "error dialing backend: dial tcp 10.42.7.7:1: nobody is there")
@@ -708,18 +711,21 @@ async fn nothing_behind_a_failed_upgrade_is_forwarded() {
         (String::from_utf8_lossy(&head).into_owned(), rest)
     };
     let reading = async {
-        let mut answer = Vec::new();
-        let ended = client.read_to_end(&mut answer).await;
+        let mut response = Vec::new();
+        let ended = client.read_to_end(&mut response).await;
         assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::UnexpectedEof));
-        String::from_utf8_lossy(&answer).into_owned()
+        String::from_utf8_lossy(&response).into_owned()
     };
     let both = async { tokio::join!(refusing, reading) };
-    let ((head, rest), answer) =
+    let ((head, rest), response) =
         tokio::time::timeout(WAIT_TIMEOUT, both).await.expect("both connections end");
     assert!(head.starts_with("GET /x HTTP/1.1\r\n") && !head.contains("smuggled"), "{head}");
     assert!(rest.is_empty(), "{rest:?}");
-    assert!(answer.starts_with("HTTP/1.1 403 Forbidden\r\n") && answer.ends_with("\r\n\r\nno"), "{answer}");
-    assert_eq!(answer.matches("HTTP/1.1").count(), 1, "{answer}");
+    assert!(
+        response.starts_with("HTTP/1.1 403 Forbidden\r\n") && response.ends_with("\r\n\r\nno"),
+        "{response}"
+    );
+    assert_eq!(response.matches("HTTP/1.1").count(), 1, "{response}");
     let unread = tokio::time::timeout(std::time::Duration::from_millis(100), listener.accept()).await;
     assert!(unread.is_err(), "nobody asks again");
     machine.stop().await;

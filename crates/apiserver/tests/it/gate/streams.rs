@@ -8,7 +8,7 @@ use jiff::SignedDuration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::proxies::{ask, message, read, root};
+use super::proxies::{message, read, root, send_request};
 use super::tunnels::Machine;
 use super::{RBAC, admin};
 use crate::fixture::WAIT_TIMEOUT;
@@ -37,11 +37,11 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
         (Method::POST, "portforward?ports=80&ports=443", "/portForward/default/p?port=80&port=443"),
         (Method::GET, "portforward", "/portForward/default/p"),
     ];
-    for (method, path, asked) in table {
-        let answer = ask(&machine, &root, &format!("{method} {POD}/{path}"), &SPDY, "").await;
-        assert_eq!(answer.status(), 101, "{path}");
-        assert_eq!(answer.headers()["upgrade"], "SPDY/3.1");
-        let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.expect("an upgrade"));
+    for (method, path, requested) in table {
+        let response = send_request(&machine, &root, &format!("{method} {POD}/{path}"), &SPDY, "").await;
+        assert_eq!(response.status(), 101, "{path}");
+        assert_eq!(response.headers()["upgrade"], "SPDY/3.1");
+        let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
         stream.write_all(b"hello").await.expect("written");
         stream.shutdown().await.expect("half closed");
         let mut heard = String::new();
@@ -49,8 +49,8 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
         tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("it ends").expect("text");
         assert_eq!(heard, "hello");
         drop(stream);
-        let notes = std::mem::take(&mut *machine.kubelet.asked.lock().expect("notes"));
-        assert_eq!(notes, [asked]);
+        let notes = std::mem::take(&mut *machine.kubelet.requested.lock().expect("notes"));
+        assert_eq!(notes, [requested]);
     }
     machine.stop().await;
 }
@@ -60,9 +60,9 @@ async fn what_is_no_stream_says_why() {
     let machine = Machine::start(local()).await;
     let root = root(&machine);
     let refused = async |path: &str, headers: &[(&str, &str)]| {
-        let answer = ask(&machine, &root, &format!("POST {POD}/{path}"), headers, "").await;
-        let close = answer.headers().get("connection").is_some_and(|value| value == "close");
-        let (code, _, text) = read(answer).await;
+        let response = send_request(&machine, &root, &format!("POST {POD}/{path}"), headers, "").await;
+        let close = response.headers().get("connection").is_some_and(|value| value == "close");
+        let (code, _, text) = read(response).await;
         (code, message(&text), close)
     };
     let no = |code, why: &str, close| (code, why.to_owned(), close);
@@ -77,10 +77,10 @@ async fn what_is_no_stream_says_why() {
     assert_eq!(refused("attach?stdout=1", &SPDY).await, no(400, several, true));
     let port = "ports: strconv.ParseInt: parsing \"0x50\": invalid syntax";
     assert_eq!(refused("portforward?ports=80&ports=0x50", &SPDY).await, no(400, port, true));
-    assert!(machine.kubelet.asked.lock().expect("notes").is_empty(), "the kubelet was asked nothing");
+    assert!(machine.kubelet.requested.lock().expect("notes").is_empty(), "the kubelet was asked nothing");
     // The kubelet's error is returned, and nothing sent after the request is read.
-    let answer = refused("exec?container=broken&command=a&stdout=1", &SPDY).await;
-    assert_eq!(answer, no(500, "it broke", true));
+    let response = refused("exec?container=broken&command=a&stdout=1", &SPDY).await;
+    assert_eq!(response, no(500, "it broke", true));
     machine.stop().await;
 }
 
@@ -104,18 +104,18 @@ async fn read_permission_opens_no_stream() {
     machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
     let open = async |name: &str, path: &str| {
         let identity = machine.identity(name, "people", SignedDuration::from_hours(1));
-        let answer = ask(&machine, &identity, &format!("GET {POD}/{path}"), &SPDY, "").await;
-        if answer.status() == 101 {
+        let response = send_request(&machine, &identity, &format!("GET {POD}/{path}"), &SPDY, "").await;
+        if response.status() == 101 {
             (101, String::new())
         } else {
-            let (code, _, text) = read(answer).await;
+            let (code, _, text) = read(response).await;
             (code, message(&text))
         }
     };
     let path = "exec?container=plain&command=a&stdout=1";
     let why = "pods \"p\" is forbidden: User \"looks\" cannot create resource \"pods/exec\" in API group \"\" in the namespace \"default\"";
     assert_eq!(open("looks", path).await, (403, why.to_owned()));
-    assert!(machine.kubelet.asked.lock().expect("notes").is_empty());
+    assert!(machine.kubelet.requested.lock().expect("notes").is_empty());
     assert_eq!(open("both", path).await.0, 101);
     machine.stop().await;
 }
@@ -137,7 +137,7 @@ async fn policies_see_what_is_to_be_run() {
     let root = root(&machine);
     let run = async |command: &str| {
         let path = format!("POST {POD}/exec?container=plain&command={command}&stdout=1");
-        ask(&machine, &root, &path, &SPDY, "").await
+        send_request(&machine, &root, &path, &SPDY, "").await
     };
     assert_eq!(run("ls").await.status(), 101);
     let (code, _, text) = read(run("rm").await).await;
@@ -173,14 +173,14 @@ async fn websockets_that_no_runtime_understands_are_translated() {
     ];
     for (path, offered, taken, wanted) in table {
         let headers = [&WEBSOCKET[..], &[("sec-websocket-protocol", offered)]].concat();
-        let answer = ask(&machine, &root, &format!("GET {POD}/{path}"), &headers, "").await;
-        assert_eq!(answer.status(), 101, "{path}");
+        let response = send_request(&machine, &root, &format!("GET {POD}/{path}"), &headers, "").await;
+        assert_eq!(response.status(), 101, "{path}");
         let header =
-            |name: &str| answer.headers().get(name).map_or("", |value| value.to_str().expect("text"));
+            |name: &str| response.headers().get(name).map_or("", |value| value.to_str().expect("text"));
         assert_eq!((header("upgrade"), header("sec-websocket-protocol")), ("websocket", taken));
         let accepted = if taken.is_empty() { "" } else { "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=" };
         assert_eq!(header("sec-websocket-accept"), accepted);
-        let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.expect("an upgrade"));
+        let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
         stream.write_all(b"\x82\x85\0\0\0\0hello").await.expect("written");
         let mut heard = Vec::new();
         let hearing = async {
@@ -191,7 +191,8 @@ async fn websockets_that_no_runtime_understands_are_translated() {
         tokio::time::timeout(WAIT_TIMEOUT, hearing).await.expect("it is said");
     }
     let headers = [&WEBSOCKET[..3], &[("sec-websocket-protocol", "v5.channel.k8s.io")]].concat();
-    let (code, _, text) = read(ask(&machine, &root, &format!("GET {POD}/{exec}"), &headers, "").await).await;
+    let (code, _, text) =
+        read(send_request(&machine, &root, &format!("GET {POD}/{exec}"), &headers, "").await).await;
     assert_eq!((code, message(&text).as_str()), (400, "Sec-WebSocket-Key must be 16 bytes in base64"));
     machine.stop().await;
 }
@@ -216,8 +217,8 @@ async fn what_follows_a_refused_upgrade_is_never_read() {
         drop(tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut heard)).await.expect("it ends"));
         let heard = String::from_utf8_lossy(&heard);
         assert!(heard.starts_with("HTTP/1.1 500") && heard.ends_with("it broke"), "{heard}");
-        let asked = std::mem::take(&mut *machine.kubelet.asked.lock().expect("notes"));
-        assert_eq!(asked, ["/exec/default/p/broken?output=1&command=a"]);
+        let requested = std::mem::take(&mut *machine.kubelet.requested.lock().expect("notes"));
+        assert_eq!(requested, ["/exec/default/p/broken?output=1&command=a"]);
     }
     machine.stop().await;
 }
@@ -228,7 +229,7 @@ async fn logs_and_watches_are_served_over_websockets() {
     let root = root(&machine);
     let open = async |path: &str, protocol: &str| {
         let headers = [&WEBSOCKET[..], &[("sec-websocket-protocol", protocol)]].concat();
-        ask(&machine, &root, &format!("GET {path}"), &headers, "").await
+        send_request(&machine, &root, &format!("GET {path}"), &headers, "").await
     };
     let log = format!("{POD}/log?container=plain");
     // An empty message, the log, and a normal closure.
@@ -256,7 +257,8 @@ async fn logs_and_watches_are_served_over_websockets() {
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("p")));
     drop(stream);
     let headers = [&WEBSOCKET[..], &[("accept", "application/vnd.kubernetes.protobuf")]].concat();
-    let response = ask(&machine, &root, "GET /api/v1/namespaces/default/pods?watch=1", &headers, "").await;
+    let response =
+        send_request(&machine, &root, "GET /api/v1/namespaces/default/pods?watch=1", &headers, "").await;
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
     let mut start = [0; 11];
     stream.read_exact(&mut start).await.expect("a message");

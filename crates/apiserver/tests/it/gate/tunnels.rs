@@ -141,7 +141,12 @@ impl Machine {
     }
 
     /// The response to a user's request for a tunnel.
-    async fn ask(&self, identity: &Arc<Identity>, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
+    async fn send_request(
+        &self,
+        identity: &Arc<Identity>,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> (u16, Value) {
         let authority = self.cluster.pki.ca_certificate().as_bytes();
         let (stream, _) = connect::dedicated(&self.url, authority, identity).await.expect("a connection");
         let (mut sender, connection) =
@@ -170,9 +175,9 @@ impl Machine {
         let head =
             format!("GET {PATH}/a HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n");
         stream.write_all(head.as_bytes()).await.expect("written");
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await.expect("an answer");
-        assert_eq!(&answer, b"HTTP/1.1 101");
+        let mut response = [0; 12];
+        stream.read_exact(&mut response).await.expect("an answer");
+        assert_eq!(&response, b"HTTP/1.1 101");
         stream
     }
 }
@@ -186,7 +191,7 @@ async fn logs_come_through_the_nodes_tunnel() {
     machine.tunnels(1).await;
     assert_eq!(machine.log("plain").await, (200, json!("one\ntwo\n")));
     assert_eq!(machine.log("redirect").await.0, 502);
-    assert_eq!(machine.kubelet.asked.lock().expect("notes").len(), 2);
+    assert_eq!(machine.kubelet.requested.lock().expect("notes").len(), 2);
     agent.cancel();
     machine.tunnels(0).await;
     // There is a direct way in this test, and it is taken again.
@@ -266,12 +271,12 @@ async fn only_a_node_opens_its_own_tunnel() {
         (&node, &format!("{PATH}/a/b"), 403, "node 'a' can only open its own tunnel"),
     ];
     for (identity, path, code, words) in table {
-        let (got, status) = machine.ask(identity, path, &UPGRADE).await;
+        let (got, status) = machine.send_request(identity, path, &UPGRADE).await;
         assert_eq!(got, code, "{path}: {status}");
         let message = status["message"].as_str().unwrap_or_default();
         assert!(message.contains(words), "{path}: {message}");
     }
-    let (code, status) = machine.ask(&node, &own, &[]).await;
+    let (code, status) = machine.send_request(&node, &own, &[]).await;
     assert_eq!((code, status["reason"].as_str()), (400, Some("BadRequest")), "{status}");
     // A bearer token is no certificate.
     let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
@@ -279,7 +284,7 @@ async fn only_a_node_opens_its_own_tunnel() {
     let token = machine.cluster.must(&admin(), "POST", path, Some(&wanted)).await;
     let header = format!("Bearer {}", token["status"]["token"].as_str().expect("a token"));
     let headers = [UPGRADE[0], UPGRADE[1], ("authorization", header.as_str())];
-    assert_eq!(machine.ask(&Arc::default(), &own, &headers).await.0, 403);
+    assert_eq!(machine.send_request(&Arc::default(), &own, &headers).await.0, 403);
     // Nor is a client in this process, which has no connection to upgrade.
     let certificate = Some(Client::Node);
     let (code, status) = machine.cluster.outside(certificate, &UPGRADE, "GET", &own, None).await;
@@ -287,7 +292,7 @@ async fn only_a_node_opens_its_own_tunnel() {
     machine.stop().await;
 
     let machine = Machine::start(Config { egress: Mode::Disabled, ..local() }).await;
-    assert_eq!(machine.ask(&machine.node(), &own, &UPGRADE).await.0, 404);
+    assert_eq!(machine.send_request(&machine.node(), &own, &UPGRADE).await.0, 404);
     machine.stop().await;
 }
 

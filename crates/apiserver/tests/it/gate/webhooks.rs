@@ -25,7 +25,7 @@ async fn configure(machine: &Machine, receiver: &Receiver, kind: &str, path: &st
 }
 
 #[tokio::test]
-async fn a_webhook_in_a_pod_is_asked_through_the_tunnel_of_its_node() {
+async fn a_webhook_in_a_pod_is_called_through_the_tunnel_of_its_node() {
     let machine = Machine::start(local()).await;
     let receiver = Receiver::named("web.default.svc").await;
     let node = NodeEnd::open(&machine, &[("10.42.0.7:8443", receiver.address)]).await;
@@ -69,8 +69,8 @@ async fn webhooks_admit_connect_operations() {
     let path = "/api/v1/namespaces/default/pods/hook/proxy/a/b";
     let text = machine.cluster.refused(&admin(), 403, "GET", path, None).await;
     assert_eq!(text, "admission webhook \"deny.example.com\" denied the request: not like this");
-    let asked = receiver.asked();
-    let seen = &asked[0].1;
+    let requested = receiver.requested();
+    let seen = &requested[0].1;
     assert_eq!((&seen["operation"], &seen["name"]), (&json!("CONNECT"), &json!("hook")));
     assert_eq!(
         (&seen["kind"]["kind"], &seen["object"]["kind"]),

@@ -48,8 +48,8 @@ async fn patch(fixture: &Fixture, kind: &str, path: &str, body: &Value) -> (u16,
 #[tokio::test]
 async fn what_is_written_in_one_version_is_read_in_the_other() {
     let (fixture, receiver) = place().await;
-    let asked = receiver.asked();
-    let review = &asked[0].1;
+    let requested = receiver.requested();
+    let review = &requested[0].1;
     assert_eq!(
         (&review["desiredAPIVersion"], &review["objects"][0]["diameter"]),
         (&json!("example.org/v1"), &json!(40))
@@ -70,7 +70,7 @@ async fn what_is_written_in_one_version_is_read_in_the_other() {
             .must("POST", V1, Some(&json!({"metadata": {"name": format!("m{at:02}")}, "radius": at})))
             .await;
     }
-    drop(receiver.asked());
+    drop(receiver.requested());
     let list = fixture.must("GET", V2, None).await;
     assert_eq!(list["items"].as_array().map(Vec::len), Some(101));
     assert_eq!(
@@ -128,7 +128,7 @@ async fn updates_are_validated_in_the_version_of_the_request() {
 }
 
 #[tokio::test]
-async fn watches_are_in_the_version_that_they_asked_for() {
+async fn watches_are_in_the_version_that_they_requested() {
     let (fixture, receiver) = place().await;
     let mut watch = fixture
         .watch(&format!(
@@ -172,7 +172,7 @@ async fn a_webhook_converts_a_state_once() {
         assert_eq!(watch.next().await.expect("an event")["object"]["diameter"], 40);
         watches.push(watch);
     }
-    drop(receiver.asked());
+    drop(receiver.requested());
     let radius = |radius: i64| json!({"radius": radius});
     patch(&fixture, "merge-patch+json", &format!("{V1}/io"), &radius(3)).await;
     for watch in &mut watches {
@@ -247,13 +247,13 @@ async fn admission_sees_the_version_that_it_matches() {
     fixture
         .must("GET", &format!("{GROUP}/validatingadmissionpolicybindings/b?resourceVersion={revision}"), None)
         .await;
-    drop(receiver.asked());
+    drop(receiver.requested());
     let io = format!("{V2}/io");
     let (code, changed) = patch(&fixture, "merge-patch+json", &io, &json!({"diameter": 80})).await;
     assert_eq!((code, &changed["diameter"]), (200, &json!(80)), "{changed}");
     assert_eq!(changed["metadata"]["annotations"], json!({"count": "x"}));
-    let asked = receiver.asked();
-    for (path, seen) in asked.iter().filter(|(path, _)| path == "count" || path == "allow") {
+    let requested = receiver.requested();
+    for (path, seen) in requested.iter().filter(|(path, _)| path == "count" || path == "allow") {
         assert_eq!(
             (&seen["object"]["radius"], &seen["oldObject"]["radius"]),
             (&json!(40), &json!(20)),
@@ -261,7 +261,7 @@ async fn admission_sees_the_version_that_it_matches() {
         );
         assert_eq!((&seen["kind"]["version"], &seen["requestKind"]["version"]), (&json!("v1"), &json!("v2")));
     }
-    let of = |wanted: &str| asked.iter().filter(|(path, _)| path == wanted).count();
+    let of = |wanted: &str| requested.iter().filter(|(path, _)| path == wanted).count();
     assert_eq!((of("count"), of("allow"), of("deny")), (1, 1, 0));
     let (code, refused) = patch(&fixture, "merge-patch+json", &io, &json!({"diameter": 800})).await;
     assert!(

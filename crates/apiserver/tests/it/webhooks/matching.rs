@@ -107,8 +107,8 @@ async fn subresources_are_shown_as_what_they_are() {
     let response = fixture.call(patch(&format!("{path}/d/scale"), r#"{"spec": {"replicas": 2}}"#)).await;
     let (code, scale) = read(response).await;
     assert_eq!((code, &scale["kind"], &scale["spec"]["replicas"]), (200, &json!("Scale"), &json!(3)));
-    let asked = receiver.asked();
-    let seen = &asked[0].1;
+    let requested = receiver.requested();
+    let seen = &requested[0].1;
     assert_eq!((&seen["kind"]["kind"], &seen["subResource"]), (&json!("Scale"), &json!("scale")));
     assert_eq!(
         (&seen["object"]["spec"], &seen["oldObject"]["spec"]),
@@ -118,8 +118,8 @@ async fn subresources_are_shown_as_what_they_are() {
     fixture.must("POST", &format!("{PODS}/p/binding"), Some(&binding)).await;
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
     fixture.must("POST", &format!("{PODS}/p/eviction"), Some(&eviction)).await;
-    let asked: Vec<(String, Value, Value)> = receiver
-        .asked()
+    let requested: Vec<(String, Value, Value)> = receiver
+        .requested()
         .into_iter()
         .map(|(_, seen)| {
             let kind = seen["kind"]["kind"].as_str().unwrap_or_default().to_owned();
@@ -127,7 +127,7 @@ async fn subresources_are_shown_as_what_they_are() {
         })
         .collect();
     let create = |kind: &str| (kind.to_owned(), json!("CREATE"), json!("p"));
-    assert_eq!(asked, [create("Binding"), create("Eviction")], "an eviction is no deletion");
+    assert_eq!(requested, [create("Binding"), create("Eviction")], "an eviction is no deletion");
 }
 
 #[tokio::test]
@@ -145,9 +145,9 @@ async fn other_forms_of_the_same_object() {
     let made = fixture.must("POST", path, Some(&scaler)).await;
     assert_eq!(made["apiVersion"], "autoscaling/v2");
     assert_eq!(made["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
-    let asked = receiver.asked();
-    assert_eq!(asked.len(), 1, "the other one is asked about its own version only");
-    let seen = &asked[0].1;
+    let requested = receiver.requested();
+    assert_eq!(requested.len(), 1, "the other one is asked about its own version only");
+    let seen = &requested[0].1;
     assert_eq!((&seen["kind"]["version"], &seen["requestKind"]["version"]), (&json!("v1"), &json!("v2")));
     assert_eq!(
         (&seen["resource"]["version"], &seen["requestResource"]["version"]),
@@ -182,7 +182,7 @@ async fn a_namespace_is_selected_by_its_own_labels() {
     let path = "/api/v1/namespaces";
     fixture.must("POST", path, Some(&namespace("a", "red"))).await;
     fixture.must("POST", path, Some(&namespace("b", "blue"))).await;
-    let seen = receiver.asked();
+    let seen = receiver.requested();
     assert_eq!(seen.len(), 1);
     assert_eq!((&seen[0].1["namespace"], &seen[0].1["name"]), (&json!("a"), &json!("a")));
     // On its way from red to blue it is blue already, and once it goes, it is what it was.
@@ -192,5 +192,5 @@ async fn a_namespace_is_selected_by_its_own_labels() {
     assert_eq!(receiver.paths().len(), 1);
     fixture.server.lookup().fresh().await.expect("a view that is not older");
     fixture.must("DELETE", "/api/v1/namespaces/b", None).await;
-    assert_eq!(receiver.asked()[0].1["operation"], "DELETE");
+    assert_eq!(receiver.requested()[0].1["operation"], "DELETE");
 }

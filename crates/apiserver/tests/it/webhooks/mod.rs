@@ -67,9 +67,9 @@ async fn webhooks_change_what_is_stored_and_nothing_that_is_the_servers() {
     assert_eq!(made["status"]["phase"], "Pending");
     assert_ne!(made["metadata"]["uid"], "mine");
     assert_eq!(made["metadata"]["generation"], 1);
-    let asked = receiver.asked();
-    assert_eq!(asked.iter().map(|(path, _)| &**path).collect::<Vec<_>>(), ["sidecar", "label"]);
-    let first = &asked[0].1;
+    let requested = receiver.requested();
+    assert_eq!(requested.iter().map(|(path, _)| &**path).collect::<Vec<_>>(), ["sidecar", "label"]);
+    let first = &requested[0].1;
     let about = |kind: &str| json!({"group": "", "version": "v1", "kind": kind});
     assert_eq!((&first["kind"], &first["requestKind"]), (&about("Pod"), &about("Pod")));
     assert_eq!(first["resource"], json!({"group": "", "version": "v1", "resource": "pods"}));
@@ -80,7 +80,7 @@ async fn webhooks_change_what_is_stored_and_nothing_that_is_the_servers() {
     assert!(first.get("name").is_none() && first["object"]["metadata"].get("name").is_none());
     assert!(first["object"]["metadata"].get("uid").is_none() && first["oldObject"].is_null());
     assert_eq!(first["object"]["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent");
-    assert_eq!(asked[1].1["object"]["spec"]["containers"][1]["imagePullPolicy"], "IfNotPresent");
+    assert_eq!(requested[1].1["object"]["spec"]["containers"][1]["imagePullPolicy"], "IfNotPresent");
 }
 
 #[tokio::test]
@@ -95,28 +95,28 @@ async fn updates_patches_and_deletions_are_shown_with_what_was_before() {
     changed["data"] = json!({"a": "c"});
     let stored = fixture.must("PUT", &path, Some(&changed)).await;
     assert_eq!(stored["metadata"]["annotations"], json!({"count": "x"}));
-    let asked = receiver.asked();
-    assert_eq!(asked.iter().map(|(path, _)| &**path).collect::<Vec<_>>(), ["count", "allow"]);
-    for (_, seen) in &asked {
+    let requested = receiver.requested();
+    assert_eq!(requested.iter().map(|(path, _)| &**path).collect::<Vec<_>>(), ["count", "allow"]);
+    for (_, seen) in &requested {
         assert_eq!((&seen["operation"], &seen["name"]), (&json!("UPDATE"), &json!("m")));
         assert_eq!(seen["object"]["data"], json!({"a": "c"}));
         assert_eq!(seen["oldObject"]["data"], json!({"a": "b"}));
         assert_eq!(seen["options"]["kind"], "UpdateOptions");
     }
     // Validating webhooks see the result of mutating ones.
-    assert_eq!(asked[1].1["object"]["metadata"]["annotations"], json!({"count": "x"}));
+    assert_eq!(requested[1].1["object"]["metadata"]["annotations"], json!({"count": "x"}));
     let response = fixture.call(patch(&path, r#"{"data": {"d": "e"}}"#)).await;
     let (code, value) = read(response).await;
     assert_eq!((code, &value["metadata"]["annotations"]["count"]), (200, &json!("xx")));
-    assert_eq!(receiver.asked()[0].1["options"]["kind"], "PatchOptions");
+    assert_eq!(receiver.requested()[0].1["options"]["kind"], "PatchOptions");
     // Patching an object during its deletion is an error.
     let (code, status) =
         fixture.send("DELETE", &path, Some(&json!({"propagationPolicy": "Background"}))).await;
     assert_eq!(code, 500);
     let text = "admission webhook \"count.example.com\" attempted to modify the object, which is not supported for this operation";
     assert_eq!(status["message"], format!("Internal error occurred: {text}"));
-    let asked = receiver.asked();
-    let seen = &asked[0].1;
+    let requested = receiver.requested();
+    let seen = &requested[0].1;
     assert!(seen["object"].is_null(), "{seen}");
     assert_eq!((&seen["operation"], &seen["oldObject"]["data"]["d"]), (&json!("DELETE"), &json!("e")));
     assert_eq!(
@@ -226,12 +226,12 @@ async fn failures(kind: &str) {
 }
 
 #[tokio::test]
-async fn a_mutating_webhook_that_does_not_answer_fails_the_request() {
+async fn a_mutating_webhook_that_does_not_respond_fails_the_request() {
     failures("Mutating").await;
 }
 
 #[tokio::test]
-async fn a_validating_webhook_that_does_not_answer_fails_the_request() {
+async fn a_validating_webhook_that_does_not_respond_fails_the_request() {
     failures("Validating").await;
 }
 
@@ -312,8 +312,11 @@ async fn a_dry_run_is_one_for_webhooks_too() {
     configure(&fixture, "Mutating", "m", &[hook]).await;
     let made = fixture.must("POST", &format!("{MAPS}?dryRun=All"), Some(&map("m"))).await;
     assert_eq!(made["metadata"]["labels"], json!({"label": "yes"}));
-    let asked = receiver.asked();
-    assert_eq!((&asked[0].1["dryRun"], &asked[0].1["options"]["dryRun"]), (&json!(true), &json!(["All"])));
+    let requested = receiver.requested();
+    assert_eq!(
+        (&requested[0].1["dryRun"], &requested[0].1["options"]["dryRun"]),
+        (&json!(true), &json!(["All"]))
+    );
     assert_eq!(fixture.send("GET", &format!("{MAPS}/m"), None).await.0, 404);
 }
 

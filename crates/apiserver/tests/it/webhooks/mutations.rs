@@ -200,8 +200,8 @@ async fn policies_come_before_webhooks_and_again_when_they_want_to() {
     assert_eq!(made["data"], json!({"a": "b", "again": "xx", "once": "x", "late": "seen"}));
     assert_eq!(made["metadata"]["annotations"]["count"], "x");
     // The webhook sees the result of the policies so far.
-    let asked = receiver.asked();
-    assert_eq!(asked[0].1["object"]["data"], json!({"a": "b", "again": "x", "once": "x"}));
+    let requested = receiver.requested();
+    assert_eq!(requested[0].1["object"]["data"], json!({"a": "b", "again": "x", "once": "x"}));
 }
 
 #[tokio::test]

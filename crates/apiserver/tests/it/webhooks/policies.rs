@@ -202,11 +202,11 @@ async fn policies_do_not_apply_to_reviews() {
     assert_eq!(create(&fixture, "m").await.0, 422);
     let review = json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-    let answer = fixture.must("POST", path, Some(&review)).await;
-    assert_eq!(answer["status"]["allowed"], true);
-    let asked = receiver.asked();
-    assert_eq!(asked.len(), 1, "webhooks have");
-    assert_eq!(asked[0].1["kind"]["kind"], "SelfSubjectAccessReview");
+    let response = fixture.must("POST", path, Some(&review)).await;
+    assert_eq!(response["status"]["allowed"], true);
+    let requested = receiver.requested();
+    assert_eq!(requested.len(), 1, "webhooks have");
+    assert_eq!(requested[0].1["kind"]["kind"], "SelfSubjectAccessReview");
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ use crate::tls::Authority;
 pub struct Receiver {
     pub authority: Authority,
     pub address: SocketAddr,
-    asked: Arc<Mutex<Vec<(String, Value)>>>,
+    requested: Arc<Mutex<Vec<(String, Value)>>>,
     _tasks: JoinSet<()>,
 }
 
@@ -46,9 +46,9 @@ impl Receiver {
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let asked: Arc<Mutex<Vec<(String, Value)>>> = Arc::default();
+        let requested: Arc<Mutex<Vec<(String, Value)>>> = Arc::default();
         let mut tasks = JoinSet::new();
-        let notes = asked.clone();
+        let notes = requested.clone();
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
@@ -56,13 +56,13 @@ impl Receiver {
                 let (acceptor, notes) = (acceptor.clone(), notes.clone());
                 connections.spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    let service = service_fn(|request| answer(request, notes.clone()));
+                    let service = service_fn(|request| reply(request, notes.clone()));
                     let connection = hyper::server::conn::http1::Builder::new();
                     drop(connection.serve_connection(TokioIo::new(stream), service).await);
                 });
             }
         });
-        Receiver { authority, address, asked, _tasks: tasks }
+        Receiver { authority, address, requested, _tasks: tasks }
     }
 
     /// A webhook of this server at a path.
@@ -75,13 +75,13 @@ impl Receiver {
     }
 
     /// Takes the paths and requests recorded since the last call.
-    pub fn asked(&self) -> Vec<(String, Value)> {
-        std::mem::take(&mut *self.asked.lock().expect("notes"))
+    pub fn requested(&self) -> Vec<(String, Value)> {
+        std::mem::take(&mut *self.requested.lock().expect("notes"))
     }
 
     /// The paths requested since the last call.
     pub fn paths(&self) -> Vec<String> {
-        self.asked().into_iter().map(|(path, _)| path).collect()
+        self.requested().into_iter().map(|(path, _)| path).collect()
     }
 }
 
@@ -95,7 +95,7 @@ fn whole(code: u16, media: &str, body: impl Into<Bytes>) -> Response<Full<Bytes>
     builder.body(Full::new(body.into())).expect("an answer")
 }
 
-async fn answer(
+async fn reply(
     request: Request<Incoming>,
     notes: Arc<Mutex<Vec<(String, Value)>>>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {

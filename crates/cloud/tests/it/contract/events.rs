@@ -29,9 +29,9 @@ pub(super) async fn refusals_become_events(cloud: &dyn TestCloud, node: &NodeRef
     faults.refuse(Some(Refusal::Credentials));
     let taints = json!([{"key": "node.cloudprovider.kubernetes.io/uninitialized", "effect": "NoSchedule"}]);
     make(&cluster.nodes(), json!({"metadata": {"name": node.name}, "spec": {"taints": taints}})).await;
-    cluster.told(&node.name, "SyncNodeFailed", CAUSES[0].2).await;
+    cluster.reported(&node.name, "SyncNodeFailed", CAUSES[0].2).await;
     faults.refuse(None);
-    cluster.told(&node.name, "Synced", "").await;
+    cluster.reported(&node.name, "Synced", "").await;
 
     for (refusal, name, cause) in CAUSES {
         faults.refuse(Some(refusal));
@@ -41,14 +41,14 @@ pub(super) async fn refusals_become_events(cloud: &dyn TestCloud, node: &NodeRef
             "storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}},
         });
         make(&claims, json!({"metadata": {"name": name}, "spec": claim})).await;
-        cluster.told(name, "SyncLoadBalancerFailed", cause).await;
-        cluster.told(name, "ProvisioningFailed", cause).await;
+        cluster.reported(name, "SyncLoadBalancerFailed", cause).await;
+        cluster.reported(name, "ProvisioningFailed", cause).await;
     }
     assert_eq!(cloud.resources().await, before);
     faults.refuse(None);
     for (_, name, _) in CAUSES {
-        cluster.told(name, "EnsuredLoadBalancer", "").await;
-        cluster.told(name, "ProvisioningSucceeded", "").await;
+        cluster.reported(name, "EnsuredLoadBalancer", "").await;
+        cluster.reported(name, "ProvisioningSucceeded", "").await;
     }
 
     // Objects outlive a refused deletion, so their resources are not forgotten.
@@ -60,9 +60,9 @@ pub(super) async fn refusals_become_events(cloud: &dyn TestCloud, node: &NodeRef
         unprotect(&claims, name).await;
         delete(&claims, name).await;
         delete(&cluster.services(), name).await;
-        cluster.told(&volume, "VolumeFailedDelete", CAUSES[1].2).await;
+        cluster.reported(&volume, "VolumeFailedDelete", CAUSES[1].2).await;
         cluster
-            .told(name, "SyncLoadBalancerFailed", "failed to delete load balancer: permission denied")
+            .reported(name, "SyncLoadBalancerFailed", "failed to delete load balancer: permission denied")
             .await;
     }
     faults.refuse(None);

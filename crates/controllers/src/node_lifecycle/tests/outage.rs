@@ -31,7 +31,7 @@ struct State {
 }
 
 type Api = Arc<Mutex<State>>;
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 fn lease(state: &State) -> Value {
     let renewed = format!("2026-01-01T00:00:{:02}.000000Z", state.renewed);
@@ -46,7 +46,7 @@ fn node() -> Value {
 }
 
 /// Serves one list, no watch events, and GETs of the Lease.
-fn answer(api: &Api, request: &Request<Body>) -> Result<Answer, &'static str> {
+fn reply(api: &Api, request: &Request<Body>) -> Result<Reply, &'static str> {
     let mut state = api.lock().unwrap();
     if state.away {
         return Err("connection refused");
@@ -77,8 +77,8 @@ fn answer(api: &Api, request: &Request<Body>) -> Result<Answer, &'static str> {
 fn start(api: &Api) -> Context {
     let served = api.clone();
     let service = tower::service_fn(move |request: Request<Body>| {
-        let answer = answer(&served, &request);
-        async move { answer }
+        let reply = reply(&served, &request);
+        async move { reply }
     });
     let context = Context {
         client: kube::Client::new(service, "default"),

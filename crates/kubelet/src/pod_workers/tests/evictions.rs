@@ -19,8 +19,8 @@ async fn an_evicted_pod_fails_within_the_eviction_grace_period() {
     let path = node.pod(json!({}), json!({"terminationGracePeriodSeconds": 600}));
     node.status(&path, "ready", is_ready).await;
     let begun = node.seconds();
-    let told = ["other", "u", "u"].map(|uid| node.workers.evict(uid, eviction(5)));
-    assert_eq!(told, [false, true, false], "once, and nobody else");
+    let reported = ["other", "u", "u"].map(|uid| node.workers.evict(uid, eviction(5)));
+    assert_eq!(reported, [false, true, false], "once, and nobody else");
     let ended = |status: &Value| status.pointer("/containerStatuses/0/state/terminated").is_some();
     let status = node.status(&path, "ended", ended).await;
     let took = node.seconds() - begun;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn docker_is_not_asked_to_mount_an_image() {
+async fn docker_is_not_called_to_mount_an_image() {
     let mut node = Node::idle();
     node.facts.runtime_name = "docker".to_owned();
     node.start(&Config::new("node-1", node._data.path()));

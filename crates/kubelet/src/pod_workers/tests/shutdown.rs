@@ -36,10 +36,10 @@ impl Inhibitor for Machine {
 fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
     let (say, says) = mpsc::unbounded_channel();
     let (held, is_held) = watch::channel(false);
-    let told =
+    let reported =
         Fields { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Fields::default() };
     let keeper = ShutdownManager {
-        settings: Settings::new(&told).expect("sound"),
+        settings: Settings::new(&reported).expect("sound"),
         events: EventRecorder::new(&node.context, "node-1", None),
         workers: node.workers.clone(),
         ending: node.ending.clone(),

@@ -60,7 +60,7 @@ async fn a_pod_waits_for_trust_anchors_that_it_must_have() {
 }
 
 /// The PodCertificateRequest that is pending, if any.
-fn asked(node: &Node) -> Option<Value> {
+fn requested(node: &Node) -> Option<Value> {
     let all = node.api.under("namespaces/default/podcertificaterequests/");
     all.into_iter().find(|request| request.get("status").is_none())
 }
@@ -68,7 +68,7 @@ fn asked(node: &Node) -> Option<Value> {
 /// Issues a chain that is valid for two hours from `hour`.
 async fn sign(node: &Node, chain: &str, hour: u8) -> Value {
     let request = loop {
-        if let Some(request) = asked(node) {
+        if let Some(request) = requested(node) {
             break request;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -156,7 +156,7 @@ async fn a_container_waits_for_the_image_that_is_its_volume() {
 #[tokio::test(start_paused = true)]
 async fn image_volume_snapshots_are_released() {
     let node = Node::new();
-    node.runtime.tell_layers();
+    node.runtime.report_layers();
     let mounts = json!([{"name": "model", "mountPath": "/model"}]);
     let volumes = json!([{"name": "model", "image": {"reference": "image:1"}}]);
     let path = node.pod(json!({"volumeMounts": mounts}), json!({"volumes": volumes}));

@@ -16,7 +16,7 @@ use store::{EtcdOptions, EtcdTls};
 use tokio::time::Instant;
 
 /// How long a cluster may take to have a leader.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One member's ports and process.
 struct Member {
@@ -28,7 +28,7 @@ struct Member {
 
 /// An etcd cluster that is killed on drop.
 pub struct Etcd {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     members: Vec<Member>,
     ca: String,
     client: (String, String),
@@ -45,8 +45,8 @@ impl Etcd {
     /// Like [`Etcd::start`], with further flags.
     pub async fn start_with(members: usize, flags: &[&str]) -> Etcd {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-        let (ca, client) = certificates(folder.path());
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+        let (ca, client) = certificates(directory.path());
         let ports = free_ports(members * 3);
         let members = ports.chunks(3).map(|ports| Member {
             client: ports[0],
@@ -54,7 +54,7 @@ impl Etcd {
             metrics: ports[2],
             process: None,
         });
-        let mut etcd = Etcd { members: members.collect(), folder, ca, client, flags };
+        let mut etcd = Etcd { members: members.collect(), directory, ca, client, flags };
         (0..etcd.members.len()).for_each(|number| etcd.run(number));
         etcd.leader().await;
         etcd
@@ -74,7 +74,7 @@ impl Etcd {
     pub fn etcdctl(&self, line: &str) -> String {
         let mut command = Command::new("etcdctl");
         command
-            .current_dir(self.folder.path())
+            .current_dir(self.directory.path())
             .arg(format!("--endpoints=https://127.0.0.1:{}", self.members[0].client));
         command.args(["--cacert=ca.crt", "--cert=server.crt", "--key=server.key", "--dial-timeout=30s"]);
         let output = command.args(line.split(' ')).output().expect("etcdctl (Debian's etcd-client)");
@@ -84,7 +84,7 @@ impl Etcd {
 
     /// A member's data directory.
     pub fn data(&self, number: usize) -> PathBuf {
-        self.folder.path().join(format!("m{number}"))
+        self.directory.path().join(format!("m{number}"))
     }
 
     /// Starts a member that does not run.
@@ -93,7 +93,7 @@ impl Etcd {
         let peers: Vec<String> =
             self.members.iter().enumerate().map(|(n, m)| format!("m{n}={}", url("https", m.peer))).collect();
         let member = &self.members[number];
-        let at = |name: &str| self.folder.path().join(name);
+        let at = |name: &str| self.directory.path().join(name);
         let log = std::fs::File::options().create(true).append(true).open(at(&format!("m{number}.log")));
         // It must not outlive the test, however that ends.
         let mut command = Command::new("setpriv");
@@ -151,7 +151,7 @@ impl Etcd {
 
     /// Like [`Etcd::leader`], but skips one member: a frozen one would still claim to lead.
     pub async fn leader_without(&self, except: Option<usize>) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leads = |number: &usize| {
                 let member = &self.members[*number];
@@ -160,7 +160,7 @@ impl Etcd {
             if let Some(leader) = (0..self.members.len()).find(leads) {
                 return leader;
             }
-            assert!(Instant::now() < deadline, "etcd has no leader; see {}", self.folder.path().display());
+            assert!(Instant::now() < deadline, "etcd has no leader; see {}", self.directory.path().display());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -174,7 +174,7 @@ impl Drop for Etcd {
 
 /// Reads the member's metrics. One that does not respond is not the leader.
 fn leads(port: u16) -> bool {
-    let ask = || -> std::io::Result<String> {
+    let send_request = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
@@ -182,7 +182,7 @@ fn leads(port: u16) -> bool {
         socket.read_to_string(&mut text)?;
         Ok(text)
     };
-    ask().is_ok_and(|text| text.contains("\netcd_server_is_leader 1\n"))
+    send_request().is_ok_and(|text| text.contains("\netcd_server_is_leader 1\n"))
 }
 
 /// Unused ports.
@@ -193,8 +193,8 @@ fn free_ports(count: usize) -> Vec<u16> {
 }
 
 /// Writes what members need, and returns the CA and a client's certificate and key.
-fn certificates(folder: &Path) -> (String, (String, String)) {
-    let write = |name: &str, text: &str| std::fs::write(folder.join(name), text).expect("written");
+fn certificates(directory: &Path) -> (String, (String, String)) {
+    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("written");
     let ca_key = KeyPair::generate().expect("a key");
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "etcd-ca");

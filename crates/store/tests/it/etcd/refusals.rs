@@ -51,10 +51,10 @@ async fn secrets_are_sealed_and_strangers_are_refused() {
     EtcdStore::open(options("ours", 2)).await.expect("the old key is not needed for what the start reads");
 
     // Without a client certificate, or with another CA, the connection fails in bounded time.
-    let stranger = EtcdOptions { tls: None, patience: Duration::from_millis(100), ..etcd.options("ours") };
+    let stranger = EtcdOptions { tls: None, timeout: Duration::from_millis(100), ..etcd.options("ours") };
     assert!(refused(stranger).await.contains("https needs a CA file"));
     let other = Etcd::start(1).await;
-    let mut mistaken = EtcdOptions { patience: Duration::from_millis(100), ..etcd.options("ours") };
+    let mut mistaken = EtcdOptions { timeout: Duration::from_millis(100), ..etcd.options("ours") };
     mistaken.tls = other.options("x").tls;
     let words = refused(mistaken).await;
     assert!(words.contains("certificate"), "{words}");
@@ -117,7 +117,7 @@ async fn what_is_too_large_is_refused_and_nothing_else_suffers() {
 #[tokio::test]
 async fn an_etcd_that_is_not_there_is_named() {
     let mut options = EtcdOptions::new(vec!["http://127.0.0.1:1".to_owned()], "ours");
-    options.patience = Duration::from_millis(300);
+    options.timeout = Duration::from_millis(300);
     let words = refused(options).await;
     assert!(words.contains("http://127.0.0.1:1") && words.contains("refused"), "{words}");
     for bad in ["127.0.0.1:2379", "ftp://x", "https://", "http://h/path", ""] {

@@ -10,8 +10,8 @@ use why::troubled;
 
 /// An API with one unscheduled pod in each of this many namespaces, and its request counter.
 fn api(namespaces: usize) -> (Client, Arc<AtomicUsize>) {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = asked.clone();
+    let requested = Arc::new(AtomicUsize::new(0));
+    let count = requested.clone();
     let service = tower::service_fn(move |request: http::Request<Body>| {
         count.fetch_add(1, Ordering::Relaxed);
         let pods = (0..namespaces).map(|number| {
@@ -29,21 +29,21 @@ fn api(namespaces: usize) -> (Client, Arc<AtomicUsize>) {
         let list = json!({"apiVersion": "v1", "kind": kind, "metadata": {}, "items": items}).to_string();
         async move { Ok::<_, tower::BoxError>(http::Response::new(Body::from(list.into_bytes()))) }
     });
-    (Client::new(service, "default"), asked)
+    (Client::new(service, "default"), requested)
 }
 
 #[tokio::test]
 async fn all_namespaces_cost_as_many_requests_as_one() {
     let mut costs = Vec::new();
     for namespaces in [1, 300] {
-        let (client, asked) = api(namespaces);
+        let (client, requested) = api(namespaces);
         let found = troubled(&client, None).await.expect("an answer");
         assert_eq!(found.len(), namespaces);
         for (namespace, explanation) in &found {
             let said = explanation.to_string();
             assert!(said.contains(&format!("{namespace}/p")) && said.contains("full"), "{said}");
         }
-        costs.push(asked.load(Ordering::Relaxed));
+        costs.push(requested.load(Ordering::Relaxed));
     }
     assert_eq!(costs[0], costs[1]);
 }

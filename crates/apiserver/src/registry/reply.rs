@@ -11,7 +11,7 @@ use crate::types::Body;
 use crate::watch::{Cached, WatchPlan};
 
 /// The result of a verb.
-pub struct Answer {
+pub struct Reply {
     pub code: StatusCode,
     pub warnings: Vec<String>,
     pub what: Content,
@@ -27,48 +27,48 @@ pub enum Content {
     Whole(Response<Body>),
 }
 
-impl Answer {
-    fn new(what: Content) -> Answer {
-        Answer { code: StatusCode::OK, warnings: Vec::new(), what }
+impl Reply {
+    fn new(what: Content) -> Reply {
+        Reply { code: StatusCode::OK, warnings: Vec::new(), what }
     }
 
-    pub fn object(object: Arc<Cached>) -> Answer {
-        Answer::new(Content::Object(object))
+    pub fn object(object: Arc<Cached>) -> Reply {
+        Reply::new(Content::Object(object))
     }
 
-    pub fn value(value: Value) -> Answer {
-        Answer::new(Content::Value(value))
+    pub fn value(value: Value) -> Reply {
+        Reply::new(Content::Value(value))
     }
 
-    pub fn json(document: Bytes) -> Answer {
-        Answer::new(Content::Json(document))
+    pub fn json(document: Bytes) -> Reply {
+        Reply::new(Content::Json(document))
     }
 
     /// The `Status` of a subresource that was posted successfully.
-    pub fn created() -> Answer {
+    pub fn created() -> Reply {
         let status =
             json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-        Answer::value(status).with_code(StatusCode::CREATED)
+        Reply::value(status).with_code(StatusCode::CREATED)
     }
 
-    pub fn list(page: Page) -> Answer {
-        Answer::new(Content::List(page))
+    pub fn list(page: Page) -> Reply {
+        Reply::new(Content::List(page))
     }
 
-    pub fn watch(plan: WatchPlan) -> Answer {
-        Answer::new(Content::Watch(Box::new(plan)))
+    pub fn watch(plan: WatchPlan) -> Reply {
+        Reply::new(Content::Watch(Box::new(plan)))
     }
 
-    pub fn whole(response: Response<Body>) -> Answer {
-        Answer::new(Content::Whole(response))
+    pub fn whole(response: Response<Body>) -> Reply {
+        Reply::new(Content::Whole(response))
     }
 
-    pub fn with_code(mut self, code: StatusCode) -> Answer {
+    pub fn with_code(mut self, code: StatusCode) -> Reply {
         self.code = code;
         self
     }
 
-    pub fn with_warnings(mut self, warnings: Vec<String>) -> Answer {
+    pub fn with_warnings(mut self, warnings: Vec<String>) -> Reply {
         self.warnings.extend(warnings);
         self
     }

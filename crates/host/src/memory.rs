@@ -48,20 +48,10 @@ pub fn rest() {
     }
 }
 
-/// How long a process usually takes to start, and how many rounds a slow start takes.
-const START_TIME: Duration = Duration::from_secs(1);
-const SLOW_START_ROUNDS: u32 = 6;
-
 /// Starts a round every few seconds. Runs on the main thread, for which no runtime calls [`rest`].
 pub async fn give_back() -> Infallible {
-    let mut pause = START_TIME;
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, PURGE_INTERVAL)).await;
-        if matches!(PURGE_ROUND.load(Ordering::Relaxed), 0 | SLOW_START_ROUNDS)
-            && let Err(error) = unmap_program()
-        {
-            tracing::debug!(%error, "failed to release the pages of the program that its start used");
-        }
+        tokio::time::sleep(PURGE_INTERVAL).await;
         PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
         rest();
     }
@@ -97,45 +87,6 @@ fn cgroup_limit(root: &Path, membership: &str) -> Option<u64> {
     limits.into_iter().min()
 }
 
-/// Unmaps the resident pages of the program's code and constants, much of which only its start needs. They stay in the
-/// page cache, where the kernel reclaims them before mapped ones, and those that are used again are mapped again.
-fn unmap_program() -> io::Result<()> {
-    let (program, smaps) =
-        (std::fs::read_link("/proc/self/exe")?, std::fs::read_to_string("/proc/self/smaps")?);
-    for (start, length) in unmodified_mappings(&smaps, &program.to_string_lossy()) {
-        #[expect(unsafe_code, reason = "this advice discards modified pages")]
-        // SAFETY: the mapping is read-only and has no page that differs from its file, so it reads the same afterwards.
-        unsafe {
-            rustix::mm::madvise(
-                ptr::with_exposed_provenance_mut::<c_void>(start),
-                length,
-                Advice::LinuxDontNeed,
-            )?;
-        }
-    }
-    Ok(())
-}
-
-/// Start and length of a file's read-only mappings in `/proc/PID/smaps`, except those that relocations have changed.
-fn unmodified_mappings(smaps: &str, file: &str) -> Vec<(usize, usize)> {
-    let (mut found, mut candidate, mut zeros) = (Vec::new(), None, 0);
-    for line in smaps.lines() {
-        let mut fields = line.split_whitespace();
-        match (fields.next().unwrap_or_default(), fields.next().unwrap_or_default()) {
-            ("Anonymous:" | "Swap:", "0") => zeros += 1,
-            (name, _) if name.ends_with(':') => {}
-            (range, access) => {
-                let is_read_only = matches!(access, "r--p" | "r-xp") && line.ends_with(&format!(" {file}"));
-                (candidate, zeros) = (extent(range).filter(|_| is_read_only), 0);
-            }
-        }
-        if zeros == 2 {
-            found.extend(candidate.take());
-        }
-    }
-    found
-}
-
 fn disable_huge_pages() -> io::Result<()> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     for (start, length) in maps.lines().filter_map(arena) {
@@ -156,14 +107,10 @@ fn disable_huge_pages() -> io::Result<()> {
 fn arena(line: &str) -> Option<(usize, usize)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [range, "rw-p", _offset, _device, _inode] = fields[..] else { return None };
-    extent(range).filter(|(_, length)| *length >= MIN_ARENA_BYTES)
-}
-
-/// Start and length of a range of addresses.
-fn extent(range: &str) -> Option<(usize, usize)> {
     let (start, end) = range.split_once('-')?;
     let start = usize::from_str_radix(start, 16).ok()?;
-    Some((start, usize::from_str_radix(end, 16).ok()?.checked_sub(start)?))
+    let length = usize::from_str_radix(end, 16).ok()?.checked_sub(start)?;
+    (length >= MIN_ARENA_BYTES).then_some((start, length))
 }
 
 #[cfg(test)]
@@ -181,28 +128,6 @@ mod tests {
         );
         assert_eq!(arena("7f0000000000-7f0040000000 rw-p 00000000 fe:00 123    /usr/bin/my skiff"), None);
         assert_eq!(arena("7f0040000000-7f0040001000 rw-p 00000000 00:00 0"), None);
-    }
-
-    #[test]
-    fn only_unmodified_mappings_of_the_program_are_unmapped() {
-        let mapping = |(range, access, file, anonymous, swap): (&str, &str, &str, u32, u32)| {
-            format!(
-                "{range} {access} 00000000 fe:00 7    {file}\nRss: 8 kB\nAnonymous: {anonymous} kB\nSwap: {swap} kB\n"
-            )
-        };
-        let smaps = [
-            ("1000-2000", "r--p", "/bin/my skiff", 0, 0),
-            ("2000-5000", "r-xp", "/bin/my skiff", 0, 0),
-            ("5000-6000", "r--p", "/bin/my skiff", 4, 0),
-            ("6000-7000", "r--p", "/bin/my skiff", 0, 4),
-            ("7000-8000", "rw-p", "/bin/my skiff", 0, 0),
-            ("8000-9000", "r-xp", "/lib/other", 0, 0),
-        ];
-        assert_eq!(
-            unmodified_mappings(&smaps.map(mapping).concat(), "/bin/my skiff"),
-            [(0x1000, 0x1000), (0x2000, 0x3000)]
-        );
-        unmap_program().expect("this program runs on afterwards");
     }
 
     #[test]

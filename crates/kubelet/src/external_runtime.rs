@@ -43,7 +43,10 @@ impl ExternalRuntimeManager {
         let (version, status) = loop {
             match futures::try_join!(self.runtime.version(), self.runtime.status(true)) {
                 Ok(both) => break both,
-                Err(error) => tracing::debug!(%error, "failed to query the container runtime; retrying"),
+                Err(error) if error.is_unavailable() || error.is_unimplemented() => {
+                    tracing::debug!(%error, "the container runtime is not responding yet")
+                }
+                Err(error) => tracing::warn!(%error, "failed to query the container runtime; retrying"),
             }
             backoff.wait().await;
         };

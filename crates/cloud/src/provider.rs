@@ -11,7 +11,8 @@
 //! - **Responses are limited in size, and lists are read to their last page.**
 //! - **Internal retries are few and jittered.** Throttling is reported to the controller, which waits.
 //! - **Every request has a timeout.**
-//! - **Resources are tagged with the cluster's name**, and untagged ones are never changed or deleted.
+//! - **Only the cluster's own resources are deleted**: those with its tag, or with a name derived from its name and an
+//!   object's UID. A user's own volume may be attached and expanded.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

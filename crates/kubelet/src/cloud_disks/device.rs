@@ -202,6 +202,20 @@ impl Device {
         serials
     }
 
+    /// Fails if the mount table, in the format of `mountinfo`, has the device. A name or LUN can be reused while the
+    /// kernel still shows the previous disk, and then the device belongs to another volume.
+    pub fn require_unmounted(&self, mountinfo: &str) -> Result<()> {
+        let number = format!("{}:{}", rustix::fs::major(self.number), rustix::fs::minor(self.number));
+        for line in mountinfo.lines() {
+            if let [_, _, device, _, mount_point, ..] = line.split(' ').collect::<Vec<_>>()[..]
+                && device == number
+            {
+                bail!("{} is already mounted at {mount_point}; it was left untouched", self.path.display());
+            }
+        }
+        Ok(())
+    }
+
     /// The size in bytes. A SCSI disk is asked anew, because it does not announce that it has grown.
     pub fn current_size(&self) -> Result<u64> {
         if self.scsi_address().is_some() {

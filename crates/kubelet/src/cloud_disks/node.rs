@@ -29,6 +29,10 @@ fn mount_of(capability: Option<&VolumeCapability>) -> Option<&MountVolume> {
     capability?.mount.as_ref()
 }
 
+fn mountinfo() -> Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
+}
+
 impl NodePlugin {
     fn is_mounted(&self, path: &Path) -> Result<bool> {
         // Only the parent is looked at: a file system whose disk is gone fails every call.
@@ -60,6 +64,7 @@ impl NodePlugin {
             );
             return Ok(Empty {});
         }
+        device.require_unmounted(&mountinfo()?)?;
         let allow_noise = context.get("unwrittenBlocks").is_some_and(|blocks| blocks == "random");
         let attachment = context.get("attachmentUID").map_or("", String::as_str);
         let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, allow_noise, attachment };
@@ -77,6 +82,7 @@ impl NodePlugin {
             } else {
                 let device =
                     self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
+                device.require_unmounted(&mountinfo()?)?;
                 File::create(target)?;
                 device.path
             };

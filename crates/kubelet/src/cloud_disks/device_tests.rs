@@ -139,6 +139,7 @@ async fn azure_disks_are_found_by_lun_on_the_data_controller() {
     }
     let device = machine.devices.by_number(rustix::fs::makedev(8, 3)).expect("sdc");
     device.require_unmounted("36 35 8:30 / /other rw - ext4 /dev/sdb14 rw").expect("another device");
-    let reused = device.require_unmounted("36 35 8:3 / /earlier rw - ext4 /dev/sdc rw").expect_err("a reused LUN");
+    let reused =
+        device.require_unmounted("36 35 8:3 / /earlier rw - ext4 /dev/sdc rw").expect_err("a reused LUN");
     assert!(reused.to_string().contains("already mounted at /earlier"), "{reused}");
 }

@@ -155,8 +155,8 @@ impl Server {
             })
             .unary("/csi.v1.Node/NodeStageVolume", method!(NodeStageVolumeRequest, stage))
             .unary("/csi.v1.Node/NodePublishVolume", method!(NodePublishVolumeRequest, publish))
-            .unary("/csi.v1.Node/NodeUnpublishVolume", method!(GiveBackRequest, unpublish))
-            .unary("/csi.v1.Node/NodeUnstageVolume", method!(GiveBackRequest, unmount))
+            .unary("/csi.v1.Node/NodeUnpublishVolume", method!(NodeTeardownRequest, unpublish))
+            .unary("/csi.v1.Node/NodeUnstageVolume", method!(NodeTeardownRequest, unmount))
             .unary("/csi.v1.Node/NodeExpandVolume", method!(NodeExpandVolumeRequest, expand))
     }
 

@@ -94,7 +94,7 @@ impl NodePlugin {
         Ok(Empty {})
     }
 
-    pub async fn unpublish(&self, request: &GiveBackRequest) -> Result<Empty> {
+    pub async fn unpublish(&self, request: &NodeTeardownRequest) -> Result<Empty> {
         self.unmount(request).await?;
         let target = Path::new(&request.path);
         match target.symlink_metadata() {
@@ -107,7 +107,7 @@ impl NodePlugin {
     }
 
     /// Fails while the mount is busy, so that the disk is not detached.
-    pub async fn unmount(&self, request: &GiveBackRequest) -> Result<Empty> {
+    pub async fn unmount(&self, request: &NodeTeardownRequest) -> Result<Empty> {
         let path = Path::new(&request.path).to_owned();
         if !self.is_mounted(&path)? {
             return Ok(Empty {});

@@ -200,7 +200,7 @@ pub struct VolumeUsage {
 
 /// The request of both `NodeUnpublishVolume` and `NodeUnstageVolume`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct GiveBackRequest {
+pub struct NodeTeardownRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]

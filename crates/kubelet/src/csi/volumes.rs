@@ -267,7 +267,7 @@ impl CsiManager {
         let (paths, record) = (&self.paths, &volume.record);
         let driver = self.driver(&record.driver_name)?;
         let _lock = self.volume_locks.lock(record.unique_name()).await;
-        let request = |path: &Path| GiveBackRequest {
+        let request = |path: &Path| NodeTeardownRequest {
             volume_id: record.volume_handle.clone(),
             path: self.seen_by(&driver, path),
         };

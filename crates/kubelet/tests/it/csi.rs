@@ -154,10 +154,10 @@ impl Driver {
             .unary("/csi.v1.Node/NodeGetInfo", move |Empty {}| ready(Ok(node.clone())))
             .unary("/csi.v1.Node/NodeStageVolume", move |request| ready(stage.stage(&request)))
             .unary("/csi.v1.Node/NodePublishVolume", move |request| ready(publish.publish(&request)))
-            .unary("/csi.v1.Node/NodeUnpublishVolume", move |request: GiveBackRequest| {
+            .unary("/csi.v1.Node/NodeUnpublishVolume", move |request: NodeTeardownRequest| {
                 ready(unpublish.unpublish(&unpublish.real(&request.path)))
             })
-            .unary("/csi.v1.Node/NodeUnstageVolume", move |request: GiveBackRequest| {
+            .unary("/csi.v1.Node/NodeUnstageVolume", move |request: NodeTeardownRequest| {
                 unstage.note(format!("unstage {}", request.volume_id));
                 ready(unstage.unmount(&unstage.real(&request.path)))
             });

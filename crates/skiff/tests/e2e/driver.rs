@@ -75,7 +75,7 @@ fn node(cluster: &Arc<Cluster>) -> Service {
         .unary("/csi.v1.Node/NodePublishVolume", move |requested: NodePublishVolumeRequest| {
             ready(mount(&requested.target_path, &requested.volume_id))
         })
-        .unary("/csi.v1.Node/NodeUnpublishVolume", move |requested: GiveBackRequest| {
+        .unary("/csi.v1.Node/NodeUnpublishVolume", move |requested: NodeTeardownRequest| {
             ready(unmount(&requested.path, &requested.volume_id))
         })
 }

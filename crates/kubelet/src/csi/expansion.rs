@@ -40,6 +40,10 @@ pub(super) fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<Quantit
     storage(claim.status.as_ref()?.capacity.as_ref())
 }
 
+fn allocated(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    storage(claim.status.as_ref()?.allocated_resources.as_ref())
+}
+
 fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get("storage").map(String::as_str)
 }
@@ -72,7 +76,7 @@ fn plan(
     expanded: i64,
 ) -> Option<(Cause, Quantity)> {
     let reported = reported_capacity(claim)?;
-    let allocated = storage(claim.status.as_ref()?.allocated_resources.as_ref());
+    let allocated = allocated(claim);
     match resize_status(claim) {
         Some(PENDING | IN_PROGRESS) => return Some((Cause::Status, allocated.or(volume_capacity)?)),
         // It is the resizer's turn, or the expansion is infeasible.
@@ -110,7 +114,8 @@ fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Val
         Error::Unavailable(_)
         | Error::Deadline(_)
         | Error::Failed { code: "Canceled" | "ResourceExhausted" | "Aborted", .. } => return None,
-        Error::Unimplemented(_) | Error::Failed { .. } => false,
+        // If the user has asked for another size since, only the resizer can go on, and it waits for this status.
+        Error::Unimplemented(_) | Error::Failed { .. } => volumes::requested(claim) != allocated(claim),
     };
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -240,6 +245,7 @@ mod tests {
 
     fn claim(mode: &str, status: Value) -> PersistentVolumeClaim {
         let mut claim = json!({"metadata": {}, "spec": {"accessModes": [mode]}, "status": status});
+        claim["spec"]["resources"] = json!({"requests": {"storage": "3"}});
         claim["status"]["capacity"] = json!({"storage": "2"});
         serde_json::from_value(claim).unwrap()
     }
@@ -285,10 +291,11 @@ mod tests {
         let internal = failed(&pending, &error("Internal"), now).unwrap();
         assert_eq!(internal["allocatedResourceStatuses"], Value::Null);
         assert_eq!(internal["conditions"][0]["type"], ERROR_CONDITION);
-        assert_eq!(
-            failed(&claim("ReadWriteOnce", internal), &error("Internal"), now),
-            None,
-            "it is written once"
-        );
+        let mut reported = with_status(IN_PROGRESS);
+        reported["conditions"] = internal["conditions"].clone();
+        assert_eq!(failed(&claim("ReadWriteOnce", reported.clone()), &error("Internal"), now), None);
+        reported["allocatedResources"]["storage"] = json!("4");
+        let reduced = failed(&claim("ReadWriteOnce", reported), &error("Internal"), now).unwrap();
+        assert_eq!(reduced["allocatedResourceStatuses"]["storage"], INFEASIBLE);
     }
 }

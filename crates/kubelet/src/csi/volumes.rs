@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long one attempt waits for the attacher, so that a quick attachment causes no warning.
 const ATTACH_WAIT: Duration = Duration::from_secs(3);
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Shorter than the first publication's, because the refresh of the pod's other volumes waits meanwhile.
+const REPUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
     request(api.get_opt(name)).await
@@ -201,7 +203,9 @@ impl CsiManager {
         let about = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
         let publish_context =
             if is_attached(record, &about) { self.attachment_metadata(record).await? } else { Map::new() };
-        self.node_publish(pod, wanted, &driver, &about, publish_context).await?;
+        let publish = self.node_publish(pod, wanted, &driver, &about, publish_context);
+        let published = tokio::time::timeout(REPUBLISH_TIMEOUT, publish).await;
+        published.map_err(|_| format!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))??;
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, wanted).target(&self.paths);

@@ -1,6 +1,7 @@
 //! Gives a container runtime that Skiff does not run what it gives its own containerd: the pod network's CNI
 //! configuration, and the archives in the images directory.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -53,6 +54,7 @@ impl ExternalRuntimeManager {
         let directory = cni_directory(&status.info);
         tokio::join!(
             self.provide_images(&version.runtime_name, &status.info),
+            self.verify_imports(),
             self.provide_network(&directory)
         );
     }
@@ -75,6 +77,28 @@ impl ExternalRuntimeManager {
         let archives =
             ArchiveImporter::new(loader, self.config.paths().images_dir(), None, self.events.clone());
         archives.with_names(self.names.clone()).run(&self.ready, &self.workers).await;
+    }
+
+    /// Reports images that were loaded into another store than the runtime's. Never returns.
+    async fn verify_imports(&self) {
+        let (mut names, mut checked) = (self.names.subscribe(), BTreeSet::<String>::new());
+        loop {
+            let loaded = names.borrow_and_update().clone();
+            for name in loaded.difference(&checked) {
+                if let Ok(None) = self.runtime.image(name).await {
+                    let note = format!(
+                        "The image {name:?} was loaded, but the container runtime does not have it. Check that docker \
+                         or podman uses the runtime's image store"
+                    );
+                    tracing::error!(error = note, "failed to import an image archive");
+                    self.events.node_event(EventType::Warning, "ImageImportFailed", note);
+                }
+            }
+            checked = loaded;
+            if names.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn import_pause_image(&self, loader: &ImageLoader) -> anyhow::Result<()> {
@@ -175,7 +199,10 @@ mod tests {
         let (cidr, range) = watch::channel(Some("10.42.0.0/24".to_owned()));
         let (ready, mut imported) = watch::channel(false);
         let (events, workers) = (EventRecorder::new(&context, "node-1", None), WorkerRegistry::default());
-        let (socket, names) = (PathBuf::from("/r.sock"), ImportedNames::default());
+        let (socket, names) = (
+            PathBuf::from("/r.sock"),
+            ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into()),
+        );
         let manager =
             ExternalRuntimeManager { config, socket, runtime, events, workers, names, range, ready };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));
@@ -185,6 +212,7 @@ mod tests {
         let events = Value::from(api.under("namespaces/default/events/")).to_string();
         assert!(events.contains("CNIConfigNotInstalled") && events.contains("20-calico"), "{events}");
         assert!(events.contains("archives cannot be imported into the container runtime"), "{events}");
+        assert!(events.contains("elsewhere:1") && !events.contains("image:1"), "{events}");
         let installed = || std::fs::read_to_string(directory.join("10-skiff.conflist")).unwrap_or_default();
         assert_eq!(installed(), "");
 

@@ -239,7 +239,7 @@ pub fn dns_queries(input: &[u8]) -> String {
                 [answer::answer(zone, input, transport), answer::followed(zone, input, input, transport)]
             {
                 said.push_str(match verdict {
-                    Verdict::Reply(bytes) => {
+                    Verdict::Answer(bytes) => {
                         assert!(bytes.len() <= most, "{} bytes over {transport:?}", bytes.len());
                         ["none,", "some,", "error,"][usize::from(bytes[3] & 15 > 0) * 2
                             + usize::from(bytes[3] & 15 == 0 && bytes[7] > 0)]

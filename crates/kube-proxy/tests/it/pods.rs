@@ -332,7 +332,7 @@ fn addresses(response: &[u8]) -> Vec<Ipv4Addr> {
         simple_dns::rdata::RData::A(a) => Some(Ipv4Addr::from(a.address)),
         _ => None,
     };
-    packet.replies.iter().filter_map(address).collect()
+    packet.answers.iter().filter_map(address).collect()
 }
 
 every_mode!(a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds);

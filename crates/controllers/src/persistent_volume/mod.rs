@@ -62,7 +62,8 @@ struct Controller {
     volumes: Informer<PersistentVolume>,
     offers: Index<PersistentVolume>,
     classes: Informer<StorageClass>,
-    pods: Informer<PartialPod>,
+    /// The pods without a node, by their PVCs.
+    waiting_pods: Index<PartialPod>,
     /// The revisions of our last writes of claims and of volumes.
     written: (AtomicU64, AtomicU64),
     events: Recorder,
@@ -79,7 +80,7 @@ pub fn start(context: &Context, informers: &Informers) {
         volumes: informers.persistent_volumes.clone(),
         offers: informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]),
         classes: informers.storage_classes.clone(),
-        pods: informers.pods.clone(),
+        waiting_pods: informers.pods.index(awaited_claims),
         written: Default::default(),
         events: Recorder::new(context, "persistentvolume-controller", None),
     });
@@ -90,6 +91,15 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.pods,
     ];
     wiring::run(context, ("persistentvolume", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+}
+
+/// The keys of the PVCs of a pod that has no node yet.
+fn awaited_claims(pod: &PartialPod) -> Vec<String> {
+    if !status::node_name(pod).is_empty() || status::is_terminal(pod) {
+        return Vec::new();
+    }
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim).to_string()).collect()
 }
 
 /// The PVC in a PV's `claimRef`.
@@ -190,12 +200,7 @@ impl Controller {
 
     /// Pods that use a claim and have no node yet.
     fn waiting(&self, claim: &ObjectKey) -> Vec<String> {
-        let mut pods = self.pods.in_namespace(&claim.namespace);
-        pods.retain(|pod| {
-            status::node_name(pod).is_empty()
-                && !status::is_terminal(pod)
-                && volumes::uses(pod).iter().any(|one| one.claim == claim.name)
-        });
+        let pods = self.waiting_pods.get(&claim.to_string());
         pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect()
     }
 

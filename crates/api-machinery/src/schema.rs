@@ -511,18 +511,20 @@ impl<'a> View<'a> {
 #[derive(Clone)]
 pub struct SharedArena(MaybeLazy);
 
-type Build = Box<dyn FnOnce() -> Arena + Send>;
+type Build = Box<dyn FnOnce() -> Box<Arena> + Send>;
 
 #[derive(Clone)]
 enum MaybeLazy {
     Built(Arc<Arena>),
-    Later(Arc<LazyLock<Arena, Build>>),
+    /// Boxed, so that an arena that is never built takes little memory.
+    Later(Arc<LazyLock<Box<Arena>, Build>>),
 }
 
 impl SharedArena {
     /// An arena that is built on first use.
     pub fn later(build: impl FnOnce() -> Arena + Send + 'static) -> SharedArena {
-        SharedArena(MaybeLazy::Later(Arc::new(LazyLock::new(Box::new(build)))))
+        let build: Build = Box::new(move || Box::new(build()));
+        SharedArena(MaybeLazy::Later(Arc::new(LazyLock::new(build))))
     }
 
     /// Whether it is there already.

@@ -136,20 +136,7 @@ impl Toys {
                     .insert("location", "http://169.254.169.254/".parse().expect("a place"));
                 response
             }
-            ("GET", "/namespaces/default/toys/talk/connect") => {
-                let upgrade = upgrade.expect("a request to upgrade");
-                #[expect(clippy::disallowed_methods, reason = "the test's own runtime owns it")]
-                drop(tokio::spawn(async move {
-                    let stream = TokioIo::new(upgrade.await.expect("an upgrade"));
-                    let (mut reader, mut writer) = tokio::io::split(stream);
-                    drop(tokio::io::copy(&mut reader, &mut writer).await);
-                    drop(writer.shutdown().await);
-                }));
-                let mut response = respond(101, &Value::Null);
-                response.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
-                response.headers_mut().insert("upgrade", "echo".parse().expect("a value"));
-                response
-            }
+            ("GET", "/namespaces/default/toys/talk/connect") => echo(upgrade.expect("a request to upgrade")),
             ("GET", "/namespaces/default/toys") if watching => {
                 let frames = futures::stream::unfold(self.events.subscribe(), |mut events| async {
                     let line = format!("{}\n", events.recv().await.ok()?);
@@ -177,6 +164,21 @@ impl Toys {
             _ => respond(404, &json!({"kind": "Status", "code": 404, "message": "toys are all there is"})),
         }
     }
+}
+
+/// Switches protocols, and sends back what the client sends.
+fn echo(upgrade: OnUpgrade) -> Reply {
+    #[expect(clippy::disallowed_methods, reason = "the test's own runtime owns it")]
+    drop(tokio::spawn(async move {
+        let stream = TokioIo::new(upgrade.await.expect("an upgrade"));
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        drop(tokio::io::copy(&mut reader, &mut writer).await);
+        drop(writer.shutdown().await);
+    }));
+    let mut response = respond(101, &Value::Null);
+    response.headers_mut().insert("connection", "Upgrade".parse().expect("a value"));
+    response.headers_mut().insert("upgrade", "echo".parse().expect("a value"));
+    response
 }
 
 /// Its discovery documents.

@@ -108,7 +108,10 @@ fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition
         deprecation: versions::deprecation(spec, version),
         resource: Arc::new(resource),
     });
-    Ok(Definition { versions: versions.collect(), storage })
+    let mut versions: Vec<Version> = versions.collect();
+    // Collecting reuses the much larger allocation of the resources.
+    versions.shrink_to_fit();
+    Ok(Definition { versions, storage })
 }
 
 /// Checks that a default is valid against its schema and has no unknown fields.

@@ -40,10 +40,10 @@ fn strategies_prepare_objects_as_upstream_does() {
         match operation {
             "create" => (rules.prepare_create)(&mut new),
             "status" => (rules.prepare_status)(&mut new, &old),
-            _ => {
-                (rules.prepare_update)(&mut new, &old);
-                (rules.derive.on_update)(&mut new, &old, "2026-01-01T00:00:00Z");
-            }
+            _ => (rules.prepare_update)(&mut new, &old),
+        }
+        if operation != "create" {
+            (rules.derive.on_update)(&mut new, &old, "2026-01-01T00:00:00Z");
         }
         assert_eq!(new.pointer(checked).unwrap_or(&Value::Null), &value_of(expected), "{case}");
     }

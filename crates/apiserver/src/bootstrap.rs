@@ -264,6 +264,7 @@ fn api_service(config: &Config) -> Vec<Value> {
         "metadata": {"name": "kubernetes", "namespace": "default", "labels": labels},
         "spec": {
             "type": "ClusterIP", "clusterIP": config.service_cidr.nth(1).map(|address| address.to_string()),
+            "ipFamilyPolicy": "SingleStack",
             "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": config.port}],
         },
     })];

@@ -142,19 +142,23 @@ impl Kubelet {
                 volumes,
                 dra: self.dra.clone(),
             },
-            probes: Arc::new(ProbeManager {
-                runtime: runtime.clone(),
-                events: events.clone(),
-                entropy: context.entropy.clone(),
-                counts: self.probed.clone(),
-                epoch: tokio::time::Instant::now(),
-            }),
+            probes: Arc::new(self.probe_manager()),
             status: StatusManager { client: context.client.clone(), events: events.clone() },
             node,
             objects,
             projector,
             images,
         })
+    }
+
+    fn probe_manager(&self) -> ProbeManager {
+        ProbeManager {
+            runtime: self.runtime.clone(),
+            events: self.events.clone(),
+            entropy: self.context.entropy.clone(),
+            counts: self.probed.clone(),
+            epoch: tokio::time::Instant::now(),
+        }
     }
 
     fn runtime_manager(

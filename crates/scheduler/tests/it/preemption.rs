@@ -1,6 +1,8 @@
 //! Preemption tests.
 
 use pod_rules::labels;
+use scheduler::cache::SchedulerCache;
+use scheduler::pod_info::PendingPod;
 use scheduler::decide::{Decision, decide};
 use scheduler::preempt::{Budget, Budgets, Preemption, attempt};
 use scheduler::scheduler::{Action, Reported, Scheduler};
@@ -15,6 +17,16 @@ fn requesting(cpu: &str, priority: i32) -> Value {
         "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}})
 }
 
+/// All that an attempt changes and must restore, and the filters' results for the pod.
+fn state(cache: &SchedulerCache, pending: &PendingPod) -> String {
+    let nodes: Vec<_> = (0..cache.slots())
+        .map(|slot| (Vec::from_iter(cache.pods_on(slot)), cache.ports(slot), cache.lowest_priority(slot)))
+        .collect();
+    let mut groups: Vec<_> = cache.pod_index().groups().map(|group| format!("{group:?}")).collect();
+    groups.sort();
+    format!("{nodes:?} {groups:?} {:?} {:?} {:?}", cache.resources, cache.volumes(), decide(cache, pending))
+}
+
 /// The victims for a pod, on nodes with four CPUs. Existing pods are `NAME CPU PRIORITY`, their names starting with
 /// their node's.
 fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> String {
@@ -24,7 +36,7 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
     }
     let pending = pending(new);
     cache.learn(&pending);
-    let before = format!("{cache:?}");
+    let before = state(&cache, &pending);
     let Decision::Refuse(refusal) = decide(&cache, &pending) else { return "fits".to_owned() };
     let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, None) {
         Preemption::Victims(_, victims) => {
@@ -34,8 +46,7 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
         Preemption::Hopeless(_) => "hopeless".to_owned(),
         Preemption::Off => unreachable!("the usual profile preempts"),
     };
-    cache.learn(&pending);
-    assert_eq!(format!("{cache:?}"), before, "everybody is back, and so is what was known for the pod");
+    assert_eq!(state(&cache, &pending), before, "everybody is back, and so is what was known for the pod");
     found
 }
 

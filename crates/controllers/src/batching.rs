@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 /// The delay of an intermediate state while few objects change.
 const MIN_DELAY: Duration = Duration::from_millis(50);
-/// The delay per object that is waiting. A controller writes about 50 intermediate states per second, where
-/// upstream's default client limit allows 20 requests.
-const DELAY_PER_OBJECT: Duration = Duration::from_millis(20);
+/// The delay per object that is waiting. A controller writes about 20 intermediate states per second, which is
+/// upstream's default limit for all its requests.
+const DELAY_PER_OBJECT: Duration = Duration::from_millis(50);
 /// The longest delay of a status.
 pub(crate) const MAX_STATUS_DELAY: Duration = Duration::from_secs(10);
 /// The longest delay of a new endpoint.
@@ -101,7 +101,7 @@ mod tests {
         let batching = Batching::new(MAX_ENDPOINT_DELAY);
         let delays: Vec<_> = (0..200).filter_map(|number| batching.wait(&key(number), false)).collect();
         assert_eq!(
-            [delays[0], delays[50], delays[199]],
+            [delays[0], delays[20], delays[199]],
             [MIN_DELAY, Duration::from_secs(1), MAX_ENDPOINT_DELAY]
         );
     }

@@ -2,8 +2,8 @@
 
 use pod_rules::labels;
 use scheduler::cache::SchedulerCache;
-use scheduler::pod_info::PendingPod;
 use scheduler::decide::{Decision, decide};
+use scheduler::pod_info::PendingPod;
 use scheduler::preempt::{Budget, Budgets, Preemption, attempt};
 use scheduler::scheduler::{Action, Reported, Scheduler};
 use serde_json::{Value, json};

@@ -1,6 +1,8 @@
 //! The managed containerd: start, adoption, restart and the sandbox image.
 
+use std::io::Read as _;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use cri::messages::*;
@@ -103,22 +105,14 @@ fn only_leaked_shims_are_killed() {
             assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());
 
             // It looks like a shim that containerd started but died before recording, and it has a child.
-            let line = "exec -a containerd-shim-runc-v2 sh -c 'sleep 1000; :' -namespace k8s.io -id lost -address \"$0\"";
+            let line = "exec -a containerd-shim-runc-v2 sh -c 'sh -c \"echo; exec sleep 1000\"; :' -namespace k8s.io -id lost -address \"$0\"";
             let address = ours.layout().socket.to_string_lossy().into_owned();
-            let mut shim = command("bash").args(["-c", line, &address]).spawn().expect("it starts");
-            // Until its exec, it looks like its parent.
-            let found = async {
-                loop {
-                    match ours.end_lost_shims().await.expect("looked") {
-                        found if found.is_empty() => tokio::time::sleep(Duration::from_millis(10)).await,
-                        found => return found,
-                    }
-                }
-            };
-            let mut found = tokio::time::timeout(Duration::from_secs(20), found).await.expect("it is found");
-            // Between fork and exec, the shell's child has the same command line.
-            found.dedup();
-            assert_eq!(found, ["lost"]);
+            let mut shim = command("bash");
+            let mut shim =
+                shim.args(["-c", line, &address]).stdout(Stdio::piped()).spawn().expect("it starts");
+            // Until their exec, the shim and its child look like their parents.
+            shim.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the child has started");
+            assert_eq!(ours.end_lost_shims().await.expect("looked"), ["lost"]);
             assert!(!shim.wait().expect("a child").success(), "it was killed");
             assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());
             assert_eq!(sandbox(&client, &id).await.state(), PodSandboxState::SandboxReady);

@@ -51,8 +51,9 @@ vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Deb
 bench: release images ## Run the benchmarks
 	scripts/bench
 
-bench-stock: setup-tests release ## Benchmark Skiff beside the stock control plane
+bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
 	scripts/bench-load skiff skiff-etcd stock
+	scripts/bench-node
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/soak.md)
 	cargo xtask images --applications

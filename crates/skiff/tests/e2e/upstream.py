@@ -9,7 +9,6 @@ below its reason. Anything else that differs is printed, as is what is in KNOWN 
 """
 
 import base64
-import concurrent.futures
 import copy
 import glob
 import http.client
@@ -24,7 +23,6 @@ import time
 import yaml
 
 TRIES = 20
-WORKERS = 4
 
 
 class Server:
@@ -286,13 +284,11 @@ def wait_until_allocating(server):
 def errors(theirs, folder):
     differences = {}
     wait_until_allocating(Server(theirs))
-    with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
-        files = sorted(glob.glob(folder + "/*.txt"))
-        # While a webhook or a policy of these fixtures exists, it would intercept the requests of the others.
-        last = [file for file in files if re.search("webhooks|policies|policybindings", os.path.basename(file))]
-        for group in ([file for file in files if file not in last], last):
-            for some in pool.map(lambda file: differences_of(theirs, file), group):
-                differences |= some
+    # One at a time: fixtures share names, and an object that is created for an update would conflict with another's request.
+    # Webhooks and policies come last, since the server may still apply one for a moment after its deletion.
+    files = sorted(glob.glob(folder + "/*.txt"))
+    for file in sorted(files, key=lambda file: bool(re.search("webhooks|policies|policybindings", os.path.basename(file)))):
+        differences |= differences_of(theirs, file)
     return differences
 
 

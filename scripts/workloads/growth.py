@@ -7,19 +7,22 @@ from .cluster import Cluster, Object, figure
 
 SIZES = (400, 4000)
 SAMPLE = 200
+# Longer than controllers defer any work that follows a create, such as a Service's first endpoints.
+SETTLE_SECONDS = 4
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 
 
 def by_count(cluster: Cluster, name: str, create: Callable[[int], object]) -> None:
-    """The cost of the last creates before each size."""
+    """The cost of the last creates before each size, with all the work that they cause and none of the earlier ones'."""
     created = 0
     for size in SIZES:
         for number in range(created, size - SAMPLE):
             create(number)
-        cluster.pause(1)
+        cluster.pause(SETTLE_SECONDS)
         before = cluster.cpu_ms()
         for number in range(size - SAMPLE, size):
             create(number)
+        cluster.pause(SETTLE_SECONDS)
         figure(f"{name}-at-{size}", (cluster.cpu_ms() - before) / SAMPLE, "ms")
         created = size
 

@@ -6,6 +6,7 @@
 
 mod events;
 mod node_status;
+mod orphans;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ const WORKERS: usize = 4;
 const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
 /// The delay after the API server had a newer Node than the cache.
 const STALE_NODE_RECHECK: Duration = Duration::from_secs(1);
+/// How often an attachment is checked that names a deleted PersistentVolume, or another one with the same handle.
+const ORPHAN_RECHECK: Duration = Duration::from_secs(10);
 /// The taint by which an administrator confirms that a node is shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
@@ -178,7 +181,7 @@ impl Controller {
         if !self.writes.ready(key, self.attachments.revision()) {
             return Ok(Next::Done);
         }
-        let Some(volume) = self.volumes.get(key) else { return Ok(Next::Done) };
+        let Some(volume) = self.volumes.get(key) else { return self.detach_orphans(key).await };
         let Some((driver, handle)) = source(&volume) else { return Ok(Next::Done) };
         let mut there = self.attachments_by_volume.get(&key.name);
         there.retain(|one| one.spec.attacher == driver);
@@ -209,12 +212,13 @@ impl Controller {
             next = next.or_sooner(self.detach(attachment, &unique_name).await?);
         }
         for node in wanted.create {
-            self.attach(key, driver, attachments::name(driver, handle, &node), node).await?;
+            let name = attachments::name(driver, handle, &node);
+            next = next.or_sooner(self.attach(key, driver, name, node).await?);
         }
         Ok(next)
     }
 
-    async fn attach(&self, volume: &ObjectKey, driver: &str, name: String, node: String) -> kube::Result<()> {
+    async fn attach(&self, volume: &ObjectKey, driver: &str, name: String, node: String) -> kube::Result<Next> {
         let attachment = VolumeAttachment {
             metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
             spec: VolumeAttachmentSpec {
@@ -230,10 +234,11 @@ impl Controller {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &attachment).await {
             Ok(made) => self.writes.note(volume.clone(), made.metadata.resource_version.as_deref()),
-            Err(error) if is_already_exists(&error) => {}
+            // If it names another PV, its deletion does not queue this one.
+            Err(error) if is_already_exists(&error) => return Ok(Next::After(ORPHAN_RECHECK)),
             Err(error) => return Err(error),
         }
-        Ok(())
+        Ok(Next::Done)
     }
 
     /// Deletes a VolumeAttachment, unless its node has begun to use the volume since it was cached.
@@ -242,13 +247,18 @@ impl Controller {
         if node.is_some_and(|node| is_listed(&node, volume) || self.is_mounted(&node, volume)) {
             return Ok(Next::After(STALE_NODE_RECHECK));
         }
+        self.delete_attachment(attachment).await?;
+        Ok(Next::Done)
+    }
+
+    async fn delete_attachment(&self, attachment: &VolumeAttachment) -> kube::Result<()> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         match api
             .delete(attachment.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default())
             .await
         {
             Err(error) if !is_not_found(&error) => Err(error),
-            Ok(()) | Err(_) => Ok(Next::Done),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 

@@ -42,6 +42,7 @@ impl Controller {
         let done = match (step, class) {
             (Ok(ClaimStep::Provision(spec)), Some(class)) => self.provision(key, &claim, &class, spec).await,
             (Ok(ClaimStep::CleanUp), _) => self.clean_up(key, &claim).await,
+            (Ok(ClaimStep::RemoveFinalizer), _) => self.remove_finalizer(key, &claim).await,
             (Ok(ClaimStep::Bound), class) => self.bound(key, &claim, class).await,
             (Ok(ClaimStep::Wait), _) => {
                 let note = "waiting for first consumer to be created before binding";
@@ -113,6 +114,14 @@ impl Controller {
         if Api::<PersistentVolume>::all(self.client.clone()).get_opt(&name).await?.is_none() {
             self.cloud()?.delete_by_name(&name).await?;
         }
+        self.remove_finalizer(key, claim).await
+    }
+
+    async fn remove_finalizer(
+        &self,
+        key: &ObjectKey,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<Next, ReconcileError> {
         let change = json!({"metadata": plan::finalizers(&claim.metadata, self.provisioner, false)});
         self.patch_claim(key, &change, false).await?;
         Ok(Next::Done)

@@ -32,6 +32,8 @@ pub(super) enum ClaimStep {
     Wait,
     /// It is being deleted, and its volume may have no PersistentVolume.
     CleanUp,
+    /// The PersistentVolume controller bound it first, so it still has the finalizer that its PersistentVolume took over.
+    RemoveFinalizer,
     Provision(VolumeSpec),
     /// It is bound: its status, and its size, may be behind.
     Bound,
@@ -40,6 +42,11 @@ pub(super) enum ClaimStep {
 pub(super) fn volume_of(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
     let name = claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())?;
     Some(ObjectKey::new("", name))
+}
+
+/// Whether a PVC names another PersistentVolume than this one.
+pub(super) fn is_bound_to_another(claim: &PersistentVolumeClaim, volume: &ObjectKey) -> bool {
+    volume_of(claim).is_some_and(|bound| bound != *volume)
 }
 
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
@@ -164,8 +171,12 @@ pub(super) fn claim(
     node: Option<&str>,
     zone_of: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ClaimStep, ProviderError> {
+    let held = has_finalizer(&claim.metadata, provisioner);
+    // Before the clean-up, which would delete a retained volume whose PersistentVolume is gone.
+    if held && volume_of(claim).is_some_and(|volume| volume.name == volume_name(claim)) {
+        return Ok(ClaimStep::RemoveFinalizer);
+    }
     if claim.metadata.deletion_timestamp.is_some() {
-        let held = has_finalizer(&claim.metadata, provisioner);
         return Ok(if held { ClaimStep::CleanUp } else { ClaimStep::Nothing });
     }
     if volume_of(claim).is_some() {

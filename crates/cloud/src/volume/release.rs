@@ -28,7 +28,10 @@ impl Controller {
         }
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
         if self.is_claimed(&volume).await? {
-            if phase != "Bound" {
+            // The PersistentVolume controller would set such a volume back to Released, without end.
+            let claim = self.claims.get(&plan::claim_of(&volume));
+            let is_spare = claim.is_some_and(|claim| plan::is_bound_to_another(&claim, key));
+            if phase != "Bound" && !is_spare {
                 self.patch_volume(key, &json!({"status": {"phase": "Bound"}}), true).await?;
             }
             return Ok(Next::Done);

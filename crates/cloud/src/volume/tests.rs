@@ -64,6 +64,23 @@ fn the_next_step_of_a_pvc() {
 }
 
 #[test]
+fn a_pvc_that_is_bound_to_its_own_volume_is_never_cleaned_up() {
+    let own = ObjectKey::new("", "pvc-u1");
+    for (volume, deleted, expected) in [
+        ("pvc-u1", None, ClaimStep::RemoveFinalizer),
+        ("pvc-u1", Some("2026-03-01T12:00:00Z"), ClaimStep::RemoveFinalizer),
+        ("static", None, ClaimStep::Bound),
+        ("static", Some("2026-03-01T12:00:00Z"), ClaimStep::CleanUp),
+    ] {
+        let metadata = json!({"finalizers": [plan::finalizer(OURS)], "deletionTimestamp": deleted});
+        let held = claim(&json!({"metadata": metadata, "spec": {"volumeName": volume}}));
+        assert_eq!(plan::claim(&held, None, OURS, None, &|_: &str| None), Ok(expected), "{volume}");
+        assert_eq!(plan::is_bound_to_another(&held, &own), volume == "static");
+    }
+    assert!(!plan::is_bound_to_another(&claim(&json!({})), &own));
+}
+
+#[test]
 fn a_persistent_volume_has_its_zone_and_handle() {
     let made = Volume { handle: "vol-1".to_owned(), gibibytes: 2, zone: "z1".to_owned() };
     let volume = plan::persistent_volume(&claim(&json!({})), &class(&json!({})), OURS, &made);

@@ -232,6 +232,8 @@ fn signed(
 /// Classifies a response that is not 200.
 fn refusal(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
     let (code, message) = code_and_message(body);
+    // `SignatureDoesNotMatch` quotes the signed headers, and errors become events.
+    let message = message.split("x-amz-security-token").next().unwrap_or_default();
     let words = match code.as_str() {
         "" => format!("{action}: {status}"),
         code => printable(&format!("{action}: {code}: {message}")),
@@ -323,6 +325,13 @@ mod tests {
             let refusal = refusal("A", status, &wait.map(header).into_iter().collect(), &body);
             assert_eq!(refusal.error.to_string(), words);
         }
+    }
+
+    #[test]
+    fn a_quoted_session_token_is_left_out() {
+        let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>host:h\nx-amz-security-token:T</Message></Error>";
+        let error = refusal("A", StatusCode::FORBIDDEN, &HeaderMap::new(), body).error;
+        assert_eq!(error, ProviderError::Unauthenticated("A: SignatureDoesNotMatch: host:h ".to_owned()));
     }
 
     #[test]

@@ -218,7 +218,13 @@ impl Controller {
         Ok(next)
     }
 
-    async fn attach(&self, volume: &ObjectKey, driver: &str, name: String, node: String) -> kube::Result<Next> {
+    async fn attach(
+        &self,
+        volume: &ObjectKey,
+        driver: &str,
+        name: String,
+        node: String,
+    ) -> kube::Result<Next> {
         let attachment = VolumeAttachment {
             metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
             spec: VolumeAttachmentSpec {

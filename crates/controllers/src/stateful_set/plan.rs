@@ -48,6 +48,8 @@ struct Snapshot<'a> {
     slots: BTreeMap<i32, Option<Arc<PartialPod>>>,
     /// The surplus pods, by ordinal.
     condemned: BTreeMap<i32, Arc<PartialPod>>,
+    /// How many pods have the current revision and are not terminating. The stored status may be behind.
+    current_replicas: i32,
 }
 
 pub(crate) fn plan(
@@ -69,7 +71,10 @@ pub(crate) fn plan(
             None => drop(condemned.insert(ordinal, pod.clone())),
         }
     }
-    let world = Snapshot { set, revisions, now, slots, condemned };
+    let staying = slots.values().flatten().chain(condemned.values()).filter(|pod| !status::is_deleting(*pod));
+    let current = staying.filter(|pod| identity::revision(pod) == revisions.current).count();
+    let current_replicas = i32::try_from(current).unwrap_or(i32::MAX);
+    let world = Snapshot { set, revisions, now, slots, condemned, current_replicas };
     let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { world.actions() };
     Plan { actions, status: world.status(), wake: world.wake() }
 }
@@ -177,8 +182,7 @@ impl Snapshot<'_> {
         let Revisions { current, update, .. } = self.revisions;
         let on_delete = self.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref())
             == Some("OnDelete");
-        let reported = self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or(0);
-        let below = self.partition().unwrap_or(reported);
+        let below = self.partition().unwrap_or(self.current_replicas);
         let old = ordinal < identity::first(self.set).saturating_add(below);
         if old && !on_delete { current } else { update }
     }

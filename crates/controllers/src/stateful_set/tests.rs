@@ -122,6 +122,15 @@ fn one_after_the_other() {
 }
 
 #[test]
+fn a_pod_that_an_update_deleted_comes_back_updated_while_the_status_is_behind() {
+    let mut set = set(&json!({}));
+    set.status = Some(planned(&set, "0o 1o 2o").status);
+    assert_eq!(reported(&planned(&set, "0o 1o")), "+2new");
+    assert_eq!(reported(&planned(&set, "0o 2")), "+1new");
+    assert_eq!(reported(&planned(&set, "1o 2")), "+0old", "the update has not reached it");
+}
+
+#[test]
 fn what_is_reported() {
     let status = planned(&set(&json!({})), "0o 1o 2u").status;
     assert_eq!((status.replicas, status.ready_replicas, status.available_replicas), (3, Some(2), Some(2)));

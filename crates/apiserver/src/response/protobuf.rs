@@ -59,7 +59,7 @@ impl Protobuf {
         Some(Protobuf {
             transcoder,
             is_metadata: is_metadata(call),
-            prefix: format!("/protobuf/{}/", call.resource.plural),
+            prefix: key_prefix(&call.resource.plural),
             kept: kept.clone(),
             max_kept_bytes: memory.share(MEMORY_DIVISOR),
         })
@@ -131,6 +131,11 @@ impl Protobuf {
     }
 }
 
+/// The packer recognizes Secrets by the prefix that they have in the store.
+fn key_prefix(plural: &str) -> String {
+    format!("/registry/{plural}/")
+}
+
 fn write(head: &[u8], message: &Packed, tail: &[u8], out: &mut BytesMut) {
     out.reserve(head.len() + message.size() + tail.len());
     out.extend_from_slice(head);
@@ -145,9 +150,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_messages_of_secrets_share_no_bytes() {
+        for (plural, is_shared) in [("configmaps", true), ("secrets", false)] {
+            let (mut packer, message) = (Packer::default(), Bytes::from("x".repeat(1000)));
+            let keys = ["n/a-1", "n/a-2"].map(|key| key_prefix(plural) + key);
+            let packed = keys.map(|key| packer.pack(&key, message.clone(), None));
+            assert_eq!(packed[1].as_whole().is_none(), is_shared, "{plural}");
+        }
+    }
+
+    #[test]
     fn messages_are_kept_within_their_budget_and_until_their_object_goes() {
         let (transcoder, kept) = (Transcoder::new("v1", "ConfigMap"), Arc::<KeptMessages>::default());
-        let prefix = "/protobuf/configmaps/".to_owned();
+        let prefix = key_prefix("configmaps");
         let protobuf =
             Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
         let objects = Vec::from_iter((1..=6).map(|revision| {

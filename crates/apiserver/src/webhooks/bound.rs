@@ -212,3 +212,19 @@ pub async fn namespace(cache: &Cache, subject: &Subject<'_>) -> Result<Option<Ar
     let found = cache.get("", "namespaces", "", name).await?;
     found.map(Some).ok_or_else(|| ApiError::not_found("", "namespaces", name))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selected_params_are_limited_and_the_rest_is_not_read() {
+        let param = Arc::new(Value::String("x".repeat(1 << 20)));
+        let params = |count: usize| std::iter::repeat_n(param.clone(), count).map(Ok::<_, ApiError>);
+        assert_eq!(within_limit(params(32)).expect("at the limit").len(), 32);
+        let mut too_many = params(40);
+        let error = within_limit(too_many.by_ref()).map(|all| all.len()).expect_err("over the limit");
+        assert!(error.message().contains("more than 32 MiB"), "{}", error.message());
+        assert_eq!(too_many.count(), 7);
+    }
+}

@@ -10,6 +10,7 @@ use store::{Store, Txn};
 
 use crate::fixture::{Fixture, OLD_HAS_CONTAINERS, read};
 
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const POD: &str = "/api/v1/namespaces/default/pods/a";
 const OLD_POD: &str = "/api/v1/namespaces/default/pods/old";
@@ -219,23 +220,58 @@ async fn replicas_that_share_their_preparation_equal_those_that_do_not() {
     assert_eq!(create("?fieldValidation=Strict", unknown).await.0, 400);
 }
 
-#[tokio::test]
-async fn defaults_that_multiply_are_refused_before_they_are_applied() {
+/// The schema of a Boat, whose items have a `text` with a default of 1 MiB if `has_default`.
+fn boat_schema(has_default: bool) -> Value {
+    let mut text = json!({"type": "string"});
+    if has_default {
+        text["default"] = json!("x".repeat(1 << 20));
+    }
+    let item = json!({"type": "object", "properties": {"text": text}});
+    json!({"openAPIV3Schema": {"type": "object", "properties": {"items": {"type": "array", "items": item}}}})
+}
+
+fn boat(name: &str, items: usize) -> Value {
+    json!({"apiVersion": "a.example/v1", "kind": "Boat", "metadata": {"name": name}, "items": vec![json!({}); items]})
+}
+
+async fn serve_boats(has_default: bool) -> Fixture {
     let fixture = Fixture::new().await;
-    let item =
-        json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(1 << 20)}}});
-    let schema = json!({"type": "object", "properties": {"items": {"type": "array", "items": item}}});
     let crd = json!({"metadata": {"name": "boats.a.example"}, "spec": {
         "group": "a.example", "scope": "Cluster", "names": {"plural": "boats", "kind": "Boat"},
-        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": boat_schema(has_default)}],
     }});
-    fixture.must("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&crd)).await;
-    let mut events = fixture.watch("/apis/apiextensions.k8s.io/v1/customresourcedefinitions?watch=1").await;
+    fixture.must("POST", CRDS, Some(&crd)).await;
+    let mut events = fixture.watch(&format!("{CRDS}?watch=1")).await;
     while !events.next().await.expect("an event")["object"]["status"]
         .to_string()
         .contains("InitialNamesAccepted")
     {}
-    let boat = |name: &str, items: usize| json!({"apiVersion": "a.example/v1", "kind": "Boat", "metadata": {"name": name}, "items": vec![json!({}); items]});
+    fixture
+}
+
+#[tokio::test]
+async fn a_stored_object_is_served_without_new_defaults_of_over_8_mib() {
+    let fixture = serve_boats(false).await;
+    for (name, items) in [("small", 1), ("large", 9)] {
+        fixture.must("POST", "/apis/a.example/v1/boats", Some(&boat(name, items))).await;
+    }
+    let patch = json!([{"op": "replace", "path": "/spec/versions/0/schema", "value": boat_schema(true)}]);
+    let crd = format!("{CRDS}/boats.a.example");
+    assert_eq!(fixture.send_as("PATCH", &crd, "application/json-patch+json", patch.to_string()).await.0, 200);
+    let defaulted = async {
+        while fixture.must("GET", "/apis/a.example/v1/boats/small", None).await["items"][0]["text"].is_null() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), defaulted).await.expect("the small object gets the default");
+    let large = fixture.must("GET", "/apis/a.example/v1/boats/large", None).await;
+    assert!(large["items"] == boat("large", 9)["items"], "the large object got defaults");
+    fixture.must("DELETE", "/apis/a.example/v1/boats/large", None).await;
+}
+
+#[tokio::test]
+async fn defaults_that_multiply_are_refused_before_they_are_applied() {
+    let fixture = serve_boats(true).await;
     fixture.must("POST", "/apis/a.example/v1/boats", Some(&boat("a", 1))).await;
     // With its defaults this would take 100 GB.
     assert_eq!(fixture.send("POST", "/apis/a.example/v1/boats", Some(&boat("b", 100_000))).await.0, 413);

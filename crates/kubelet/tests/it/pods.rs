@@ -257,10 +257,12 @@ fn containerd_1_7_works_as_our_own_and_as_an_external_runtime() {
             std::fs::write(data.join("agent/images/later.tar"), busybox("test.local/later:1"))
                 .expect("an archive");
             machine.config.runtime_endpoint = Some(layout.socket);
+            let relists_before = relists();
             machine.start();
             until("the CNI configuration is written", || network.exists()).await;
+            until("the kubelet has subscribed to events", || relists() > relists_before).await;
+            skip_frequent_relisting().await;
             // From here on only an event reveals an exit. 1.7 would send a CRI event to the stream of the first kubelet.
-            tokio::time::sleep(Duration::from_secs(12)).await;
             kill_container(&before);
             machine.status(&path, "healed", |status| restarts(status) == 1 && is_ready(status)).await;
 
@@ -276,6 +278,23 @@ fn containerd_1_7_works_as_our_own_and_as_an_external_runtime() {
             machine.end().await;
         });
     });
+}
+
+/// How many PLEG relists the kubelets of this process have finished.
+fn relists() -> f64 {
+    let page = instrumentation::Component::Kubelet.page("test").text();
+    let line = page.lines().find(|line| line.starts_with("kubelet_pleg_relist_duration_seconds_count"));
+    let (_, count) = line.and_then(|line| line.rsplit_once(' ')).expect("the metric exists");
+    count.parse().expect("a number")
+}
+
+/// Advances virtual time past the 10 s after subscribing in which PLEG relists every second, and awaits the last relist.
+async fn skip_frequent_relisting() {
+    let before = relists();
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(11)).await;
+    tokio::time::resume();
+    until("the last frequent relist", || relists() > before).await;
 }
 
 async fn end_containerd(layout: &kubelet::containerd::Layout) {

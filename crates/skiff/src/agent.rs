@@ -11,6 +11,7 @@ use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use host::nft::NftProgram;
 use join::agent::LocalNode;
+use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
@@ -99,12 +100,17 @@ async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");
     }
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
+    let settings = proxy_settings(&node)?;
+    settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
+    kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
+}
+
+fn proxy_settings(node: &NodeFlags) -> Result<ProxySettings> {
     let mut settings = node.kube_proxy.settings()?;
     if node.cloud.cloud_provider.as_deref() == Some("external") {
         settings.expose_health_check();
     }
-    settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
-    kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
+    Ok(settings)
 }
 
 /// Applies what is known of the cluster's settings before the server is asked, and validates the result.
@@ -230,4 +236,27 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.containerd_additions = node.registries.read(&node.data_dir)?;
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::proxy_settings;
+    use crate::cli::{Command, Flags};
+
+    #[test]
+    fn only_cloud_nodes_expose_the_health_port_and_an_explicit_address_wins() {
+        for (flags, expected) in [
+            ("", "Loopback"),
+            ("--cloud-provider external", "On(0.0.0.0:10256)"),
+            ("--cloud-provider external --kube-proxy-arg healthz-bind-address=127.0.0.1:9", "On(127.0.0.1:9)"),
+            ("--cloud-provider external --kube-proxy-arg healthz-bind-address=", "Disabled"),
+        ] {
+            let arguments = ["skiff", "agent"].into_iter().chain(flags.split_whitespace());
+            let Command::Agent(agent) = Flags::parse_from(arguments).command else { panic!("not an agent") };
+            let settings = format!("{:?}", proxy_settings(&agent.node).expect("valid flags"));
+            assert!(settings.contains(&format!("healthz: {expected}, metrics: Loopback")), "{flags}: {settings}");
+        }
+    }
 }

@@ -1,10 +1,10 @@
 //! The Azure provider against its fake.
 
-use cloud::provider::{LoadBalancerSpec, NodeRef, Progress, Route};
+use cloud::provider::{LoadBalancerSpec, Progress};
 use serde_json::{Value, json};
 
 use crate::contract::TestCloud;
-use crate::fake::{Fake, assert_fails, delete, done, ensure, pairs, ports, service, volume};
+use crate::fake::{Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports, route, service, volume};
 use crate::loopback::environment;
 
 const NETWORK: &str = "/subscriptions/sub/resourceGroups/Shop/providers/Microsoft.Network";
@@ -121,16 +121,7 @@ async fn machines_are_described_and_routed_to() {
     }
 
     let routes = provider.routes().expect("routes");
-    let route = |node: &NodeRef, cidr: &str| Route {
-        provider_id: node.provider_id.clone().expect("an ID"),
-        cidr: cidr.to_owned(),
-        blackhole: false,
-    };
-    assert_fails(routes.create(&route(&single, "0.0.0.0/0")).await, "the route default already leads");
-    routes.delete(&route(&single, "0.0.0.0/0")).await.expect("left alone");
-    for (node, cidr) in [(&single, "10.42.1.0/24"), (&single, "10.42.2.0/24"), (&member, "10.42.2.0/24")] {
-        routes.create(&route(node, cidr)).await.expect("created");
-    }
+    create_routes_beside(&*provider, ("default", "0.0.0.0/0"), [&single, &member]).await;
     assert_eq!(routes.list().await, Ok(vec![route(&single, "10.42.1.0/24"), route(&member, "10.42.2.0/24")]));
     assert_eq!(fake.each("routes", "/name")[0], "default");
     let interface = format!("{NETWORK}/networkInterfaces/{}", single.name);
@@ -282,13 +273,12 @@ async fn disks_take_their_parameters() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
-    for (parameter, expected) in [
+    let invalid = [
         (("skuName", "Fast"), "skuName: \"Fast\" is not supported"),
         (("tags", "Skiff-Cluster=other"), "are reserved"),
         (("maxShares", "2"), "StorageClass parameter maxShares: is not supported"),
-    ] {
-        assert_fails(volumes.create(&volume("pvc-1", "westeurope-1", &[parameter])).await, expected);
-    }
+    ];
+    assert_invalid_parameters(&*provider, "westeurope-1", &invalid).await;
     let parameters = [
         ("skuname", "premiumv2_lrs"),
         ("DiskIOPSReadWrite", "4000"),

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cloud::environment::Environment;
 use cloud::provider::{
-    LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, ServiceId, VolumeSpec,
+    LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, Route, ServiceId, VolumeSpec,
 };
 use component::ObjectKey;
 use http::{Request, Response};
@@ -296,6 +296,33 @@ pub fn volume(name: &str, zone: &str, parameters: &[(&str, &str)]) -> VolumeSpec
         gibibytes: 10,
         zone: Some(zone.to_owned()),
         parameters: pairs(parameters),
+    }
+}
+
+/// Asserts that no volume can be created with any of the StorageClass parameters, and that its error has the given text.
+pub async fn assert_invalid_parameters(provider: &dyn Provider, zone: &str, cases: &[((&str, &str), &str)]) {
+    let volumes = provider.volumes().expect("volumes");
+    for &(parameter, expected) in cases {
+        assert_fails(volumes.create(&volume("pvc-1", zone, &[parameter])).await, expected);
+    }
+}
+
+pub fn route(node: &NodeRef, cidr: &str) -> Route {
+    Route { provider_id: node.provider_id.clone().expect("an ID"), cidr: cidr.to_owned(), blackhole: false }
+}
+
+/// Tries to replace and to delete the user's route with this name and CIDR. Then routes 10.42.1.0/24 to `first`, and
+/// 10.42.2.0/24 to `first` and then to `second`.
+pub async fn create_routes_beside(
+    provider: &dyn Provider,
+    (name, cidr): (&str, &str),
+    [first, second]: [&NodeRef; 2],
+) {
+    let routes = provider.routes().expect("routes");
+    assert_fails(routes.create(&route(first, cidr)).await, &format!("the route {name} already leads"));
+    routes.delete(&route(first, cidr)).await.expect("left alone");
+    for (node, cidr) in [(first, "10.42.1.0/24"), (first, "10.42.2.0/24"), (second, "10.42.2.0/24")] {
+        routes.create(&route(node, cidr)).await.expect("created");
     }
 }
 

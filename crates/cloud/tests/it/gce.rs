@@ -4,7 +4,7 @@ use cloud::provider::{LoadBalancerSpec, NodeRef, Route};
 use serde_json::json;
 
 use crate::contract::TestCloud;
-use crate::fake::{Fake, assert_fails, delete, done, ensure, pairs, ports, service, volume};
+use crate::fake::{Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports, route, service, volume};
 use crate::loopback::environment;
 
 const REGION: &str = "projects/shop/regions/europe-west1";
@@ -102,20 +102,11 @@ async fn instances_are_described_and_routed_to() {
     );
 
     let routes = provider.routes().expect("routes");
-    let route = |node: &NodeRef, cidr: &str| Route {
-        provider_id: node.provider_id.clone().expect("an ID"),
-        cidr: cidr.to_owned(),
-        blackhole: false,
-    };
     let link = fake.call("link", json!(["projects/shop/global/networks/vpc"]));
     let users =
         json!({"network": link, "destRange": "10.42.9.0/24", "priority": 1000, "nextHopIp": "10.1.0.99"});
     fake.call("store", json!(["projects/shop/global/routes/users", users]));
-    assert_fails(routes.create(&route(&first, "10.42.9.0/24")).await, "the route users already leads");
-    routes.delete(&route(&first, "10.42.9.0/24")).await.expect("left alone");
-    for (node, cidr) in [(&first, "10.42.1.0/24"), (&first, "10.42.2.0/24"), (&second, "10.42.2.0/24")] {
-        routes.create(&route(node, cidr)).await.expect("created");
-    }
+    create_routes_beside(&*provider, ("users", "10.42.9.0/24"), [&first, &second]).await;
     fake.remove_instance(&first).await;
     let blackhole = Route { blackhole: true, ..route(&first, "10.42.1.0/24") };
     assert_eq!(routes.list().await, Ok(vec![blackhole, route(&second, "10.42.2.0/24")]));
@@ -256,14 +247,13 @@ async fn disks_take_their_parameters_and_move_between_nodes() {
     let Some(fake) = Fake::start("gce").await else { return };
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
-    for (parameter, expected) in [
+    let invalid = [
         (("replication-type", "regional-pd"), "replication-type: \"regional-pd\" is not supported"),
         (("provisioned-iops-on-create", "-1"), "is not a positive integer"),
         (("labels", "a"), "is not KEY=VALUE"),
         (("encrypted", "true"), "StorageClass parameter encrypted: is not supported"),
-    ] {
-        assert_fails(volumes.create(&volume("pvc-1", "europe-west1-c", &[parameter])).await, expected);
-    }
+    ];
+    assert_invalid_parameters(&*provider, "europe-west1-c", &invalid).await;
     let parameters = [
         ("Type", "hyperdisk-balanced"),
         ("labels", "team=a, tier=b"),

@@ -1,4 +1,4 @@
-//! What the linker is told of the shipped binary.
+//! Linker arguments for the shipped binary.
 
 use std::env::var;
 

@@ -47,7 +47,7 @@ struct Resource {
     namespaced: bool,
 }
 
-/// Where an object is served.
+/// The API resource that serves an object.
 pub(crate) struct Location {
     pub path: String,
     pub namespaced: bool,

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_depend_on_is_applied_first() {
+    fn dependencies_are_applied_first() {
         let in_order = [
             ("v1", "Namespace"),
             ("networking.k8s.io/v1", "IngressClass"),

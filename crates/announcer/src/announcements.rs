@@ -54,7 +54,7 @@ impl AnnouncementTable {
 
     /// Whether this node announces the address.
     #[must_use]
-    pub fn answers(&self, address: Ipv4Addr) -> bool {
+    pub fn announces(&self, address: Ipv4Addr) -> bool {
         self.entries().get(&address).is_some_and(|entry| entry.held_until.is_some())
     }
 
@@ -121,7 +121,7 @@ mod tests {
         let now = Instant::now();
         let (table, until) = (AnnouncementTable::default(), now + Duration::from_secs(1));
         let wake = table.enter(ADDRESS);
-        for (attempt, change, answers) in [
+        for (attempt, change, announces) in [
             (Attempt::Unknown, Change::None, false),
             (Attempt::Others(now), Change::None, false),
             (Attempt::Held, Change::Taken, true),
@@ -132,12 +132,12 @@ mod tests {
             (Attempt::Held, Change::Taken, true),
         ] {
             assert_eq!(table.settle(ADDRESS, &wake, attempt, until), change, "{attempt:?}");
-            assert_eq!(table.answers(ADDRESS), answers, "{attempt:?}");
+            assert_eq!(table.announces(ADDRESS), announces, "{attempt:?}");
         }
     }
 
     #[test]
-    fn an_election_that_ended_changes_nothing_any_more() {
+    fn a_finished_election_has_no_effect() {
         let (table, until) = (AnnouncementTable::default(), Instant::now());
         let old = table.enter(ADDRESS);
         table.settle(ADDRESS, &old, Attempt::Held, until);
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
         table.enter(ADDRESS);
         assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
-        assert!(!table.answers(ADDRESS));
+        assert!(!table.announces(ADDRESS));
     }
 
     #[test]
@@ -156,11 +156,11 @@ mod tests {
         let wake = table.enter(ADDRESS);
         table.settle(ADDRESS, &wake, Attempt::Held, now + second);
         table.contest(ADDRESS, OTHER, now);
-        assert!(table.answers(ADDRESS));
+        assert!(table.announces(ADDRESS));
         assert_eq!((table.contested(ADDRESS), table.contested(ADDRESS)), (Some(OTHER), None));
         table.settle(ADDRESS, &wake, Attempt::Unknown, now + second + second);
         table.contest(ADDRESS, OTHER, now + second + second);
-        assert!(!table.answers(ADDRESS));
+        assert!(!table.announces(ADDRESS));
         assert_eq!(table.contested(ADDRESS), None);
     }
 }

@@ -75,7 +75,7 @@ impl Election {
                 self.warn(by, std::mem::replace(&mut contested, true));
             }
             contested = by.is_some();
-            if to_announce > 0 && self.table.answers(self.address) {
+            if to_announce > 0 && self.table.announces(self.address) {
                 to_announce -= 1;
                 self.announce();
             }
@@ -106,8 +106,8 @@ impl Election {
     }
 
     /// Reports an address conflict, once for as long as it lasts.
-    fn warn(&self, by: MacAddress, said: bool) {
-        if said {
+    fn warn(&self, by: MacAddress, is_reported: bool) {
+        if is_reported {
             return;
         }
         let address = self.address;

@@ -118,10 +118,10 @@ impl Announcer {
     }
 
     fn handle_packet(&self, packet: &Packet, wire: &dyn ArpSocket) -> io::Result<()> {
-        match responder::react(packet, wire.hardware_address()?, |address| self.table.answers(address)) {
+        match responder::react(packet, wire.hardware_address()?, |address| self.table.announces(address)) {
             Reaction::None => {}
             Reaction::Contested(address) => self.table.contest(address, packet.sender.mac, Instant::now()),
-            Reaction::Answer(reply) => {
+            Reaction::Respond(reply) => {
                 if let Err(error) = wire.send(packet.sender.mac, &reply) {
                     tracing::warn!(%error, "failed to send an ARP reply");
                 }
@@ -139,7 +139,7 @@ impl Announcer {
         };
         let slices =
             |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
-        let held = |address| self.table.answers(address);
+        let held = |address| self.table.announces(address);
         let mut plan = plan::plan(&services, slices, &nodes, &self.node_name, held);
         elections.running.retain(|address, stop| {
             let stays = plan.remove(address).is_some();

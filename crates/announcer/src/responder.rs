@@ -10,7 +10,7 @@ pub enum Reaction {
     /// Nothing.
     None,
     /// Send this reply.
-    Answer(Packet),
+    Respond(Packet),
     /// Another host claims an address that this node announces.
     Contested(Ipv4Addr),
 }
@@ -26,7 +26,7 @@ pub fn react(packet: &Packet, own: MacAddress, held: impl Fn(Ipv4Addr) -> bool) 
     }
     if *operation == Operation::Request && held(target.address) {
         let ours = ArpEndpoint { mac: own, address: target.address };
-        return Reaction::Answer(Packet { operation: Operation::Reply, sender: ours, target: *sender });
+        return Reaction::Respond(Packet { operation: Operation::Reply, sender: ours, target: *sender });
     }
     Reaction::None
 }
@@ -63,13 +63,13 @@ mod tests {
     fn requests_for_announced_addresses_get_a_reply() {
         let ours = ArpEndpoint { mac: OWN, address: at(9) };
         let asker = ArpEndpoint { mac: OTHER, address: at(3) };
-        let answer = Packet { operation: Operation::Reply, sender: ours, target: asker };
-        assert_eq!(reaction(Operation::Request, (OTHER, 3), 9), Reaction::Answer(answer));
-        // A probe for the address is told that it is in use.
+        let response = Packet { operation: Operation::Reply, sender: ours, target: asker };
+        assert_eq!(reaction(Operation::Request, (OTHER, 3), 9), Reaction::Respond(response));
+        // An ARP probe for the address gets a reply, which shows that it is in use.
         let probe = ArpEndpoint { mac: OTHER, address: Ipv4Addr::UNSPECIFIED };
         let question = Packet { operation: Operation::Request, sender: probe, target: ours };
-        let handle_packet = react(&question, OWN, |address| address == at(9));
-        assert_eq!(handle_packet, Reaction::Answer(Packet { target: probe, ..answer }));
+        let to_probe = react(&question, OWN, |address| address == at(9));
+        assert_eq!(to_probe, Reaction::Respond(Packet { target: probe, ..response }));
     }
 
     #[test]

@@ -51,7 +51,7 @@ fn line(service: &Arc<Service>, endpoints: &Value, nodes: &[Arc<Node>]) -> Vec<S
         line.extend(plan.get(&ADDRESS).map(|candidacy| (candidacy.rank, own)));
     }
     line.sort();
-    assert!(line.iter().enumerate().all(|(rank, (said, _))| rank == *said), "{line:?}");
+    assert!(line.iter().enumerate().all(|(rank, (actual, _))| rank == *actual), "{line:?}");
     line.into_iter().map(|(_, name)| name).collect()
 }
 
@@ -60,7 +60,7 @@ fn nodes(names: &[&str]) -> Vec<Arc<Node>> {
 }
 
 #[test]
-fn only_addresses_that_our_kind_of_controller_gave_are_announced() {
+fn only_addresses_from_the_pool_controller_are_announced() {
     let nodes = nodes(&["a"]);
     let ingress = |ingress: Value| json!({"status": {"loadBalancer": {"ingress": ingress}}});
     for (changes, announced) in [

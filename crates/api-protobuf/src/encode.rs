@@ -180,8 +180,8 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
         Kind::Number => out.double(number, value.as_f64().unwrap_or_default()),
         Kind::Quantity => {
             let mut quantity = Writer::default();
-            let said = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            quantity.bytes(1, said.as_bytes());
+            let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            quantity.bytes(1, shown.as_bytes());
             out.bytes(number, &quantity.0);
         }
         Kind::IntOrString => {

@@ -7,7 +7,7 @@ use api_machinery::schema::{Kind, NodeId, View};
 
 const TEXT: &str = include_str!("tags.txt");
 
-/// What a field number stands for.
+/// The field that a field number denotes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// A field by its JSON name.
@@ -38,8 +38,8 @@ fn message(package: &str, fields: &'static str) -> Message {
     let mut message = Message::new();
     let mut number = 0;
     for field in fields.split_whitespace() {
-        let (name, said) = field.split_once('=').unwrap_or((field, ""));
-        number = said.parse().unwrap_or(number + 1);
+        let (name, explicit_number) = field.split_once('=').unwrap_or((field, ""));
+        number = explicit_number.parse().unwrap_or(number + 1);
         let entry = match name.strip_prefix('+') {
             Some(inner) if inner.contains('.') => Entry::Inline(inner.to_owned()),
             Some(inner) => Entry::Inline(format!("{package}.{inner}")),
@@ -118,7 +118,7 @@ mod tests {
         }
         let mut missing = BTreeSet::new();
         for name in MESSAGES.keys() {
-            // What is not a definition is inlined in one.
+            // A message without a schema definition is inlined in another.
             let Some(id) = catalog.arena().definition(name) else { continue };
             let known = fields(name);
             let short =
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_count_on() {
+    fn field_numbers_increment() {
         let message = message("p", " a b=4 +C +q.D=9");
         let expected = [
             (1, Entry::Field("a")),

@@ -120,7 +120,7 @@ fn bytes_maps_of_lists_and_negative_numbers() {
 }
 
 #[test]
-fn what_is_wrong_is_refused() {
+fn invalid_messages_are_rejected() {
     let good = body("v1", "Namespace", &bytes(1, bytes(1, "x")));
     for end in 0..good.len() {
         // Cut anywhere, it is either refused or a smaller namespace, and never a panic.
@@ -182,7 +182,7 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
 }
 
 #[test]
-fn every_kind_comes_back_as_it_was_written() {
+fn every_kind_round_trips() {
     // Metrics are served as JSON only: no other kind has their duration type.
     for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
         let mut written = full(resource.schema.view(), &[]);

@@ -14,10 +14,10 @@ pub(crate) const NAMESPACE: &str = "kube-system";
 /// The Service's name.
 pub(crate) const NAME: &str = "kube-dns";
 
-/// What a starting server does.
+/// The action that a starting server takes on the DNS Service.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
-    /// Delete the stored Service first: it is ours, and disabled or at other addresses.
+    /// Delete the stored Service first: Skiff created it, and DNS is now disabled or has other addresses.
     pub delete: bool,
     /// The Service to maintain.
     pub wanted: Option<Value>,

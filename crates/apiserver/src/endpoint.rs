@@ -90,7 +90,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn where_webhooks_are() {
+    fn client_configs_are_parsed() {
         let service = |path: Value| json!({"service": {"namespace": "n", "name": "s", "path": path}});
         for (client, server_name, url) in [
             (json!({"url": "https://a.example.com"}), "a.example.com", "https://a.example.com?timeout=10s"),

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn protobuf_is_read_by_what_the_key_says() {
+    fn protobuf_is_decoded_by_the_keys_resource() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {}, "volumeMode": "Filesystem"}, "status": {"phase": "Pending"}});
         let written = api_protobuf::reply(&claim).expect("protobuf");
@@ -193,7 +193,7 @@ mod tests {
         for strange in ["[1]", "7", "{", ""] {
             read("/registry/pods/n/a", strange.as_bytes()).expect_err(strange);
         }
-        // Others keep other things there.
+        // Other programs may store unrelated data under this prefix.
         let foreign = Foreign::new(Catalog::built_in());
         for key in ["/registry/ranges/serviceips", "/registry/strangers/n/a", "/elsewhere"] {
             assert_eq!(foreign.read(key, written.clone()).as_deref(), Ok(&written[..]), "{key}");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_say_of_each_version_what_was_said_of_all() {
+    fn top_level_crd_fields_are_copied_to_each_version() {
         let version = |name: &str, served: bool| json!({"name": name, "served": served, "storage": served});
         let written = json!({"apiVersion": CRD_STORAGE_VERSION, "kind": "CustomResourceDefinition",
         "metadata": {"name": "boats.example.com"}, "spec": {

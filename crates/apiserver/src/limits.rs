@@ -21,7 +21,7 @@ const RETRY_AFTER_SECONDS: u32 = 1;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Queued requests per request in flight: a thousand nodes may connect at once after a server starts.
 const QUEUE_LENGTH_PER_SLOT: usize = 8;
-/// What a user may hold of the reserve of a [`UserLimit`].
+/// One user's share of the reserve of a [`UserLimit`].
 const RESERVE_PER_USER: usize = 10;
 
 #[derive(Default)]
@@ -256,7 +256,7 @@ mod tests {
             refused
         });
         assert!(second.is_some(), "it got the place of the first");
-        assert!(third.is_none(), "somebody waited already");
+        assert!(third.is_none(), "a request was already waiting");
         let streams = InflightLimiter::new(0, 0);
         let started_at = tokio::time::Instant::now();
         assert!(streams.enter().await.is_none());

@@ -110,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_way_in() {
+    fn all_references_are_found() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {
             "imagePullSecrets": [{"name": "pull"}],
             "initContainers": [{"env": [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "init", "key": "k"}}}]}],

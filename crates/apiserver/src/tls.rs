@@ -93,7 +93,7 @@ impl Tls {
         tls.with_front_proxies(RequestHeader::from_pki(pki).into())
     }
 
-    /// Also trusts the front proxies of `rules`. Fails if clients cannot be told from them.
+    /// Also trusts the front proxies of `rules`. Fails if they cannot be distinguished from other clients.
     pub fn with_front_proxies(self, rules: Arc<RequestHeader>) -> Result<Tls, TlsError> {
         let authorities = CertificateDer::pem_slice_iter(rules.authorities.as_bytes());
         let authorities: Vec<CertificateDer<'static>> = authorities.collect::<Result<_, _>>()?;

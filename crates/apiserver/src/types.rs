@@ -104,7 +104,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The word that admission uses on the wire.
+    /// The operation's name in an AdmissionReview.
     pub fn as_str(self) -> &'static str {
         match self {
             Operation::Create => "CREATE",
@@ -136,7 +136,7 @@ pub struct AdmissionRequest<'a> {
     pub options: &'a Value,
 }
 
-/// Objects that are decoded as they are read. The upper bound of its `size_hint` is how many it has left to look at.
+/// Objects that are decoded lazily. The upper bound of `size_hint` is the number of remaining candidates.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Arc<Value>, ApiError>> + Send + 'a>;
 
 /// The key of an object (`namespace/name` or `name`), and its value unless it is deleted or unreadable.
@@ -148,8 +148,8 @@ pub type ChangedObject = (Box<str>, Option<Arc<Value>>);
 /// `metadata.resourceVersion`, `apiVersion` and `kind`, and no `metadata.managedFields`.
 #[async_trait]
 pub trait Lookup: Send + Sync {
-    /// One object. "Absent" is never a stale answer: a miss waits until the cache has caught up with the store
-    /// and looks again. A hit may be older than the newest write by another request still in flight.
+    /// Gets one object. "Not found" is never stale: a miss waits until the cache has caught up with the store
+    /// and retries. A hit may be older than the newest write by another request still in flight.
     async fn get(
         &self,
         group: &str,
@@ -354,7 +354,7 @@ pub trait Gate: Send + Sync {
         object: &mut Value,
     ) -> Result<(), ApiError>;
 
-    /// Answers `serviceaccounts/NAME/token`: fills in the status of a `TokenRequest` for a stored service account.
+    /// Handles `serviceaccounts/NAME/token`: fills in the status of a `TokenRequest` for a stored service account.
     async fn token(&self, user: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError>;
 
     /// Waits for the namespace and name of a Secret whose legacy token was just used.
@@ -366,7 +366,7 @@ pub trait Gate: Send + Sync {
     /// updates existing ones.
     fn bootstrap_objects(&self) -> Vec<Value>;
 
-    /// What an existing bootstrap object should become, or `None` to leave it as it is.
+    /// The updated form of an existing bootstrap object, or `None` to leave it unchanged.
     fn reconcile(&self, wanted: &Value, existing: &Value) -> Option<Value>;
 
     /// The public keys of service account tokens as a JWKS document, for `/openid/v1/jwks`.

@@ -15,7 +15,7 @@ use crate::archive::{self, FORMAT};
 use crate::flags::{StorageFlags, parse_name};
 use crate::s3::Bucket;
 use crate::save::Installation;
-use crate::support::{interruptible, say};
+use crate::support::{interruptible, print_line};
 use crate::{directory, restore};
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
@@ -143,7 +143,7 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         }
         SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
         SnapshotCommand::Prune { name } => {
-            let mut removed = |location: String| say(&format!("deleted {location}"));
+            let mut removed = |location: String| print_line(&format!("deleted {location}"));
             installation.prune_directory(&name, "", &mut removed)?;
             installation.prune_bucket(&name, "", &mut removed)
         }
@@ -158,9 +158,9 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
             .map_err(|why| anyhow!("a name in S3 {why}"))?;
     }
     let saved = installation.save_from_outside(&path)?;
-    say(&format!("saved {} ({})", saved.path.display(), saved.summary));
+    print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
     if let Some(location) = installation.upload(&saved)? {
-        say(&format!("uploaded {location}"));
+        print_line(&format!("uploaded {location}"));
     }
     if !archive::read_header(File::open(&path)?)?.is_encrypted() {
         eprintln!(
@@ -200,7 +200,7 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     let passphrase = installation.storage.passphrase()?;
     let verified = archive::verify(&mut open(installation, snapshot)?, passphrase.as_deref());
     let (header, contents) = verified.with_context(|| snapshot.display().to_string())?;
-    say(&format!(
+    print_line(&format!(
         "{} is intact: format {FORMAT}, revision {}, taken {} on {} by {}, {}",
         snapshot.display(),
         header.revision,
@@ -211,10 +211,10 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     ));
     match contents {
         Some(contents) => {
-            say(&format!("it has {} keys", contents.entries));
+            print_line(&format!("it has {} keys", contents.entries));
             contents.warn();
         }
-        None => say("only its checksum was checked; --passphrase-file also checks that it decrypts"),
+        None => print_line("only its checksum was checked; --passphrase-file also checks that it decrypts"),
     }
     Ok(())
 }
@@ -248,7 +248,7 @@ fn list(installation: &Installation) -> Result<()> {
     let width = rows.iter().map(|row| row[0].len()).fold("NAME".len(), usize::max);
     let titles = ["NAME", "CREATED", "SIZE", "ENCRYPTED", "LOCATION"].map(str::to_owned);
     for [name, created, size, is_encrypted, location] in std::iter::once(titles).chain(rows) {
-        say(&format!("{name:width$}   {created:20}   {size:11}   {is_encrypted:9}   {location}"));
+        print_line(&format!("{name:width$}   {created:20}   {size:11}   {is_encrypted:9}   {location}"));
     }
     remote
 }
@@ -258,12 +258,12 @@ fn delete(installation: &Installation, name: &str) -> Result<()> {
     let is_local = path.is_file();
     if is_local {
         std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-        say(&format!("deleted {}", path.display()));
+        print_line(&format!("deleted {}", path.display()));
     }
     match bucket {
         Some(bucket) if bucket.list()?.iter().any(|object| object.name == name) => {
             bucket.delete(name)?;
-            say(&format!("deleted {}", bucket.location(name)));
+            print_line(&format!("deleted {}", bucket.location(name)));
         }
         _ if !is_local => bail!("there is no snapshot {name}; see `skiff snapshot list`"),
         _ => {}

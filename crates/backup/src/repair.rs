@@ -12,7 +12,7 @@ use store::FileDisk;
 use store::repair::Repair;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{create_directory, dated_path, interruptible, next_epoch, say, sync_directory};
+use crate::support::{create_directory, dated_path, interruptible, next_epoch, print_line, sync_directory};
 
 /// Flags of `skiff store`.
 #[derive(Args, Clone, Debug)]
@@ -53,17 +53,17 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     checks::require_keys(data_dir, &[ENCRYPTION_KEYS], "the embedded store holds data")?;
     let (disk, encryption) = (FileDisk::new(&directory)?, datastore::encryption(data_dir)?);
     let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
-        say(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
+        print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
         return Ok(());
     };
     let report = report(&repair);
-    report.iter().for_each(|line| say(line));
+    report.iter().for_each(|line| print_line(line));
     ensure!(
         repair.kept_keys().next().is_some(),
         "no object can be read; nothing was changed. Use `skiff snapshot restore`"
     );
     if dry_run {
-        say("this was a dry run; nothing was changed");
+        print_line("this was a dry run; nothing was changed");
         return Ok(());
     }
     let kept = dated_path(&directory, "damaged", &clock);
@@ -83,7 +83,10 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     repair
         .apply(&disk, &encryption, revision)
         .context("cannot write the repaired store; run the repair again")?;
-    say(&format!("repaired; the damaged files and this report are in {}. Start the server", kept.display()));
+    print_line(&format!(
+        "repaired; the damaged files and this report are in {}. Start the server",
+        kept.display()
+    ));
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use crate::archive::{self, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::save::Installation;
 use crate::support::{
-    as_store_error, create_directory, dated_path, names, next_epoch, say, sync_directory, wait,
+    as_store_error, create_directory, dated_path, names, next_epoch, print_line, sync_directory, wait,
 };
 
 /// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
@@ -74,16 +74,16 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     let contents = contents.unwrap_or_default();
     contents.warn();
-    say(&format!(
+    print_line(&format!(
         "restored {} keys of revision {} as revision {revision}",
         contents.entries, header.revision
     ));
     if aside.exists() {
-        say(&format!("the previous files are in {}", aside.display()));
+        print_line(&format!("the previous files are in {}", aside.display()));
     }
-    say("start the server with the flags that it had, at the address that its nodes use");
+    print_line("start the server with the flags that it had, at the address that its nodes use");
     if had_member && is_embedded {
-        say(
+        print_line(
             "for managed etcd, start it with --cluster-init and without --server, then join the other servers anew",
         );
     }
@@ -197,7 +197,7 @@ fn move_contents(directory: &Path, aside: &Path, name: &str) -> Result<()> {
         if moved.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
             target = directory.join(aside.file_name().unwrap_or_default());
             create_directory(&target)?;
-            say(&format!("the previous files of {} are in {}", directory.display(), target.display()));
+            print_line(&format!("the previous files of {} are in {}", directory.display(), target.display()));
             moved = fs::rename(directory.join(&entry), target.join(&entry));
         }
         moved.with_context(|| {

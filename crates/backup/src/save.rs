@@ -13,7 +13,7 @@ use crate::flags::{ScheduleFlags, StorageFlags};
 use crate::key_files;
 use crate::s3::Bucket;
 use crate::source::Source;
-use crate::support::{say, unblock};
+use crate::support::{print_line, unblock};
 
 /// The first part of the names of the snapshots that `skiff upgrade` takes.
 const UPGRADE_NAME: &str = "pre-upgrade";
@@ -63,7 +63,7 @@ impl Installation {
     pub async fn save_before_upgrade(self) -> Result<()> {
         unblock(Box::new(move || {
             let saved = self.save_from_outside(&self.next_path(UPGRADE_NAME))?;
-            say(&format!("saved {} ({})", saved.path.display(), saved.summary));
+            print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
             if let Err(error) = self.upload_and_prune(UPGRADE_NAME, &saved) {
                 tracing::warn!("{error:#}");
             }

@@ -17,7 +17,7 @@ pub(crate) async fn unblock(work: Box<dyn FnOnce() -> Result<()> + Send>) -> Res
     tokio::task::spawn_blocking(work).await.context("the operation panicked")?
 }
 
-/// Runs a command that is safe to abandon at any point, until it ends or the process is told to stop.
+/// Runs a command that is safe to abandon at any point, until it finishes or the process gets a termination signal.
 pub(crate) async fn interruptible(
     shutdown: tokio_util::sync::CancellationToken,
     work: Box<dyn FnOnce() -> Result<()> + Send>,
@@ -94,7 +94,7 @@ pub(crate) fn dated_path(parent: &Path, kind: &str, clock: &Clock) -> PathBuf {
 }
 
 /// Prints a line that may contain names from a file or a server.
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_line(line: &str) {
     println!("{}", api_machinery::terminal::escape(line));
 }
 

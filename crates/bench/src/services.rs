@@ -51,7 +51,7 @@ fn endpoints(service: u32) -> [Ipv4Addr; 2] {
     [pod(service * 2), pod(service * 2 + 1)]
 }
 
-/// A network namespace in which one listener answers for every pod IP.
+/// A network namespace in which one listener accepts connections for every pod IP.
 struct FakeNode {
     pods: TcpListener,
     monitor: Monitor,

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_outside_the_pools_is_given_up() {
+    fn an_address_outside_the_pools_is_released() {
         let mut pools = pools(&["192.0.2.1"]).expect("pools");
         pools.held.insert(Ipv4Addr::new(198, 51, 100, 1).into(), service("a"));
         assert_eq!(

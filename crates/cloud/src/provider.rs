@@ -139,7 +139,7 @@ pub struct LoadBalancerSpec {
     pub ports: Vec<LoadBalancerPort>,
     /// Its target nodes.
     pub nodes: Vec<NodeRef>,
-    /// The node port where nodes with endpoints answer 200, for `externalTrafficPolicy: Local`.
+    /// The node port where nodes with endpoints respond with 200, for `externalTrafficPolicy: Local`.
     pub health_check_port: Option<u16>,
     /// `spec.loadBalancerIP`.
     pub requested_address: Option<String>,

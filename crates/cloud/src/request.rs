@@ -82,7 +82,7 @@ impl HttpClient {
         mut request: Request<Bytes>,
         timeout: Duration,
     ) -> ProviderResult<Response<Bytes>> {
-        // hyper sends no length for an empty body, which some front ends answer with 411.
+        // hyper sends no length for an empty body, which some front ends reject with 411.
         if request.body().is_empty() && [Method::POST, Method::PUT].contains(request.method()) {
             request.headers_mut().insert(header::CONTENT_LENGTH, 0.into());
         }

@@ -184,7 +184,7 @@ impl Decode for PartialObjectMeta<DynamicObject> {
     }
 }
 
-/// What a reconciler needs of the response to a write.
+/// The fields of a write's response that a reconciler needs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Written {

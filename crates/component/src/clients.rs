@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_authority_speaks_for_its_own() {
+    fn each_ca_authenticates_only_its_own_clients() {
         let ((users, ann), (proxies, proxy), (_, stranger)) =
             (authority("ann"), authority("proxy"), authority("stranger"));
         let clients = Clients::new(Some(users.as_bytes()), Some(proxies.as_bytes())).expect("authorities");
@@ -180,7 +180,7 @@ mod tests {
         let of = |certificate: &CertificateDer<'static>| clients.of(std::slice::from_ref(certificate), now);
         let mut headers = HeaderMap::new();
         let name = |client: &Client, headers: &HeaderMap| client.user(headers).and_then(|user| user.username);
-        assert_eq!(name(&of(&proxy), &headers), None, "it names nobody");
+        assert_eq!(name(&of(&proxy), &headers), None, "it names no user");
         for (key, value) in [(USER, "bob"), (GROUP, "a"), (GROUP, "b"), ("x-remote-extra-acme.com%2fx", "1")]
         {
             headers.append(key, value.parse().expect("a value"));
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(
             name(&of(&ann), &headers).as_deref(),
             Some("ann"),
-            "she cannot say that she is somebody else"
+            "a client cannot assert another identity"
         );
         let groups = of(&ann).user(&headers).and_then(|user| user.groups);
         assert_eq!(groups.expect("groups"), ["team", AUTHENTICATED]);

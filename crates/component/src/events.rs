@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn repeats_are_counted_and_many_similar_events_combined() {
         let (mut correlator, entropy) = (Correlator::default(), Entropy::seeded(1));
-        let mut say = |reason: &str, note: usize, minute: i64| {
+        let mut emit = |reason: &str, note: usize, minute: i64| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
             let (object, reason) = (ObjectReference::default(), reason.to_owned());
             correlator.count(
@@ -273,7 +273,7 @@ mod tests {
                 &entropy,
             )
         };
-        let own: Vec<Series> = (0..MAX_SIMILAR).map(|note| say("Created", note, 0)).collect();
+        let own: Vec<Series> = (0..MAX_SIMILAR).map(|note| emit("Created", note, 0)).collect();
         assert!(own.is_sorted_by(|a, b| a.stamp < b.stamp), "names tell the order");
         for (reason, note, minute, combined, count) in [
             ("Created", 0, 1, false, 2),
@@ -282,11 +282,11 @@ mod tests {
             ("Deleted", 22, 2, false, 1),
             ("Created", 23, 13, false, 1),
         ] {
-            let series = say(reason, note, minute);
+            let series = emit(reason, note, minute);
             assert_eq!((series.note.is_none(), series.count), (combined, count), "{note}");
         }
         for reason in 0..2 * MAX_TOPICS {
-            say(&reason.to_string(), 0, 14);
+            emit(&reason.to_string(), 0, 14);
         }
         assert!(correlator.topics.len() <= MAX_TOPICS + 1);
     }

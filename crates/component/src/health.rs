@@ -92,7 +92,7 @@ pub struct Server {
     component: Option<Component>,
 }
 
-/// What a server serves, and what of it without authorization.
+/// The endpoints that a server serves, and which of them need no authorization.
 struct Routes {
     metrics: Option<Metrics>,
     public_paths: Vec<String>,

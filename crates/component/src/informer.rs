@@ -41,7 +41,7 @@ impl<'a, K: ?Sized> Change<'a, K> {
     }
 }
 
-/// How soon a reconciler that waits for an unreadable object checks again. Handlers are not told when one is deleted.
+/// How soon a reconciler that waits for an unreadable object checks again. Handlers are not called when one is deleted.
 pub const UNREADABLE_RECHECK: Duration = Duration::from_secs(10);
 
 /// A shared, cheaply cloned handle of the cache.
@@ -209,7 +209,7 @@ impl<K: Object> Informer<K> {
         Index { shared: self.shared.clone(), kind: PhantomData, number }
     }
 
-    /// Calls `handler` for every object that is there, as new, and from then on for every change, in order. The handler
+    /// Calls `handler` for every cached object as an addition, and then for every change, in order. The handler
     /// runs on the informer's task: it queues keys and returns. It must not register handlers.
     pub fn on_change(&self, handler: impl Fn(Change<'_, K>) + Send + Sync + 'static) {
         self.shared.add_handler(Box::new(move |old, new| {

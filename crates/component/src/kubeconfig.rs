@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_current_context_says_which_cluster_and_as_whom() {
+    fn the_current_context_selects_cluster_and_user() {
         let text = |current: &str| {
             format!(
                 "current-context: {current}
@@ -267,13 +267,13 @@ users:
     }
 
     #[test]
-    fn what_is_empty_is_absent() {
+    fn empty_fields_are_absent() {
         let text = "{contexts: null, current-context: '', users: [{name: a, user: {token: ''}}], clusters: \
                     [{name: a, cluster: {server: 'https://a', certificate-authority-data: YQ==}}]}";
         let read = Kubeconfig::parse(text, Path::new("config")).expect("as kubectl writes it");
         assert_eq!((read.endpoint.server.as_str(), read.token()), ("https://a", None));
         let none = Kubeconfig::parse("{clusters: null, users: null}", Path::new("config"));
-        assert_eq!(none.expect_err("nobody to ask").to_string(), "config: no cluster found");
+        assert_eq!(none.expect_err("no server").to_string(), "config: no cluster found");
     }
 
     #[test]

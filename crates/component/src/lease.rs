@@ -291,7 +291,8 @@ impl Leadership {
     pub async fn release(mut self) {
         self.leading.cancel();
         self.finished.cancel();
-        let ended = self.renewal.join_next().await.expect("there is one task, which nobody else waits for");
+        let ended =
+            self.renewal.join_next().await.expect("there is one task, and only this handle awaits it");
         if let Some(mut candidate) = ended.expect("the task neither panics nor is cancelled") {
             candidate.release().await;
         }

@@ -52,7 +52,7 @@ pub(crate) struct Shared {
     pub(crate) revision: watch::Sender<u64>,
 }
 
-/// What the pages of a list have shown so far.
+/// The objects in the pages of a list so far.
 #[derive(Default)]
 struct Listing {
     seen: BTreeSet<ObjectKey>,
@@ -240,7 +240,7 @@ fn deliver(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Ar
     }
 }
 
-/// A resourceVersion as a number. Ours are numbers; another server's may only be compared for equality.
+/// A resourceVersion as a number. Skiff's are numbers; another server's may only be compared for equality.
 fn revision(version: Option<&str>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }

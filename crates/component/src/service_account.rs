@@ -38,10 +38,10 @@ impl std::fmt::Debug for Accounts {
 }
 
 impl Accounts {
-    /// Asks for tokens as `client`, whose kubeconfig says where the server is.
+    /// Requests tokens with `client`, from the server that its kubeconfig names.
     ///
     /// # Errors
-    /// The file cannot be read, or does not say how to get there.
+    /// The file cannot be read, or names no usable server.
     pub fn new(client: kube::Client, kubeconfig: &Path) -> Result<Self, ConnectError> {
         let mut config = Kubeconfig::read(kubeconfig)?;
         config.endpoint.component = Some(instrumentation::Component::ControllerManager);
@@ -159,7 +159,7 @@ mod tests {
             };
             let response =
                 Response::builder().status(code).body(Full::new(bytes::Bytes::from(response.to_string())));
-            std::future::ready(Ok::<_, Infallible>(response.expect("an answer")))
+            std::future::ready(Ok::<_, Infallible>(response.expect("a response")))
         });
         (Api::namespaced(kube::Client::new(service, "default"), NAMESPACE), requested)
     }

@@ -81,7 +81,7 @@ mod tests {
             let code = if requested.get() <= busy { code } else { 201 };
             Response::builder().status(code).header(RETRY_AFTER, after).body(())
         });
-        let code = response.await.expect("an answer").status().as_u16();
+        let code = response.await.expect("a response").status().as_u16();
         (code, requested.get(), began.elapsed().as_secs())
     }
 

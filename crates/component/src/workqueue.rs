@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_is_queued_once_and_comes_again_if_added_while_worked_on() {
+    async fn a_key_is_queued_once_and_requeued_if_added_while_processed() {
         let queue = WorkQueue::new();
         queue.add("a");
         queue.add("a");
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_come_back_ever_later_until_one_succeeds() {
+    async fn failures_back_off_until_one_succeeds() {
         let queue = WorkQueue::new();
         let mut waits = Vec::new();
         for _ in 0..4 {

@@ -178,7 +178,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Sets the rule's `EvictionInProgress` condition. A rule that does not evict says once what it would do.
+    /// Sets the rule's `EvictionInProgress` condition. A rule that does not evict reports once what it would evict.
     async fn sync_rule(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(rule) = self.rules.get(key) else { return Ok(Next::Done) };
         let mut conditions =

@@ -205,9 +205,9 @@ impl Resources {
         self.discover_until_done().await;
         self.discovered.send_replace(true);
         let (bell, mut changes) = watch::channel(());
-        for telling in [CRDS, API_SERVICES].into_iter().filter_map(|name| self.get(name)) {
+        for source in [CRDS, API_SERVICES].into_iter().filter_map(|name| self.get(name)) {
             let bell = bell.clone();
-            telling.objects.on_change(Box::new(move |change| {
+            source.objects.on_change(Box::new(move |change| {
                 let labels = change.latest().metadata().labels.as_ref();
                 if !labels.is_some_and(|labels| labels.contains_key(OWN_SERVER)) {
                     bell.send_replace(());

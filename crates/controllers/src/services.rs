@@ -151,7 +151,7 @@ pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         // A pod without an address is in no endpoints.
         let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !addresses(pod).is_empty()));
         let old = match (old, new) {
-            (Some(old), Some(new)) if said_of(old) == said_of(new) => return,
+            (Some(old), Some(new)) if endpoint_fields(old) == endpoint_fields(new) => return,
             (Some(old), Some(new)) if old.metadata.labels == new.metadata.labels => None,
             (old, _) => old,
         };
@@ -180,7 +180,7 @@ pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers)
 }
 
 /// All of a pod that endpoints depend on.
-fn said_of(pod: &PartialPod) -> impl PartialEq {
+fn endpoint_fields(pod: &PartialPod) -> impl PartialEq {
     (
         (&pod.metadata.uid, &pod.metadata.labels, status::is_deleting(pod)),
         (status::is_ready(pod), status::is_terminal(pod)),

@@ -228,9 +228,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_missing_socket_is_told_apart_from_a_failed_call() {
+    async fn a_missing_socket_differs_from_a_failed_call() {
         let client = Client::new(Path::new("/nonexistent/skiff-test.sock"));
-        let error = client.version(VersionRequest::default()).await.expect_err("nobody listens there");
+        let error = client.version(VersionRequest::default()).await.expect_err("the socket has no listener");
         assert!(error.is_unavailable(), "{error:?}");
         assert!(error.to_string().contains("/nonexistent/skiff-test.sock"), "{error}");
         let metrics = instrumentation::KUBELET.page().text();

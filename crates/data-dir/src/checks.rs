@@ -46,7 +46,7 @@ pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
         .any(|entry| entry.path().extension().is_some_and(|kind| kind == "log" || kind == "snap")))
 }
 
-/// Refuses to go on without key files that existing data depends on. `evidence` says what that data is.
+/// Fails if key files that existing data depends on are missing. `evidence` describes that data.
 pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()> {
     let mut missing = Vec::new();
     for path in keys.iter().map(|key| data_dir.join(key)) {

@@ -7,7 +7,7 @@ use crate::{DatastoreFlags, ETCD_STARTUP_TIMEOUT, Origin};
 
 const DEFAULT_PREFIX: &str = "/registry";
 
-/// A prefix without the slashes that make no difference.
+/// A prefix without redundant slashes.
 fn normalized(prefix: &str) -> Result<String> {
     Ok(etcd_key(prefix, "/registry/key")?)
 }

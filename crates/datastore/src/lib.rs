@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flags_that_make_no_sense_are_refused() {
+    async fn contradictory_flags_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let flags = DatastoreFlags { datastore_cafile: Some("/ca".into()), ..DatastoreFlags::default() };
         let Err(error) = flags.open(Some(directory.path()), "").await else { panic!("refused") };

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_without_regard_to_case_and_types_are_told_apart() {
+    fn lookups_ignore_case_and_respect_record_types() {
         let zone = zone(3);
         let name = "Web.shop.SVC.cluster.local";
         assert_eq!(send_request(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 3, false));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_a_datagram_is_truncated_and_whole_over_tcp() {
+    fn a_large_response_is_truncated_over_udp_and_complete_over_tcp() {
         let zone = zone(200);
         let name = "web.shop.svc.cluster.local";
         assert_eq!(send_request(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 29, true));

@@ -43,7 +43,7 @@ pub fn is_truncated_and_empty(response: &[u8]) -> bool {
     response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, 6) == Some(0)
 }
 
-/// Whether a response says that its server failed, so that another one may do better.
+/// Whether a response reports a server failure, so that another server should be tried.
 pub fn is_server_error(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| SERVER_ERRORS.contains(&(flags & 0x0f)))
 }

@@ -26,7 +26,7 @@ use crate::metrics;
 use crate::providers::{Chain, Providers, unknown_provider};
 
 const REGISTRY: &str = "/registry/";
-/// How long a start waits for the plugins. It then goes on without them, since a plugin may run in a pod.
+/// How long a start waits for the plugins. It then continues without them, since a plugin may run in a pod.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks of the file, and of a plugin that is unhealthy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,11 +35,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The backoff between attempts to decrypt unreadable values while nothing has changed.
 const RECOVERY_BACKOFF: Backoff = Backoff::from_millis(2_000, 60_000);
 
-/// What the keys of the underlying store mean.
+/// The key layout of the underlying store.
 pub struct KeyLayout {
     /// The API group and resource of each key prefix, such as `/registry/minions/`. Custom resources need no entry.
     pub resources: BTreeMap<String, (String, String)>,
-    /// What stands for `/registry/` in etcd. The key there is the authenticated data of a value.
+    /// The prefix that replaces `/registry/` in etcd. The etcd key is the authenticated data of a value.
     pub etcd_prefix: String,
     /// The prefixes under which the underlying store encrypts and authenticates values itself.
     pub self_encrypted: Vec<String>,

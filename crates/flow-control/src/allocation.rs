@@ -76,7 +76,7 @@ impl DemandIntegrator {
     }
 }
 
-/// What a level brings to an adjustment.
+/// A priority level's inputs to a seat adjustment.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
     pub exempt: bool,

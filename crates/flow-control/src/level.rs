@@ -110,7 +110,7 @@ pub struct Level {
     pub schemas: Vec<SchemaStatistics>,
     /// The read-only and the mutating requests that wait.
     pub waiting: [u32; 2],
-    /// Those that execute.
+    /// The executing requests.
     pub executing: [u32; 2],
     pub utilization: Utilization,
     integrator: DemandIntegrator,

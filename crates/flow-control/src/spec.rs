@@ -184,7 +184,7 @@ impl SchemaSpec {
         self.rules.iter().any(|rule| rule.matches(request))
     }
 
-    /// What separates the request's flow from the other flows of this FlowSchema.
+    /// The flow distinguisher, which separates the request's flow from the other flows of this FlowSchema.
     pub fn distinguisher<'a>(&self, request: &Attributes<'a>) -> &'a str {
         match self.distinguisher {
             Distinguisher::None => "",

@@ -162,7 +162,7 @@ mod tests {
         let requesting = async {
             let connection = Connection::new(&path);
             let send_request = |path, value| connection.unary::<_, Number>(path, Number { value }, LIMIT);
-            assert_eq!(send_request("/t.T/Half", 8).await.expect("an answer").value, 4);
+            assert_eq!(send_request("/t.T/Half", 8).await.expect("a response").value, 4);
             let refused = send_request("/t.T/Half", 7).await.expect_err("it is odd").to_string();
             assert_eq!(refused, "rpc error: code = InvalidArgument desc = odd");
             assert!(send_request("/t.T/None", 7).await.expect_err("there is none").is_unimplemented());

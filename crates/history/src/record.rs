@@ -30,7 +30,7 @@ pub struct SealedRecord<'a> {
     body: &'a [u8],
 }
 
-/// What could be read of a file.
+/// The readable part of a file.
 #[derive(Debug, Default)]
 pub struct FileContent<'a> {
     /// In the order in which they were written.

@@ -46,7 +46,7 @@ pub struct Recorder {
     reading: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// What blocking threads use.
+/// The state that blocking threads use.
 struct State {
     directory: PathBuf,
     limits: Limits,
@@ -132,7 +132,7 @@ impl Recorder {
     }
 
     async fn query(&self, query: HistoryQuery) -> io::Result<Bytes> {
-        // It moves to the thread, which goes on if the client disconnects.
+        // It moves to the thread, which continues if the client disconnects.
         let turn = self.reading.clone().lock_owned().await;
         let (state, key) = (self.state.clone(), self.key().await?);
         let is_complete = self.flush(false).await.is_ok();
@@ -211,7 +211,7 @@ impl State {
         if close { outcome.and(writer.close()) } else { outcome }
     }
 
-    /// One page of an object's changes, newest first. What is damaged is skipped, and the response says so.
+    /// One page of an object's changes, newest first. Damaged records are skipped, and the response reports that.
     fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
         let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
         let oldest = oldest.max(query.not_before.as_second());

@@ -4,9 +4,9 @@ use serde_json::{Map, Value};
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
-/// What an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
+/// The fields that an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
 const KEPT_METADATA: [&str; 4] = ["uid", "resourceVersion", "finalizers", "ownerReferences"];
-/// What the server derives from the UID of a Job, and refuses on another.
+/// The fields that the server derives from a Job's UID, and rejects on another Job.
 const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 
 /// An old version as it is written over `current`, or as it is created again. A new object has no owners: if they are

@@ -123,7 +123,7 @@ impl SegmentWriter {
         let disk = rustix::fs::statvfs(&self.directory)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let capacity = self.limits.max_bytes.min(free.saturating_add(total) / FREE_SPACE_PARTS);
-        // What can never fit must not push out everything else.
+        // A record that can never fit must not evict all others.
         let needed = if incoming > capacity { 0 } else { incoming };
         let lifetime = self.limits.max_age_seconds.saturating_add(self.limits.segment_seconds());
         while let Some(oldest) = segments.front()

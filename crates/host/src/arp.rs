@@ -178,7 +178,7 @@ fn link_address(index: u32) -> SocketAddrAny {
 
 fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
     let length = usize::try_from(address.addr_len()).ok()?;
-    // SAFETY: rustix promises that so many bytes are there, and they live as long as the address that is borrowed.
+    // SAFETY: rustix guarantees that this many bytes are valid, and they live as long as the borrowed address.
     #[expect(unsafe_code, reason = "rustix has no type for addresses of links")]
     let bytes = unsafe { std::slice::from_raw_parts(address.as_ptr().cast::<u8>(), length) };
     let (head, rest) = bytes.split_at_checked(HARDWARE_LENGTH + 1)?;
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_where_the_standard_wants_them() {
+    fn the_wire_format_follows_the_standard() {
         let mut question = packet(Operation::Request);
         question.target.mac = MacAddress::UNKNOWN;
         let expected = [
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_no_packet() {
+    fn other_frames_are_rejected() {
         let fine = encode(MacAddress::BROADCAST, &packet(Operation::Reply));
         for length in 0..FRAME_BYTES {
             assert_eq!(decode(&fine[..length]), None, "cut off at {length}");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_a_link_says_its_hardware() {
+    fn a_link_address_gives_the_mac_address() {
         assert_eq!(hardware(&link_address(7)), None, "a link that is gone has none");
     }
 }

@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_get_what_the_limits_say_and_hold_their_group() {
+    fn processes_are_limited_and_keep_their_cgroup_busy() {
         use std::io::{BufRead, BufReader};
         use std::os::unix::process::ExitStatusExt;
 

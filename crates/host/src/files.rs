@@ -96,7 +96,7 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
 }
 
 fn write_projected(path: &Path, file: &Projected) -> io::Result<()> {
-    // Containers can see the new generation already: nobody else may open the file before it has its owner and mode.
+    // Containers can already see the new generation, so the file stays private until it has its owner and mode.
     OpenOptions::new()
         .create(true)
         .write(true)
@@ -357,7 +357,7 @@ mod tests {
         set_mode(dir.path(), 0o777).expect("ours");
         open_beneath(dir.path(), Path::new("made/on/the/way")).expect("made");
         let made = fs::metadata(dir.path().join("made/on/the")).expect("there");
-        assert_eq!(made.permissions().mode() & 0o7777, 0o777, "whoever may write above may write there");
+        assert_eq!(made.permissions().mode() & 0o7777, 0o777, "it inherits its parent's write permission");
         assert!(dir.path().join("made/on/the/way").is_dir());
         fs::write(dir.path().join("file"), "x").expect("written");
         open_beneath(dir.path(), Path::new("file")).expect("a file will do");

@@ -1,4 +1,4 @@
-//! Optional kernel features that pods can ask for: AppArmor, SELinux and huge pages.
+//! Optional kernel features that pods can request: AppArmor, SELinux and huge pages.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -156,7 +156,7 @@ mod tests {
         let daemon = Daemon::start(directory.path());
         let paths =
             LogindPaths { bus: daemon.socket.clone(), config: directory.path().join("conf.d/99.conf") };
-        let missing = Logind::follow(&paths, Duration::ZERO).await.expect_err("nobody is there yet");
+        let missing = Logind::follow(&paths, Duration::ZERO).await.expect_err("logind is not running yet");
         assert!(missing.to_string().contains("org.freedesktop.DBus.Error.ServiceUnknown"), "{missing}");
         let mut theirs = FakeLogind::start(&daemon.socket, paths.config.clone()).await;
         drop(Logind::follow(&paths, Duration::from_secs(5)).await.expect("5 s are what it has"));
@@ -175,6 +175,6 @@ mod tests {
         logind.release();
         released(second).await;
         drop(daemon);
-        assert!(logind.next().await.is_err(), "a bus that is gone is told");
+        assert!(logind.next().await.is_err(), "a lost bus is reported");
     }
 }

@@ -33,7 +33,7 @@ mod tests {
         let process = daemon.spawn().expect("a static program starts anywhere");
         let identity = Identity::of(process.pid).expect("it has just been started");
         let early = tokio::time::timeout(Duration::from_millis(50), identity.exited()).await;
-        assert!(early.is_err(), "it must hold the sandbox until told otherwise");
+        assert!(early.is_err(), "it must hold the sandbox until it is signalled");
         identity.terminate().expect("it is our own child");
         let exited = tokio::time::timeout(Duration::from_secs(10), identity.exited()).await;
         exited.expect("SIGTERM ends it").expect("it can be waited for");

@@ -220,8 +220,8 @@ async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io
         if read == 0 {
             return Ok(kept);
         }
-        let room = limit - kept.len();
-        kept.extend_from_slice(&piece[..read.min(room)]);
+        let remaining = limit - kept.len();
+        kept.extend_from_slice(&piece[..read.min(remaining)]);
     }
 }
 
@@ -289,7 +289,7 @@ impl Daemon {
         };
         command.args(&self.args).env_remove(JOIN_TOKEN_VARIABLE).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?).stderr(log.try_clone()?).current_dir("/");
-        // SAFETY: setsid is async-signal-safe and touches no memory of ours.
+        // SAFETY: setsid is async-signal-safe and accesses no memory of this process.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
         let child = command.spawn()?;
@@ -439,7 +439,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn output_and_exit_code_come_back() {
+    async fn output_and_exit_code_are_returned() {
         let command = Command::new("/bin/sh").args(["-c", "cat; echo no >&2; exit 3"]).stdin("yes");
         let output = LinuxRunner.output(&command).await.expect("sh is there");
         assert_eq!(output, Output { status: 3, stdout: b"yes".to_vec(), stderr: b"no\n".to_vec() });

@@ -47,11 +47,11 @@ impl CallError {
 }
 
 /// The message that upstream's client gives for a status.
-pub fn status_message(status: StatusCode, said: &str) -> String {
+pub fn status_message(status: StatusCode, body: &str) -> String {
     let known = match status.as_u16() {
         400 => "the server rejected our request for an unknown reason",
         401 => "the server has asked for the client to provide credentials",
-        403 => said,
+        403 => body,
         404 => "the server could not find the requested resource",
         405 => "the server does not allow this method on the requested resource",
         422 => "the server rejected our request due to an error in our request",
@@ -63,7 +63,7 @@ pub fn status_message(status: StatusCode, said: &str) -> String {
         code if code >= 500 => {
             return format!(
                 "an error on the server ({}) has prevented the request from succeeding",
-                go_quote(said)
+                go_quote(body)
             );
         }
         code => {

@@ -20,7 +20,7 @@ const SYSTEMD_MARKER: &str = "/run/systemd/system";
 /// The roles that can be installed.
 pub const ROLES: [&str; 2] = ["server", "agent"];
 
-/// What the command line of a service says.
+/// The settings in a service's command line.
 #[derive(Debug, Default)]
 pub struct Service {
     /// `server` or `agent`.

@@ -84,10 +84,10 @@ async fn version_of(program: &Path) -> Result<String> {
         }
         other => anyhow::Error::new(other).context(format!("{name} cannot be run on this machine")),
     })?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    match said.trim().strip_prefix("skiff ") {
+    let printed = String::from_utf8_lossy(&output.stdout);
+    match printed.trim().strip_prefix("skiff ") {
         Some(version) if version.starts_with('v') => Ok(version.to_owned()),
-        _ => bail!("{name} is not Skiff: --version printed {:?}", said.trim()),
+        _ => bail!("{name} is not Skiff: --version printed {:?}", printed.trim()),
     }
 }
 
@@ -280,9 +280,9 @@ mod tests {
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
             assert!(!directory.path().join(PREVIOUS).exists());
             if let Err(error) = outcome {
-                let said = format!("{error:#}");
+                let printed = format!("{error:#}");
                 assert_eq!(
-                    said,
+                    printed,
                     "upgrade to v2 failed; rolled back to v1, which is ready: \"broken\" does not start"
                 );
             }
@@ -303,8 +303,8 @@ mod tests {
             // Renamed, since a file that is open for writing in a child of another test cannot be run.
             host::files::write_atomic(&file, text.as_bytes(), mode).expect("a file");
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).expect("permissions");
-            let said = version_of(&file).await.unwrap_or_else(|error| format!("{error:#}"));
-            assert!(said.contains(wanted), "{text:?}: {said}");
+            let printed = version_of(&file).await.unwrap_or_else(|error| format!("{error:#}"));
+            assert!(printed.contains(wanted), "{text:?}: {printed}");
         }
         let gone = version_of(&directory.path().join("gone")).await.expect_err("no file");
         assert!(format!("{gone:#}").contains("No such file"), "{gone:#}");

@@ -1,7 +1,7 @@
 //! Lets a joined node follow a rotation of the cluster's CA.
 //!
 //! The node reads the CAs from the server itself, over a verified connection, and not from an object that users could write.
-//! It replaces the certificates of the old CA, and then says so on its Node, which the last step of the rotation waits for.
+//! It replaces the certificates of the old CA, and then annotates its Node, which the last step of the rotation waits for.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use crate::discovery::JOIN_PATH;
 use crate::token::sha256;
 
-/// The operation of the join endpoint that needs no proof, and returns `{"bundle": PEM}` with the CA in force first.
+/// The operation of the join endpoint that needs no proof, and returns `{"bundle": PEM}` with the active CA first.
 pub const AUTHORITIES: &str = "authorities";
 /// The annotation with the [`fingerprint`] of the CA that has issued all of a node's certificates. It is set during rotations.
 pub const ISSUER_ANNOTATION: &str = "skiff.dev/certificate-authority";

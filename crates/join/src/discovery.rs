@@ -30,7 +30,7 @@ pub struct DiscoveredCluster {
     pub token: TokenState,
 }
 
-/// What `cluster-info` says of a token.
+/// The state of a token's signature in `cluster-info`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenState {
     /// Its signature is present and valid.
@@ -45,7 +45,7 @@ pub enum TokenState {
 enum Attempt {
     /// The server is unreachable or not ready: retry.
     NotYet(String),
-    Answered {
+    Responded {
         kubeconfig: String,
         info: ConfigMap,
     },
@@ -76,7 +76,7 @@ pub async fn cluster_info(
             return Ok(None);
         };
         match attempt? {
-            Attempt::Answered { kubeconfig, info } => return Ok(Some((kubeconfig, info))),
+            Attempt::Responded { kubeconfig, info } => return Ok(Some((kubeconfig, info))),
             Attempt::NotYet(why) => {
                 if why != reported {
                     tracing::info!(server, why, "cannot read cluster-info yet; retrying");
@@ -123,7 +123,7 @@ async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp
     let info: ConfigMap = serde_json::from_slice(&body).context("cluster-info is not a ConfigMap")?;
     let kubeconfig = info.data.as_ref().and_then(|data| data.get("kubeconfig")).cloned();
     Ok(match kubeconfig {
-        Some(kubeconfig) => Attempt::Answered { kubeconfig, info },
+        Some(kubeconfig) => Attempt::Responded { kubeconfig, info },
         None => Attempt::NotYet("cluster-info holds no kubeconfig".to_owned()),
     })
 }
@@ -181,7 +181,7 @@ fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -
     Ok(DiscoveredCluster { authority, token: state })
 }
 
-/// Explains a 401 for the token, from what `cluster-info` says of it.
+/// Explains a 401 for the token, based on its signature in `cluster-info`.
 pub fn refused(id: &str, state: TokenState) -> anyhow::Error {
     match state {
         TokenState::OtherSecret => {

@@ -102,8 +102,8 @@ mod tests {
             ("nonsense", "cannot compare"),
         ];
         for (to, wanted) in cases {
-            let said = upgrade("v1.37.1+skiff-0.1.0", to).err().unwrap_or_default();
-            assert!(said.contains(wanted) && said.is_empty() == wanted.is_empty(), "{to}: {said}");
+            let message = upgrade("v1.37.1+skiff-0.1.0", to).err().unwrap_or_default();
+            assert!(message.contains(wanted) && message.is_empty() == wanted.is_empty(), "{to}: {message}");
         }
         let node = |to| node_upgrade(to, "v1.37.1").err().unwrap_or_default();
         assert_eq!((node("v1.37.9"), node("v1.34.0")), (String::new(), String::new()));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_be_a_little_older_and_hardly_newer() {
+    fn node_version_skew_is_limited() {
         let own = "v1.37.1+skiff-0.1.0";
         let cases = [
             ("v1.37.1+skiff-0.1.0", "", ""),
@@ -128,12 +128,12 @@ mod tests {
             ("", "warned", "cannot compare"),
         ];
         for (server, wanted, words) in cases {
-            let (kind, said) = match check_node(own, server) {
+            let (kind, message) = match check_node(own, server) {
                 Skew::None => ("", String::new()),
-                Skew::Warned(said) => ("warned", said),
-                Skew::Refused(said) => ("refused", said),
+                Skew::Warned(message) => ("warned", message),
+                Skew::Refused(message) => ("refused", message),
             };
-            assert!(kind == wanted && said.contains(words), "{server}: {kind} {said}");
+            assert!(kind == wanted && message.contains(words), "{server}: {kind} {message}");
         }
         assert!(matches!(check_node("v1.40.0", "v2.0.0"), Skew::Refused(_)));
     }

@@ -149,7 +149,7 @@ mod tests {
     const HASH: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789ABCDEF";
 
     #[test]
-    fn tokens_as_they_are_written() {
+    fn tokens_are_parsed() {
         let full = format!("K10{HASH}::abcdef.fedcba9876543210");
         let parsed = JoinToken::parse(&full, None).expect("good");
         assert_eq!(parsed.pin, CaPin::Pem(HASH.to_lowercase()));

@@ -214,7 +214,7 @@ pub async fn create_node_token(
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
 }
 
-/// The CA in force, if this is a server. A token that pins it outlasts the stages of a rotation.
+/// The active CA, if this is a server. A token that pins it outlasts the stages of a rotation.
 fn signing_ca(data_dir: &Path) -> Option<String> {
     let text = std::fs::read_to_string(data_dir.join(CA)).ok()?;
     pki::rotation::certificates(&text).first().map(|der| pki::certificate_pem(der))
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_durations_as_people_write_them() {
+    fn ids_and_durations_are_parsed() {
         for token in ["abcdef", "abcdef.0123456789abcdef", "K10aa::abcdef.0123456789abcdef"] {
             assert_eq!(id(token).expect(token), "abcdef");
         }

@@ -56,7 +56,7 @@ pub struct Flow {
     /// The original destination.
     pub to: Backend,
     /// The source of replies; the same without NAT.
-    pub answered_by: Backend,
+    pub reply_source: Backend,
 }
 
 /// Flows in a listing of `conntrack -L -p udp`.
@@ -68,7 +68,7 @@ pub fn read(listing: &str) -> Vec<Flow> {
         let (by, by_port) = (value("src=", 1)?, value("sport=", 1)?);
         Some(Flow {
             to: (value("dst=", 0)?.parse().ok()?, value("dport=", 0)?.parse().ok()?),
-            answered_by: (by.parse().ok()?, by_port.parse().ok()?),
+            reply_source: (by.parse().ok()?, by_port.parse().ok()?),
         })
     };
     listing.lines().filter_map(flow).collect()
@@ -83,12 +83,12 @@ pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
         }
     }
     let mut stale = BTreeSet::new();
-    for Flow { to: (address, port), answered_by } in flows {
+    for Flow { to: (address, port), reply_source } in flows {
         let frontends =
             [Frontend::Address(*address, Protocol::Udp, *port), Frontend::NodePort(Protocol::Udp, *port)];
         for frontend in frontends {
-            if allowed.get(&frontend).is_some_and(|backends| !backends.contains(answered_by)) {
-                stale.insert(StaleFlow { frontend, backend: Some(*answered_by) });
+            if allowed.get(&frontend).is_some_and(|backends| !backends.contains(reply_source)) {
+                stale.insert(StaleFlow { frontend, backend: Some(*reply_source) });
             }
         }
     }

@@ -160,7 +160,7 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
     if stacks.iter().any(|stack| stack.family == IpFamily::V6) {
         health = health.with_ipv6();
     }
-    let node = Node { name: config.node_name, answered: config.local_addresses, ..Node::default() };
+    let node = Node { name: config.node_name, served_locally: config.local_addresses, ..Node::default() };
     let mut proxy = Proxy {
         stacks,
         node,

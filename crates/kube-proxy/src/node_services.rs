@@ -52,9 +52,9 @@ pub fn plan(
     let mut addresses =
         service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip));
     let is_replacement = addresses
-        .any(|text| text.parse::<IpAddr>().is_ok_and(|address| node.answered.contains(&address)))
+        .any(|text| text.parse::<IpAddr>().is_ok_and(|address| node.served_locally.contains(&address)))
         && slices.iter().any(|slice| slice.address_type == node.family.name() && has_serving_endpoint(slice));
-    let without_dns = is_replacement.then(|| Node { answered: Vec::new(), ..node.clone() });
+    let without_dns = is_replacement.then(|| Node { served_locally: Vec::new(), ..node.clone() });
     let node = without_dns.as_ref().unwrap_or(node);
     if !is_on_node_addresses(service) {
         return plan::plan(service, slices, node);
@@ -90,7 +90,7 @@ mod tests {
         let endpoints = json!([{"addresses": ["10.42.0.7"], "conditions": {"ready": is_ready}}]);
         let slice: EndpointSlice =
             from_value(json!({"addressType": "IPv4", "endpoints": endpoints})).unwrap();
-        let node = Node { answered: vec![IpAddr::from([10, 43, 0, 10])], ..Node::default() };
+        let node = Node { served_locally: vec![IpAddr::from([10, 43, 0, 10])], ..Node::default() };
         let planned = plan(&from_value(service).unwrap(), &[&slice], &node, &own);
         planned.ports.values().flat_map(|port| port.frontends.keys()).map(ToString::to_string).collect()
     }

@@ -88,7 +88,7 @@ pub struct Node {
     /// Its `topology.kubernetes.io/zone` label, which zone hints are matched against.
     pub zone: Option<String>,
     /// ClusterIPs that the node serves itself, which get no rules.
-    pub answered: Vec<IpAddr>,
+    pub served_locally: Vec<IpAddr>,
     /// The family to plan. Each family has a plan of its own.
     pub family: IpFamily,
 }

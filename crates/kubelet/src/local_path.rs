@@ -53,11 +53,11 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, pat
 }
 
 async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
-    let mut responses: BTreeMap<String, String> = BTreeMap::new();
-    let said = paths.storage_dir().to_string_lossy().into_owned();
-    if local_path::directory(node) != Some(said.as_str()) {
+    let mut updates: BTreeMap<String, String> = BTreeMap::new();
+    let current = paths.storage_dir().to_string_lossy().into_owned();
+    if local_path::directory(node) != Some(current.as_str()) {
         remember(paths).map_err(Error::Record)?;
-        responses.insert(DIRECTORY.to_owned(), said);
+        updates.insert(DIRECTORY.to_owned(), current);
     }
     let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
     let volumes: Vec<String> = wanted.map(|(volume, _)| volume.to_owned()).collect();
@@ -67,15 +67,15 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
         let (directories, key) = (paths.all_storage_dirs(), removal_key(&volume));
         let removal = move || directories.iter().try_for_each(|directory| remove(directory, &volume));
         match tokio::task::spawn_blocking(removal).await.map_err(io::Error::other)? {
-            Ok(()) => drop(responses.insert(key, Removal::Done.as_str().to_owned())),
+            Ok(()) => drop(updates.insert(key, Removal::Done.as_str().to_owned())),
             Err(error) => outcome = Err(error.into()),
         }
     }
-    if responses.is_empty() {
+    if updates.is_empty() {
         return outcome;
     }
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": responses}});
+    let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": updates}});
     let api: Api<Node> = Api::all(context.client.clone());
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
     outcome

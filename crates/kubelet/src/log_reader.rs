@@ -198,8 +198,8 @@ impl Filter {
         }
         self.fresh_line = !line.partial;
         if let Some(left) = &mut self.left {
-            let room = usize::try_from(*left).unwrap_or(usize::MAX);
-            out.truncate(out.len().min(begin.saturating_add(room)));
+            let remaining = usize::try_from(*left).unwrap_or(usize::MAX);
+            out.truncate(out.len().min(begin.saturating_add(remaining)));
             *left -= (out.len() - begin) as u64;
         }
     }
@@ -281,7 +281,7 @@ pub(crate) async fn send(
             return Ok(());
         }
         if options.follow && replaced(path, &reader.file).await? {
-            // Nothing is added to the old file once the new one is there.
+            // Nothing is appended to the old file once the new one exists.
             if !reader.drain(out).await? {
                 return Ok(());
             }
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_option_does_what_its_name_says() {
+    async fn each_option_takes_effect() {
         let cases = [
             ("", "one\ntwo\nthree\n\n"),
             (

@@ -103,7 +103,7 @@ pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Pat
     host::files::write_atomic(&path, text.as_bytes(), 0o600)
 }
 
-/// A file in a runtime's directory that would win over Skiff's, or that Skiff's would displace although somebody chose it.
+/// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.
 pub(crate) fn other_config(directory: &Path) -> io::Result<Option<PathBuf>> {
     let (own, all) = (directory.join(FILE), files::list(directory)?);
     let is_installed = all.contains(&own);

@@ -100,10 +100,10 @@ pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
 
 /// Upstream's default `--root-dir`, which the manifests of drivers and plugins assume.
 pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
-/// The directories below it that CSI and DRA drivers use. Ours are in the agent directory.
+/// The directories below it that CSI and DRA drivers use. Skiff keeps them in the agent directory.
 pub(crate) const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
 pub(crate) const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
-/// Maps a driver's path below upstream's root to ours; `None` for other paths.
+/// Maps a driver's path below upstream's root to Skiff's; `None` for other paths.
 pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
     let below = path.strip_prefix(UPSTREAM_ROOT).ok()?;
     // Some drivers mount the whole root. If that is also our data directory, it has symlinks to these directories.
@@ -118,13 +118,13 @@ pub(crate) fn is_upstream_root(data_dir: &Path) -> bool {
 
 pub(crate) const DEVICE_PLUGINS_DIR: &str = "device-plugins";
 pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
-/// Resolves a hostPath. Plugin directories below upstream's root are mapped to ours.
+/// Resolves a hostPath. Plugin directories below upstream's root are mapped to Skiff's.
 pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
     let Some(data_dir) = pod_dir.ancestors().nth(3) else { return path.to_owned() };
     resolve_kubelet_path(data_dir, path)
 }
 
-/// Maps a path in a plugin directory below upstream's root to ours. Other paths are unchanged.
+/// Maps a path in a plugin directory below upstream's root to Skiff's. Other paths are unchanged.
 pub(crate) fn resolve_kubelet_path(data_dir: &Path, path: &Path) -> PathBuf {
     let below = path.strip_prefix(UPSTREAM_ROOT).ok();
     let below =

@@ -174,10 +174,10 @@ impl Requester<'_> {
         request: PodCertificateRequest,
     ) -> Result<IssuedCertificate, String> {
         let signer = &self.wanted.signer_name;
-        let answered = tokio::time::timeout(REQUEST_TIMEOUT, self.answered(request)).await;
+        let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.signed(request)).await;
         let late =
             |_| format!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", requested.name);
-        let request = answered.map_err(late)??;
+        let request = signed.map_err(late)??;
         if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
             return Err(format!(
@@ -200,7 +200,7 @@ impl Requester<'_> {
         Ok(IssuedCertificate { key: requested.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
-    async fn answered(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {
+    async fn signed(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {
         if decision(&request).is_some() {
             return Ok(request);
         }

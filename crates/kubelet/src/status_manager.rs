@@ -125,8 +125,11 @@ impl StatusManager {
 
     /// Records an event when the status first reports an exceeded deadline or a forbidden sysctl.
     fn record_failure_event(&self, before: &Pod, after: &Pod) {
-        let says = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.clone());
-        let Some(reason) = says(after).filter(|reason| says(before).as_ref() != Some(reason)) else { return };
+        let reason_of = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.clone());
+        let Some(reason) = reason_of(after).filter(|reason| reason_of(before).as_ref() != Some(reason))
+        else {
+            return;
+        };
         let kind = match reason.as_str() {
             "DeadlineExceeded" => EventType::Normal,
             SYSCTL_FORBIDDEN => EventType::Warning,

@@ -105,7 +105,7 @@ fn pool(subordinate: &str) -> impl Iterator<Item = u32> {
 }
 
 /// Lets a pod's root, an unprivileged user on the host, reach its root file system in the state directory of Skiff's own
-/// containerd. What the mode of the directories on the way protected is made private first.
+/// containerd. Files that only the parent directories' mode protected are made private first.
 pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
     let data_dir = data_dir.canonicalize()?;
     for above in data_dir.ancestors().skip(1) {

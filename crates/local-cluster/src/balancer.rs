@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(&read, b"ping");
         balancer.servers[1].set_health(Health::Unready);
         end.write_all(b"pong").await.expect("written");
-        near.read_exact(&mut read).await.expect("what is not ready may still answer");
+        near.read_exact(&mut read).await.expect("an unready server may still respond");
         balancer.servers[1].set_health(Health::Unreachable);
         assert_eq!(near.read(&mut read).await.expect("ended"), 0);
     }

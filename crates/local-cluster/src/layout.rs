@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_lead_elsewhere() {
+    fn names_cannot_escape_the_directory() {
         let root = Path::new("/clusters");
         assert_eq!(Layout::new(root, "dev-1").expect("fine").directory, root.join("dev-1"));
         for bad in ["", "..", "a/b", "A", "-x", "a.b", &"x".repeat(41)] {

@@ -109,9 +109,9 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     let log = own.join("machine.log");
     let machine =
         host::machines::start(&program, words, &log).context("cannot start the node's init process")?;
-    let said = loop {
-        if let Ok(said) = std::fs::read_to_string(&state) {
-            break said;
+    let contents = loop {
+        if let Ok(contents) = std::fs::read_to_string(&state) {
+            break contents;
         }
         tokio::select! {
             seen = watch.changed() => seen.context("cannot watch the node's directory")?,
@@ -122,8 +122,8 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
             }
         }
     };
-    if said != PREPARED {
-        bail!("node {node}: {said}");
+    if contents != PREPARED {
+        bail!("node {node}: {contents}");
     }
     running(layout, node)
 }

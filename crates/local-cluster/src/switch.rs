@@ -53,8 +53,9 @@ pub fn run(directory: &Path) -> Result<()> {
         let listener = tokio::net::TcpListener::from_std(listener).context("cannot listen on loopback")?;
         let inside = tokio::net::TcpListener::bind((SWITCH, SERVER_PORT)).await;
         let inside = inside.context("cannot listen on the bridge")?;
-        let said = host::files::write_atomic(&directory.join(PORT), port.to_string().as_bytes(), 0o600);
-        said.context("cannot write the switch's port file")?;
+        let port_written =
+            host::files::write_atomic(&directory.join(PORT), port.to_string().as_bytes(), 0o600);
+        port_written.context("cannot write the switch's port file")?;
         let servers = (0..description.servers).map(|number| IpAddr::V4(layout::address(number)));
         let balancer = Balancer::new(servers, SERVER_PORT);
         tokio::select! {

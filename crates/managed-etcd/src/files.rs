@@ -18,7 +18,7 @@ use crate::settings::Settings;
 
 const FORMAT: u32 = 1;
 
-/// What a server knows of its member, in `member.json`.
+/// A server's record of its etcd member, in `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub format: u32,

@@ -21,11 +21,11 @@ use crate::process;
 
 const RESTART_BACKOFF: Backoff = Backoff::from_millis(100, 10_000);
 const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
-/// How often a server that waits for a quorum says so.
+/// How often a server logs that it is waiting for a quorum.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
-/// etcd allows one learner at a time. One that has been unreachable for this long makes way for the next.
+/// etcd allows one learner at a time. One that has been unreachable for this long is removed for the next.
 const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// So does one that its server has not promoted in time.
 const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from_mins(1));

@@ -35,7 +35,7 @@ pub(crate) struct Plan {
     pub guarded: Intervals,
     pub ingress: Filter,
     pub egress: Filter,
-    /// Policies that allow less than they say, and why.
+    /// Policies that are enforced more strictly than written, and why.
     pub warnings: Vec<(Arc<Policy>, String)>,
 }
 

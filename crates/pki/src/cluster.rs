@@ -281,12 +281,12 @@ impl Pki {
         &self.leaves[FRONT_PROXY_FILE].1
     }
 
-    /// What every client trusts, as PEM: the CA in force, and during a rotation also the next or the previous one.
+    /// The trust bundle, as PEM: the active CA, and during a rotation also the next or the previous one.
     pub fn ca_certificate(&self) -> &str {
         &self.trust.bundle
     }
 
-    /// The CA in force, as PEM.
+    /// The active CA, as PEM.
     pub fn signing_ca(&self) -> &str {
         self.authority.certificate_pem()
     }

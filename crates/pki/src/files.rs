@@ -29,7 +29,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let temporary = temporary(path);
-    // Remove a leftover from a crash, so that the mode and owner are ours.
+    // Remove a leftover from a crash, so that the file gets this process's mode and owner.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

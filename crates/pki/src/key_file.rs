@@ -1,6 +1,6 @@
 //! The file of a key that can be rotated: a CA, the service account key or the encryption keys.
 //!
-//! The key in force comes first, so a program that reads only the first entry keeps working. The state of a rotation follows
+//! The active key comes first, so a program that reads only the first entry keeps working. The state of a rotation follows
 //! in the same file, so each stage is one atomic write:
 //!
 //! ```text
@@ -39,7 +39,7 @@ pub enum Stage {
 /// The contents of a key file.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct KeyFile {
-    /// The key in force.
+    /// The active key.
     pub current: String,
     /// The next or the previous key, by the stage.
     pub other: String,

@@ -64,7 +64,7 @@ mod tests {
             let key = rcgen::KeyPair::try_from(section.contents()).expect("a key that signs");
             assert_eq!(key.algorithm(), algorithm);
         }
-        // What is there already stays as it is.
+        // A key that is already in PKCS #8 is unchanged.
         let again = to_pkcs8(&pem::encode_many(&sections)).expect("PEM");
         assert_eq!(pem::parse_many(again).expect("PEM"), sections);
         assert!(to_pkcs8("-----BEGIN RSA PRIVATE KEY-----\n!\n-----END RSA PRIVATE KEY-----\n").is_err());

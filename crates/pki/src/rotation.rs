@@ -76,7 +76,7 @@ pub fn new_authority(name: &str, now: Timestamp, entropy: &Entropy) -> Result<St
     with_issuer(Path::new(""), now, entropy, |issuer| Ok(issuer.new_authority(&name)?.to_file()))
 }
 
-/// Puts the prepared CA of the file at `path` in force. The old CA signs it first, so that clients that trust only the old
+/// Activates the prepared CA of the file at `path`. The old CA signs it first, so that clients that trust only the old
 /// one keep connecting; then the old private key is discarded.
 pub fn switch_authority(
     file: &mut KeyFile,
@@ -117,12 +117,12 @@ pub fn reissue(
     })
 }
 
-/// What a CA's file says besides the CA in force.
+/// The contents of a CA's file besides the active CA.
 #[derive(Debug)]
 pub(crate) struct Trust {
-    /// The trusted CAs in PEM, the one in force first.
+    /// The trusted CAs in PEM, the active one first.
     pub bundle: String,
-    /// The certificates that link the CA in force to its predecessors, in PEM.
+    /// The certificates that link the active CA to its predecessors, in PEM.
     pub bridges: String,
     /// The former CAs in PEM, newest first.
     pub retired: String,
@@ -131,7 +131,7 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    /// `current` is the certificate of the CA in force. A new CA has no file yet.
+    /// `current` is the certificate of the active CA. A new CA has no file yet.
     pub fn read(path: &Path, current: &str) -> Result<Trust, PkiError> {
         let file = KeyFile::read(path)?.unwrap_or_default();
         let other = certificates(&file.other).first().map(|der| certificate_pem(der));

@@ -45,7 +45,7 @@ fn planned(mode: Mode) -> Plan {
     plan(&nodes(), "a", mode, &underlay("172.30.0.2", 24, 1500))
 }
 
-fn said(plan: &Plan) -> Vec<String> {
+fn describe(plan: &Plan) -> Vec<String> {
     let routes =
         plan.routes.iter().map(|route| format!("{} via {} {}", route.destination, route.gateway, route.link));
     let neighbours = plan.neighbours.iter().map(|entry| format!("{} is {}", entry.address, entry.mac));
@@ -81,7 +81,7 @@ fn vxlan_needs_a_route_a_neighbour_and_an_fdb_entry() {
         "0e:53:ac:1e:00:03 at 172.30.0.3",
         "0e:53:ac:1f:00:04 at 172.31.0.4",
     ];
-    assert_eq!(said(&plan), expected);
+    assert_eq!(describe(&plan), expected);
     let device = plan.device.expect("a device");
     assert_eq!((device.mac.to_string().as_str(), device.mtu), ("0e:53:ac:1e:00:02", 1450));
     assert_eq!(device.addresses.into_iter().collect::<Vec<_>>(), [ip("10.42.0.0")]);
@@ -91,9 +91,9 @@ fn vxlan_needs_a_route_a_neighbour_and_an_fdb_entry() {
 fn direct_routes_reach_nodes_on_the_same_subnet() {
     let direct = planned(Mode::Direct);
     let near = ["10.42.1.0/24 via 172.30.0.3 eth0", "10.42.3.0/24 via 172.30.0.7 eth0"];
-    assert_eq!(said(&direct), near);
+    assert_eq!(describe(&direct), near);
     assert_eq!(direct.device, None);
-    let auto = said(&planned(Mode::Auto));
+    let auto = describe(&planned(Mode::Auto));
     let far = "10.42.2.0/24 via 10.42.2.0 skiff-vxlan";
     assert_eq!(auto[..3], [near[0], far, near[1]]);
     assert_eq!(auto[3..], ["10.42.2.0 is 0e:53:ac:1f:00:04", "0e:53:ac:1f:00:04 at 172.31.0.4"]);
@@ -106,7 +106,7 @@ fn both_families_are_planned_alike() {
     let plan = plan(&both, "a", Mode::Vxlan, &underlay("172.30.0.2", 24, 1500));
     assert_eq!(plan.device.as_ref().expect("a device").addresses.len(), 2);
     assert_eq!(
-        said(&plan)[..2],
+        describe(&plan)[..2],
         ["10.42.1.0/24 via 10.42.1.0 skiff-vxlan", "fd00:0:0:1::/64 via fd00:0:0:1:: skiff-vxlan"]
     );
     assert_eq!(plan.forwarding.len(), 1, "one node behind one hardware address");
@@ -248,7 +248,7 @@ fn only_damage_is_repaired() {
 }
 
 #[test]
-fn a_device_of_another_network_is_made_anew_with_everything_on_it() {
+fn a_device_of_another_network_is_recreated_with_its_entries() {
     let plan = planned(Mode::Vxlan);
     let mut held = applied(&plan);
     held.vxlan.as_mut().expect("a device").local = Some(ip("172.30.0.200"));

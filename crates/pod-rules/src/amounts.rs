@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_being_made_smaller_has_what_it_has() {
+    fn a_shrinking_container_counts_its_current_resources() {
         let mut pod = json!({
             "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1"}}}]},
             "status": {"containerStatuses": [{"name": "c", "allocatedResources": {"cpu": "2"},

@@ -62,7 +62,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn one_node_at_a_time_unless_many_may() {
+    fn one_node_at_a_time_unless_multi_attach_is_allowed() {
         let there = |node: &str| -> Arc<VolumeAttachment> {
             let value = json!({"metadata": {"name": node}, "spec": {"attacher": "d", "nodeName": node, "source": {}}});
             Arc::new(serde_json::from_value(value).expect("an attachment"))

@@ -118,11 +118,11 @@ pub fn spec_requests(spec: &PodSpec) -> Resources {
 pub fn nonzero_requests(pod: &impl PodView) -> Resources {
     total(pod.containers(), pod.resources(), pod.overhead(), |container| {
         let mut resources = held(pod, container);
-        let asks = |name: &str| container.requests.is_some_and(|list| list.contains_key(name));
-        if !asks("cpu") {
+        let is_requested = |name: &str| container.requests.is_some_and(|list| list.contains_key(name));
+        if !is_requested("cpu") {
             resources.milli_cpu = resources.milli_cpu.max(DEFAULT_MILLI_CPU);
         }
-        if !asks("memory") {
+        if !is_requested("memory") {
             resources.memory = resources.memory.max(DEFAULT_MEMORY);
         }
         resources

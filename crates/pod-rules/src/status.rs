@@ -20,7 +20,7 @@ pub fn is_ready(pod: &impl PodView) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
-/// Since when the pod is ready; `None` if it is not, or does not say when it became so.
+/// The time when the pod became ready; `None` if it is not ready, or the condition has no time.
 pub fn ready_since(pod: &impl PodView) -> Option<Timestamp> {
     let ready = condition(pod, "Ready").filter(|condition| condition.status == "True")?;
     ready.last_transition_time.as_ref().map(|time| time.0)

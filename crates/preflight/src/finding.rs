@@ -43,7 +43,7 @@ impl Finding {
         Self { status: Status::Failure, ..Self::warning(message, remedy) }
     }
 
-    /// A failure if the thing is required, else a warning.
+    /// A failure if the feature is required, else a warning.
     pub(crate) fn problem(required: bool, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         if required { Self::failure(message, remedy) } else { Self::warning(message, remedy) }
     }

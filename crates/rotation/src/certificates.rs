@@ -191,7 +191,7 @@ impl ServerCertificates {
         }
     }
 
-    /// Loads the files again, and reissues the certificates that the CA in force has not signed.
+    /// Loads the files again, and reissues the certificates that the active CA has not signed.
     pub(crate) fn reload(&mut self) -> Result<()> {
         let pki = self.settings.load()?;
         self.token_keys.replace(pki.service_account_key(), pki.other_service_account_key())?;

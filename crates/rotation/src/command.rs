@@ -160,7 +160,7 @@ struct Status {
 }
 
 impl Status {
-    /// The server is asked only during a rotation, or with `always`.
+    /// The server is queried only during a rotation, or with `always`.
     async fn read(data_dir: &Path, kind: Kind, always: bool) -> Result<Status> {
         let stage = kind.main_file(&steps::read(data_dir)?).stage;
         let mut response = None;

@@ -29,7 +29,7 @@ pub enum Kind {
 impl Kind {
     pub const ALL: [Kind; 3] = [Kind::Authority, Kind::ServiceAccount, Kind::Encryption];
 
-    /// Its files. The last one is written last, and so tells the stage.
+    /// Its files. The last one is written last, and so determines the stage.
     pub fn files(self) -> &'static [&'static str] {
         match self {
             Kind::Authority => &[FRONT_PROXY_CA, CA],

@@ -78,7 +78,7 @@ impl SchedulerCache {
         self.present
     }
 
-    /// The node in a slot, if it is there.
+    /// The node in a slot, if it exists.
     pub fn node(&self, slot: usize) -> Option<&Arc<Node>> {
         self.nodes[slot].as_ref()
     }
@@ -132,7 +132,7 @@ impl SchedulerCache {
         self.cycles
     }
 
-    /// The taints of a node that is there.
+    /// The taints of an existing node.
     pub fn taints(&self, slot: usize) -> &[Taint] {
         let node = self.nodes[slot].as_ref();
         node.and_then(|node| node.spec.as_ref()?.taints.as_deref()).unwrap_or_default()

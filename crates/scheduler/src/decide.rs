@@ -13,7 +13,7 @@ use crate::profile::{Plugin, Strategy};
 use crate::reject::Reject;
 use crate::score;
 
-/// The search goes on at least until this many nodes are feasible, as upstream's does.
+/// The search continues at least until this many nodes are feasible, as upstream's does.
 const MIN_NODES_TO_SCORE: usize = 100;
 
 /// The result of a scheduling cycle.

@@ -306,14 +306,14 @@ impl Runner {
                 None => std::future::pending().await,
             }
         };
-        let answered = tokio::select! {
+        let finished = tokio::select! {
             biased;
             () = self.dirty.changed.notified() => None,
             Some(outcome) = self.requests.join_next() => Some(outcome),
             Some(outcome) = self.preparing.join_next() => Some(outcome),
             () = deadline => None,
         };
-        if let Some(outcome) = answered {
+        if let Some(outcome) = finished {
             self.finish(outcome);
         }
     }
@@ -460,7 +460,7 @@ impl Runner {
         }
     }
 
-    /// Goes on with a pod whose ResourceClaims have been written.
+    /// Continues with a pod whose ResourceClaims have been written.
     fn reserved(
         &mut self,
         key: ObjectKey,

@@ -78,7 +78,7 @@ pub struct Report {
     pub reason: &'static str,
     /// Message of the event and the condition.
     pub message: String,
-    /// The condition to write, unless it is there already. The outcome goes to [`Scheduler::reported`].
+    /// The condition to write, unless it is already set. The outcome goes to [`Scheduler::reported`].
     pub write: Option<Write>,
     /// A ResourceClaim that the pod gives up, because its devices are on nodes where the pod cannot run.
     pub release: Option<Arc<ResourceClaim>>,
@@ -227,16 +227,16 @@ impl Scheduler {
         self.movements.pod(self.cache.usage(key));
         self.movements.pod(Some(&usage));
         let left = self.cache.place(key, uid, node, usage, assumed);
-        self.has_room(left);
+        self.capacity_freed(left);
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
         self.movements.pod(self.cache.usage(key));
         let left = self.cache.remove_pod(key);
-        self.has_room(left);
+        self.capacity_freed(left);
     }
 
-    fn has_room(&mut self, slot: Option<usize>) {
+    fn capacity_freed(&mut self, slot: Option<usize>) {
         if let Some(slot) = slot {
             self.improved.entry(slot).or_default();
         }
@@ -248,7 +248,7 @@ impl Scheduler {
         if let Some((node, _)) = self.nominated.remove(key) {
             // The capacity that was reserved for it is free again.
             let slot = self.cache.slot(&node);
-            self.has_room(slot);
+            self.capacity_freed(slot);
             self.movements.everything();
         }
     }

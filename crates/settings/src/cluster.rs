@@ -22,7 +22,7 @@ const NAMESPACE: &str = "kube-system";
 const NAME: &str = "skiff-cluster-settings";
 /// The agent's copy, below the data directory.
 const COPY: &str = "agent/cluster-settings.json";
-/// What a server has published last.
+/// The settings that a server last published.
 const RECORD: &str = "server/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
 /// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
@@ -36,7 +36,7 @@ const SHARED: [&[&str]; 8] = [
     &["disable-kube-proxy"],
     &[STORAGE_PATH],
 ];
-/// May differ between nodes without harm.
+/// May differ between nodes.
 const STORAGE_PATH: &str = "default-local-storage-path";
 /// How long a start waits for the server, with and without a copy of the settings.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -249,7 +249,7 @@ impl<T: Args + Clone> Adoption<T> {
         }
     }
 
-    /// Whether the CIDRs can be validated before the server is asked: they were given, or are remembered.
+    /// Whether the CIDRs can be validated before contacting the server: they were given, or are cached.
     pub fn knows_cidrs(&self) -> bool {
         self.known.is_some() || self.own.is_given("cluster-cidr") || self.own.is_given("service-cidr")
     }

@@ -110,7 +110,7 @@ impl Cluster {
         let watch = store.watch("", store.current_revision()).await?;
         let (died, dead) = mpsc::unbounded_channel();
         let network = Network::new(Entropy::seeded(seed.rotate_left(32) ^ 0xfa17), died);
-        let nobody_kills = CancellationToken::new();
+        let never_cancelled = CancellationToken::new();
         let administrator = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
         let mut cluster = Self {
             seed,
@@ -122,7 +122,7 @@ impl Cluster {
             store,
             watch,
             started: tokio::time::Instant::now(),
-            administrator: network.client(Caller::Administrator, administrator, nobody_kills),
+            administrator: network.client(Caller::Administrator, administrator, never_cancelled),
             network,
             dead,
             tasks: TaskTracker::new(),

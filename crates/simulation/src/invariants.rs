@@ -36,10 +36,13 @@ pub(crate) struct Invariants {
 impl Invariants {
     pub(crate) fn see(&mut self, key: &str, object: Option<&Value>) {
         if let Some(name) = key.strip_prefix("/registry/nodes/") {
-            let room = object.map(|node| &node["status"]["allocatable"]).filter(|room| room.is_object());
+            let capacity =
+                object.map(|node| &node["status"]["allocatable"]).filter(|capacity| capacity.is_object());
             self.allocatable.remove(name);
-            self.allocatable
-                .extend(room.map(|room| (name.to_owned(), Resources::of(room, amount(&room["pods"])))));
+            self.allocatable.extend(
+                capacity
+                    .map(|capacity| (name.to_owned(), Resources::of(capacity, amount(&capacity["pods"])))),
+            );
         } else if key.starts_with("/registry/pods/") {
             self.pod(key, object);
         } else if let Some(what) = self.volumes.see(key, object) {
@@ -168,13 +171,13 @@ mod tests {
 
     fn books() -> Invariants {
         let mut invariants = Invariants::default();
-        let room = json!({"cpu": "1.5", "memory": "8Gi", "pods": "2"});
-        invariants.see("/registry/nodes/n1", Some(&json!({"status": {"allocatable": room}})));
+        let capacity = json!({"cpu": "1.5", "memory": "8Gi", "pods": "2"});
+        invariants.see("/registry/nodes/n1", Some(&json!({"status": {"allocatable": capacity}})));
         invariants
     }
 
     #[test]
-    fn a_node_holds_what_it_can_and_no_more() {
+    fn a_node_is_not_overcommitted() {
         let mut invariants = books();
         invariants.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
         invariants.see("/registry/pods/default/b", Some(&pod("b", "n1", "500m")));
@@ -185,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_stays_where_it_is() {
+    fn a_bound_pod_never_moves() {
         let mut invariants = books();
         invariants.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
         invariants.see("/registry/pods/default/a", Some(&pod("z", "n2", "1")));
@@ -195,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_pods_are_too_many() {
+    fn excess_pods_are_detected() {
         let mut invariants = books();
         for name in ["a", "b", "c"] {
             invariants.see(&format!("/registry/pods/default/{name}"), Some(&pod(name, "n1", "1m")));

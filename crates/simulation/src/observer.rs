@@ -93,13 +93,13 @@ impl Observer {
         self.marked = uids.map(str::to_owned).collect();
     }
 
-    /// Whether the last change can have changed what a condition says.
+    /// Whether the last change can have changed a condition's result.
     fn touched(&self, condition: &Condition) -> bool {
         let below = self.last.strip_prefix("/registry/").and_then(|key| key.strip_prefix(condition.kind()));
         below.is_some_and(|below| below.starts_with('/'))
     }
 
-    /// A number that is the same for two runs in which the same things happened at the same times.
+    /// A digest that is equal for two runs with the same events at the same times.
     pub fn trace(&self) -> (u64, u64) {
         (self.changes, self.trace)
     }
@@ -129,7 +129,7 @@ impl Observer {
         self.of_kind(kind).filter(move |(_, object)| has_labels(object, labels))
     }
 
-    /// Whether a condition holds; the text says what was found.
+    /// Whether a condition holds, with a description of the observed state.
     pub fn evaluate(&self, condition: &Condition) -> (bool, String) {
         match condition {
             Condition::Field { kind, name, test } => match self.get(kind, name) {
@@ -188,7 +188,7 @@ impl TrackedCondition {
         &self.condition
     }
 
-    /// Takes the observer's last change into account; returns whether it can have changed what the condition says.
+    /// Applies the observer's last change; returns whether it can have changed the condition's result.
     pub fn follow(&mut self, observer: &Observer) -> bool {
         let touched = observer.touched(&self.condition);
         if touched {
@@ -202,7 +202,7 @@ impl TrackedCondition {
         touched
     }
 
-    /// Whether the condition holds; the text says what was found.
+    /// Whether the condition holds, with a description of the observed state.
     pub fn evaluate(&self, observer: &Observer) -> (bool, String) {
         match &self.condition {
             Condition::Field { .. } => observer.evaluate(&self.condition),

@@ -173,7 +173,7 @@ impl Run {
         Ok(true)
     }
 
-    /// As `kubectl drain` does it: evicts at once whatever is there, again every few seconds while budgets refuse.
+    /// Like `kubectl drain`: evicts all pods at once, and retries every few seconds while disruption budgets refuse.
     async fn drain(&mut self, time: Duration, nodes: &[String]) -> Result<(), String> {
         let deadline = tokio::time::Instant::now() + time;
         for node in nodes {

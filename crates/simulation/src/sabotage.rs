@@ -17,7 +17,7 @@ use serde_json::Value;
 pub enum Sabotage {
     /// Every pod that a component creates is created twice.
     Doubles,
-    /// Every pod is bound to this node, whatever the scheduler says.
+    /// Every pod is bound to this node, regardless of the scheduler's decision.
     Crowding(String),
     /// Pod deletions are acknowledged but not executed.
     LostDeletes,

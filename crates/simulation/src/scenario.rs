@@ -29,7 +29,7 @@ pub enum Step {
     PowerOff(String),
     /// `power-on NODE`
     PowerOn(String),
-    /// `partition NODE|all`: the machine runs on and reaches nobody.
+    /// `partition NODE|all`: the machine keeps running without network access.
     Partition(String),
     /// `heal NODE|all`
     Heal(String),
@@ -41,7 +41,7 @@ pub enum Step {
     Elect(String, usize),
     /// `kill-leader controllers|scheduler`
     KillLeader(String),
-    /// `stop-leader controllers|scheduler`: it is told to end, in good order.
+    /// `stop-leader controllers|scheduler`: it shuts down gracefully.
     StopLeader(String),
     /// `faults [drop=1%] [lose=1%] [crash=1%] [delay=2s]` or `faults off`
     Faults(Faults),
@@ -104,7 +104,7 @@ pub enum Condition {
         kind: String,
         /// Labels that the objects have.
         labels: BTreeMap<String, String>,
-        /// What else is so of them.
+        /// A further condition on the objects.
         tests: Vec<FieldTest>,
         /// Only those that came after the last `mark`.
         new: bool,

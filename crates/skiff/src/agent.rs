@@ -113,7 +113,7 @@ fn proxy_settings(node: &NodeFlags) -> Result<ProxySettings> {
     Ok(settings)
 }
 
-/// Applies what is known of the cluster's settings before the server is asked, and validates the result.
+/// Applies the cached cluster settings before contacting the server, and validates the result.
 fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
     if settings::supervised::is_supervised() {
         // SKIFF_URL was meant for the server.
@@ -250,13 +250,19 @@ mod tests {
         for (flags, expected) in [
             ("", "Loopback"),
             ("--cloud-provider external", "On(0.0.0.0:10256)"),
-            ("--cloud-provider external --kube-proxy-arg healthz-bind-address=127.0.0.1:9", "On(127.0.0.1:9)"),
+            (
+                "--cloud-provider external --kube-proxy-arg healthz-bind-address=127.0.0.1:9",
+                "On(127.0.0.1:9)",
+            ),
             ("--cloud-provider external --kube-proxy-arg healthz-bind-address=", "Disabled"),
         ] {
             let arguments = ["skiff", "agent"].into_iter().chain(flags.split_whitespace());
             let Command::Agent(agent) = Flags::parse_from(arguments).command else { panic!("not an agent") };
             let settings = format!("{:?}", proxy_settings(&agent.node).expect("valid flags"));
-            assert!(settings.contains(&format!("healthz: {expected}, metrics: Loopback")), "{flags}: {settings}");
+            assert!(
+                settings.contains(&format!("healthz: {expected}, metrics: Loopback")),
+                "{flags}: {settings}"
+            );
         }
     }
 }

@@ -209,12 +209,12 @@ mod tests {
             --image-credential-provider-config /p.yaml --image-credential-provider-bin-dir /p \
             --disable-network-policy";
         let Command::Server(server) = Flags::parse_from(given.split(' ')).command else {
-            panic!("a server was asked for")
+            panic!("expected the server command")
         };
         let agent = AgentFlags { join: JoinFlags::default(), node: server.node };
         let arguments = std::iter::once("skiff".into()).chain(agent.to_arguments());
         let Command::Agent(passed) = Flags::parse_from(arguments).command else {
-            panic!("an agent was asked for")
+            panic!("expected the agent command")
         };
         assert_eq!(format!("{passed:?}"), format!("{agent:?}"));
         assert_eq!(passed.node.container_runtime_endpoint, Some("/r.sock".into()));

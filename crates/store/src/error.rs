@@ -3,7 +3,7 @@
 use crate::revision::Revision;
 
 /// How to recover from a damaged store.
-const WAY_BACK: &str = "`skiff store repair` keeps all intact objects and lists what is lost (--dry-run only lists it); or restore \
+const RECOVERY_HINT: &str = "`skiff store repair` keeps all intact objects and lists what is lost (--dry-run only lists it); or restore \
                         from a backup with `skiff snapshot list` and `skiff snapshot restore`";
 
 /// A failed store operation. A failed comparison is not an error but an [`Outcome`](crate::Outcome).
@@ -39,7 +39,7 @@ pub enum StoreError {
     #[error("the store has stopped: {0}")]
     Stopped(String),
     /// A file is corrupt.
-    #[error("{file} is corrupt at byte {offset}: {what}. Nothing was changed. {WAY_BACK}")]
+    #[error("{file} is corrupt at byte {offset}: {what}. Nothing was changed. {RECOVERY_HINT}")]
     Corrupt {
         /// Name of the file.
         file: String,
@@ -51,7 +51,7 @@ pub enum StoreError {
     /// The WAL ends before a revision that was acknowledged.
     #[error(
         "the store in {directory} has lost acknowledged writes: its WAL ends at revision {found} but had reached \
-         {expected}, so the last WAL segment is truncated, damaged or missing. Nothing was changed. {WAY_BACK}"
+         {expected}, so the last WAL segment is truncated, damaged or missing. Nothing was changed. {RECOVERY_HINT}"
     )]
     Shortened {
         /// The store's directory.

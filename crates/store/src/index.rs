@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_stop_at_limits_and_go_on_where_they_stopped() {
+    fn pages_stop_at_limits_and_continue() {
         let index = sample();
         let page = index.page("/a/", None, 6, 1, usize::MAX);
         assert_eq!(page.items.len(), 1);

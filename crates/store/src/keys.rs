@@ -15,7 +15,7 @@ use crate::error::StoreError;
 const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 
 impl Encryption {
-    /// Encrypts the values under these prefixes with the keys of a file, which is made, durably, if it is missing.
+    /// Encrypts the values under these prefixes with the keys of a file, which is created durably if it is missing.
     pub fn from_key_file(
         path: &Path,
         prefixes: Vec<String>,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_made_once_for_its_owner_alone() {
+    fn a_key_is_created_once_and_readable_only_by_its_owner() {
         let directory = tempfile::tempdir().expect("a folder");
         let path = directory.path().join("cred/encryption-key");
         let made = load(&path).expect("made");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_right_is_refused_without_showing_it() {
+    fn an_invalid_file_is_rejected_without_quoting_it() {
         let directory = tempfile::tempdir().expect("a folder");
         let path = directory.path().join("key");
         load(&path).expect("made");

@@ -52,7 +52,7 @@ pub struct Limits {
     pub is_terminating: fn(&[u8]) -> bool,
 }
 
-/// What keys with so many bytes of names and values count against the quota at most.
+/// The most that keys with this many bytes of names and values count against the quota.
 pub(crate) fn charge(keys: u64, bytes: u64) -> u64 {
     bytes + keys * KEY_OVERHEAD
 }

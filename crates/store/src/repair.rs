@@ -20,7 +20,7 @@ use crate::{files, layout, recovery, watermark};
 /// What a repair loses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Each damaged place, in words.
+    /// A description of each damaged location.
     pub damage: Vec<String>,
     /// The transactions that cannot be read.
     pub revisions: Vec<RangeInclusive<Revision>>,

@@ -119,7 +119,7 @@ pub(crate) struct SpaceTracker {
     refill_at: Duration,
     /// The store counts as full until this much fits again.
     refused_by_disk: u64,
-    /// The last write found no space, whatever the measurement says. A user's disk quota does that.
+    /// The last write failed for lack of space although the disk reports some, as with a user's disk quota.
     write_failed: bool,
 }
 

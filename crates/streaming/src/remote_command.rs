@@ -112,9 +112,9 @@ struct KubeletState {
 pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_kubelet, to_kubelet) = tokio::io::split(kubelet);
-    let (report, heard) = watch::channel(KubeletState::default());
+    let (report, received) = watch::channel(KubeletState::default());
     let ended = tokio::select! {
-        ended = inputs(&mut from_client, to_kubelet, heard, streams) => ended,
+        ended = inputs(&mut from_client, to_kubelet, received, streams) => ended,
         ended = outputs(from_kubelet, &mut to_client, report, streams) => ended.map_err(FrameError::Io),
     };
     websocket::close(from_client, to_client, ended).await;
@@ -124,13 +124,13 @@ pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
 async fn inputs(
     from: &mut websocket::Receiver,
     mut to: WriteHalf<Stream>,
-    mut heard: watch::Receiver<KubeletState>,
+    mut received: watch::Receiver<KubeletState>,
     streams: Streams,
 ) -> Result<(), FrameError> {
     let mut unsent = BytesMut::new();
     streams.open(&mut unsent);
     let mut input = Input { open: streams.among([STDIN, RESIZE]), channel: CLOSE };
-    let mut answered = None;
+    let mut last_pong = None;
     loop {
         let sent = async {
             to.write_all_buf(&mut unsent).await?;
@@ -143,7 +143,7 @@ async fn inputs(
             input.open.clear();
         }
         // Data sent before the kubelet has accepted a stream would be lost.
-        let begun = heard.borrow().begun;
+        let begun = received.borrow().begun;
         tokio::select! {
             part = from.next(), if begun => {
                 let Some((first, mut bytes)) = part? else { return Ok(()) };
@@ -151,11 +151,11 @@ async fn inputs(
                     spdy::put_data(stream_of(channel), &bytes, last, &mut unsent);
                 }
             }
-            Ok(()) = heard.changed() => {
-                let ping = heard.borrow_and_update().ping;
-                if let Some(ping) = ping.filter(|_| ping != answered) {
+            Ok(()) = received.changed() => {
+                let ping = received.borrow_and_update().ping;
+                if let Some(ping) = ping.filter(|_| ping != last_pong) {
                     spdy::put_ping(ping, &mut unsent);
-                    answered = Some(ping);
+                    last_pong = Some(ping);
                 }
             }
         }
@@ -194,8 +194,8 @@ async fn outputs(
         match frame {
             Some(Ok(Frame::Reply(stream))) => {
                 untaken.remove(&stream);
-                report.send_if_modified(|heard| {
-                    untaken.is_empty() && !std::mem::replace(&mut heard.begun, true)
+                report.send_if_modified(|received| {
+                    untaken.is_empty() && !std::mem::replace(&mut received.begun, true)
                 });
             }
             Some(Ok(Frame::Data { stream, bytes, last })) => {
@@ -213,7 +213,7 @@ async fn outputs(
                     open.remove(&channel);
                 }
             }
-            Some(Ok(Frame::Ping(id))) => report.send_modify(|heard| heard.ping = Some(id)),
+            Some(Ok(Frame::Ping(id))) => report.send_modify(|received| received.ping = Some(id)),
             Some(Err(error)) => {
                 why = error.to_string();
                 break;
@@ -248,19 +248,20 @@ mod tests {
     }
 
     /// The data frames that a kubelet receives.
-    fn heard(bytes: &[u8]) -> String {
-        let (mut frames, mut source, mut heard) = (Frames::default(), BytesMut::from(bytes), String::new());
+    fn received(bytes: &[u8]) -> String {
+        let (mut frames, mut source, mut received) =
+            (Frames::default(), BytesMut::from(bytes), String::new());
         while let Some(frame) = tokio_util::codec::Decoder::decode(&mut frames, &mut source).expect("a frame")
         {
-            heard.push_str(&match frame {
+            received.push_str(&match frame {
                 Frame::Data { stream, bytes, last } => {
                     format!("{stream}:{}{}", bytes.escape_ascii(), ["", "."][usize::from(last)])
                 }
                 other => format!("{other:?}"),
             });
-            heard.push(' ');
+            received.push(' ');
         }
-        heard
+        received
     }
 
     /// The short messages that a client receives, with their channels, and the close reason.
@@ -275,7 +276,7 @@ mod tests {
             bytes = rest;
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             match (code, payload) {
-                (0x82, [channel, said @ ..]) => reported.push_str(&format!("{channel}:{} ", text(said))),
+                (0x82, [channel, output @ ..]) => reported.push_str(&format!("{channel}:{} ", text(output))),
                 (0x88, [high, low, why @ ..]) => {
                     let code = u16::from_be_bytes([*high, *low]);
                     reported.push_str(format!("{code} {}", text(why)).trim_end());
@@ -288,11 +289,11 @@ mod tests {
 
     struct Case {
         streams: Streams,
-        /// What the client sends before the kubelet answers.
+        /// The client's input before the kubelet responds.
         client: Vec<Vec<u8>>,
         /// How much of it the kubelet waits for.
         awaited: &'static str,
-        /// What the kubelet then says, before it hangs up.
+        /// The kubelet's output before it closes the connection.
         kubelet: Vec<(u32, &'static str, bool)>,
         reported: String,
     }
@@ -312,14 +313,14 @@ mod tests {
                 kubelet.write_all(&reply).await.expect("taken");
             }
             let mut bytes = BytesMut::new();
-            while heard(&bytes) != case.awaited {
-                assert_ne!(kubelet.read_buf(&mut bytes).await.expect("input"), 0, "{}", heard(&bytes));
+            while received(&bytes) != case.awaited {
+                assert_ne!(kubelet.read_buf(&mut bytes).await.expect("input"), 0, "{}", received(&bytes));
             }
-            let mut said = BytesMut::new();
+            let mut output = BytesMut::new();
             for (stream, text, last) in &case.kubelet {
-                spdy::put_data(*stream, text.as_bytes(), *last, &mut said);
+                spdy::put_data(*stream, text.as_bytes(), *last, &mut output);
             }
-            kubelet.write_all(&said).await.expect("output");
+            kubelet.write_all(&output).await.expect("output");
             drop(kubelet);
         };
         let user = async {
@@ -386,9 +387,9 @@ mod tests {
             let node = async {
                 let replies = [1, 3, 5, 7].map(|stream| [0x80, 3, 0, 2, 0, 0, 0, 4, 0, 0, 0, stream]);
                 kubelet.write_all(replies.as_flattened()).await.expect("taken");
-                let heard = all(kubelet).await;
+                let received = all(kubelet).await;
                 assert!(
-                    heard.starts_with(&[0x80, 3, 0, 1]) && heard.ends_with(&[0, 0, 0, 0xff, 0xff]),
+                    received.starts_with(&[0x80, 3, 0, 1]) && received.ends_with(&[0, 0, 0, 0xff, 0xff]),
                     "no input"
                 );
             };
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_kubelet_that_takes_nothing_is_given_up() {
+    async fn a_kubelet_that_reads_nothing_times_out() {
         let ((client, of_client), (_kubelet, of_kubelet)) =
             (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);

@@ -24,7 +24,7 @@ const MAX_CONTROL_BYTES: usize = 64 << 10;
 pub enum Frame {
     /// The server accepted a stream, which may now be written to.
     Reply(u32),
-    /// Bytes of a stream, as many as are there.
+    /// The bytes of a stream that have arrived so far.
     Data {
         /// The stream.
         stream: u32,
@@ -157,7 +157,7 @@ pub fn put_data(stream: u32, bytes: &[u8], last: bool, into: &mut BytesMut) {
     into.put_slice(bytes);
 }
 
-/// Answers a ping.
+/// Replies to a ping.
 pub fn put_ping(id: u32, into: &mut BytesMut) {
     put_head(PING, 0, 4, into);
     into.put_u32(id);
@@ -169,10 +169,10 @@ mod tests {
 
     use super::*;
 
-    /// What is read of some bytes, whether they come together or one by one.
+    /// The decoded frames, which must be the same whether the bytes arrive together or one by one.
     fn read(bytes: &[u8]) -> String {
-        let said = |size: usize| {
-            let (mut frames, mut source, mut said) = (Frames::default(), BytesMut::new(), String::new());
+        let output = |size: usize| {
+            let (mut frames, mut source, mut output) = (Frames::default(), BytesMut::new(), String::new());
             let mut of = None;
             for piece in bytes.chunks(size) {
                 source.extend_from_slice(piece);
@@ -181,23 +181,23 @@ mod tests {
                         Ok(None) => break,
                         Ok(Some(Frame::Data { stream, bytes, last })) => {
                             if of.replace(stream) != Some(stream) {
-                                said.push_str(&format!("|{stream}:"));
+                                output.push_str(&format!("|{stream}:"));
                             }
-                            said.push_str(&String::from_utf8_lossy(&bytes));
-                            said.push_str(if last { "." } else { "" });
+                            output.push_str(&String::from_utf8_lossy(&bytes));
+                            output.push_str(if last { "." } else { "" });
                         }
                         Ok(Some(other)) => {
                             of = None;
-                            said.push_str(&format!("|{other:?}"));
+                            output.push_str(&format!("|{other:?}"));
                         }
-                        Err(error) => return format!("{said}<{error}>"),
+                        Err(error) => return format!("{output}<{error}>"),
                     }
                 }
             }
-            said
+            output
         };
-        let whole = said(bytes.len());
-        assert_eq!(whole, said(1), "it does not matter how bytes arrive");
+        let whole = output(bytes.len());
+        assert_eq!(whole, output(1), "it does not matter how bytes arrive");
         whole
     }
 

@@ -107,7 +107,7 @@ impl Translation {
     }
 }
 
-/// The protocols that a client offers to speak over SPDY inside a WebSocket.
+/// The protocols that a client offers for SPDY tunnelled in a WebSocket.
 fn tunneled(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let offered = upgrade::websocket_protocols(headers)
         .filter_map(|offered| offered.strip_prefix(port_forward::PREFIX));

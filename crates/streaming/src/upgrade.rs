@@ -12,7 +12,7 @@ pub fn requested(headers: &HeaderMap) -> Option<&HeaderValue> {
         .filter(|_| connection_options(headers).any(|option| option.eq_ignore_ascii_case("upgrade")))
 }
 
-/// The words of all `Connection` headers.
+/// The tokens of all `Connection` headers.
 pub fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(CONNECTION).into_iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim).filter(|option| !option.is_empty())

@@ -58,7 +58,7 @@ pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiEr
 /// A frame, or a part of one, from the client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
-    /// Bytes of a message, as many as are there; never none.
+    /// The bytes of a message that have arrived so far; never empty.
     Part {
         /// Whether the message begins with them.
         first: bool,
@@ -79,7 +79,7 @@ pub struct Frames {
     mask: [u8; 4],
     /// Whether nothing of the message has been handed on.
     first: bool,
-    /// Whether the message goes on with another frame.
+    /// Whether the message continues in another frame.
     unfinished: bool,
 }
 
@@ -94,7 +94,7 @@ struct Head {
 }
 
 impl Head {
-    /// `None` if not all of it is there.
+    /// `None` if the header is incomplete.
     fn read(source: &[u8]) -> Result<Option<Head>, FrameError> {
         let [first, second, rest @ ..] = source else { return Ok(None) };
         let (last, code) = (first & 0x80 != 0, first & 0x0f);
@@ -258,7 +258,7 @@ impl Sender {
         self.put(TEXT, &[text]).await
     }
 
-    /// Waits for a ping, which is to be answered.
+    /// Waits for a ping, which needs a pong.
     pub async fn pinged(&mut self) -> Bytes {
         match self.pings.changed().await {
             Ok(()) => self.pings.borrow_and_update().clone(),
@@ -266,7 +266,7 @@ impl Sender {
         }
     }
 
-    /// Answers a ping.
+    /// Sends a pong.
     pub async fn pong(&mut self, ping: &[u8]) -> io::Result<()> {
         self.put(PONG, &[ping]).await
     }
@@ -294,29 +294,29 @@ pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>
 mod tests {
     use super::*;
 
-    /// What is read of some bytes, whether they come together or one by one. A message begins with a bar.
+    /// The decoded frames, which must be the same whether the bytes arrive together or one by one. `|` starts a message.
     fn read(bytes: &[u8]) -> String {
-        let said = |size: usize| {
-            let (mut frames, mut source, mut said) = (Frames::default(), BytesMut::new(), String::new());
+        let output = |size: usize| {
+            let (mut frames, mut source, mut output) = (Frames::default(), BytesMut::new(), String::new());
             for piece in bytes.chunks(size) {
                 source.extend_from_slice(piece);
                 loop {
                     match frames.decode(&mut source) {
                         Ok(None) => break,
                         Ok(Some(Received::Part { first, bytes })) => {
-                            said.push_str(if first { "|" } else { "" });
-                            said.push_str(&String::from_utf8_lossy(&bytes));
+                            output.push_str(if first { "|" } else { "" });
+                            output.push_str(&String::from_utf8_lossy(&bytes));
                         }
-                        Ok(Some(Received::Ping(ping))) => said.push_str(&format!("<ping {ping:?}>")),
-                        Ok(Some(Received::Close)) => said.push_str("<close>"),
-                        Err(error) => return format!("{said}<{error}>"),
+                        Ok(Some(Received::Ping(ping))) => output.push_str(&format!("<ping {ping:?}>")),
+                        Ok(Some(Received::Close)) => output.push_str("<close>"),
+                        Err(error) => return format!("{output}<{error}>"),
                     }
                 }
             }
-            said
+            output
         };
-        let whole = said(bytes.len());
-        assert_eq!(whole, said(1), "it does not matter how bytes arrive");
+        let whole = output(bytes.len());
+        assert_eq!(whole, output(1), "it does not matter how bytes arrive");
         whole
     }
 
@@ -384,11 +384,11 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static(version));
             headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static(key));
-            let said = match accept(&method, &headers) {
+            let output = match accept(&method, &headers) {
                 Ok(accepted) => accepted.to_str().expect("text").to_owned(),
                 Err(error) => error.message().to_owned(),
             };
-            assert_eq!(said, wanted);
+            assert_eq!(output, wanted);
         }
     }
 }

@@ -128,23 +128,23 @@ mod tests {
         let (ours, mut theirs) = duplex(64);
         let (mut reading, mut writing) = split(Corked::new(ours));
         let talking = async {
-            let (mut heard, began) = ([0; 4], tokio::time::Instant::now());
+            let (mut received, began) = ([0; 4], tokio::time::Instant::now());
             for frame in [b"ab", b"cd"] {
                 writing.write_all(frame).await.expect("written");
                 writing.flush().await.expect("flushed");
             }
-            assert_eq!(theirs.read(&mut heard).await.expect("read"), 4);
-            assert_eq!((&heard, began.elapsed()), (b"abcd", Duration::ZERO));
+            assert_eq!(theirs.read(&mut received).await.expect("read"), 4);
+            assert_eq!((&received, began.elapsed()), (b"abcd", Duration::ZERO));
         };
         tokio::select! {
             biased;
-            heard = reading.read_u8() => panic!("{heard:?}"),
+            received = reading.read_u8() => panic!("{received:?}"),
             done = timeout(LONG, talking) => done.expect("there is a next turn"),
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_peer_holds_the_writer_up_is_heard_and_loses_nothing() {
+    async fn a_slow_peer_blocks_writes_but_not_reads_and_loses_nothing() {
         let (ours, mut theirs) = duplex(64);
         let mut ours = Corked::new(ours);
         let all: Vec<u8> = (0..=250).cycle().take(3 * MAX_BUFFERED).collect();
@@ -153,12 +153,12 @@ mod tests {
         assert!(all.len() - left.len() <= MAX_BUFFERED + 64);
         theirs.write_u8(7).await.expect("written");
         assert_eq!(ours.read_u8().await.expect("heard"), 7);
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let rest = async {
             ours.write_all(left).await?;
             ours.shutdown().await
         };
-        tokio::try_join!(rest, theirs.read_to_end(&mut heard)).expect("carried");
-        assert!(heard == all);
+        tokio::try_join!(rest, theirs.read_to_end(&mut received)).expect("carried");
+        assert!(received == all);
     }
 }

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_user_that_fills_the_limit_gives_way() {
+    async fn a_user_that_fills_the_limit_is_evicted() {
         let limit = FairConnectionLimit::new(4);
         let users = ["node", "hog", "hog", "hog", "admin"];
         assert_eq!(evicted(users.map(|user| admit(&limit, "10.0.0.1", Some(user))).into()).await, [1]);

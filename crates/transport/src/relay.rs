@@ -93,23 +93,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn last_words_reach_who_still_talks() {
+    async fn final_output_reaches_a_peer_that_is_still_sending() {
         // A buffer smaller than the data, and a client that reads late.
         let (client, near) = duplex(4);
         let (mut hears, mut talks) = split(client);
         let talking = async {
-            let mut said = 0;
-            while said < 1_000 {
+            let mut sent = 0;
+            while sent < 1_000 {
                 talks.write_all(b"yes").await.expect("somebody listens");
-                said += 3;
+                sent += 3;
             }
-            let mut heard = String::new();
-            hears.read_to_string(&mut heard).await.expect("the end");
+            let mut received = String::new();
+            hears.read_to_string(&mut received).await.expect("the end");
             talks.shutdown().await.expect("closed");
-            heard
+            received
         };
-        let (ended, heard) = tokio::join!(relay(Closed(b"exit status 3"), near), talking);
-        assert_eq!(heard, "exit status 3");
+        let (ended, received) = tokio::join!(relay(Closed(b"exit status 3"), near), talking);
+        assert_eq!(received, "exit status 3");
         ended.expect_err("one side broke");
     }
 }

@@ -78,16 +78,17 @@ fn image(
     let secrets = secrets.map(|secret| Reference::existing("secrets", namespace, &secret.name));
     let image = container.image.as_deref().unwrap_or_default();
     // Match words, not status codes: "404" also occurs in one digest of a few hundred.
-    let says = |words: &[&str]| words.iter().any(|word| message.to_lowercase().contains(word));
+    let mentions = |words: &[&str]| words.iter().any(|word| message.to_lowercase().contains(word));
     let fix = if reason == "ErrImageNeverPull" {
         "Import the image on the node, or set imagePullPolicy to IfNotPresent."
     } else if reason == "InvalidImageName" {
         "Write it as REGISTRY/NAME:TAG, in lower case."
-    } else if says(&["unauthorized", "denied", "forbidden"]) {
+    } else if mentions(&["unauthorized", "denied", "forbidden"]) {
         "Give the pod an imagePullSecret. Some registries also deny access to images that do not exist."
-    } else if says(&["not found", "manifest unknown"]) {
+    } else if mentions(&["not found", "manifest unknown"]) {
         "Check the image name and tag."
-    } else if says(&["failed to extract layer", "unexpected commit", "failed size validation", "diff id"]) {
+    } else if mentions(&["failed to extract layer", "unexpected commit", "failed size validation", "diff id"])
+    {
         "The image in the registry is corrupt: build it and push it again."
     } else {
         "Check that the node can reach the registry."

@@ -171,7 +171,7 @@ pub fn check(packages: &[Value]) -> Result<Vec<String>> {
         };
         for arrow in arrows(package, &names) {
             if !SHARED.contains(&arrow) && !allowed.contains(&"*") && !allowed.contains(&arrow) {
-                findings.push(format!("{name} -> {arrow}: not an arrow of the dependency table"));
+                findings.push(format!("{name} -> {arrow}: not allowed by the dependency table"));
             }
         }
     }

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_report_without_failures_is_well() {
+    fn only_a_complete_report_without_failures_passes() {
         let cases: [(&[&str], &str); 6] = [
             (&["pass host a 1", "pass kube-proxy b 2", "done 2"], "well"),
             (&["pass host a 1"], "the VM did not report completion"),

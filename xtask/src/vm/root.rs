@@ -80,7 +80,7 @@ impl Root {
         Ok(())
     }
 
-    /// A binary without its debug information, under a path of ours.
+    /// Copies a binary, without its debug information, to a path in the VM.
     pub fn stripped(&self, binary: &Path, to: &str) -> Result<()> {
         let target = self.0.join(to);
         crate::system::run("strip", &["--strip-debug", "-o", text(&target)?, text(binary)?], &self.0)?;
@@ -123,7 +123,7 @@ impl Root {
         Ok(())
     }
 
-    /// A file of ours.
+    /// Copies a file into the VM's root.
     pub fn place(&self, file: &Path, to: &str) -> Result<()> {
         fs::copy(file, self.0.join(to)).with_context(|| format!("cannot copy {}", file.display()))?;
         Ok(())
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_what_has_a_file() {
+    fn only_libraries_with_a_path_are_listed() {
         let lines = [
             "\tlinux-vdso.so.1 (0x00007ffc6e3f2000)",
             "\tlibmnl.so.0 => /lib/x86_64-linux-gnu/libmnl.so.0 (0x00007f2f0)",

@@ -202,7 +202,7 @@ async fn only_a_valid_file_deletes_objects() {
     cluster.write("s/a.yaml", secret);
     assert!(!cluster.event("pin: expected string").await.contains("hunter2"));
 
-    // What a file had survives a restart.
+    // The record of a file's objects survives a restart.
     server.stop().await;
     cluster.write("s/a.yaml", &first);
     cluster.write("s/b.yaml", &maps(&["moved"], "two"));

@@ -1,4 +1,4 @@
-//! A link with a switch, two nodes, a client that speaks ARP itself, and one that leaves it to the kernel; and an API server.
+//! A test LAN with a switch, two nodes, a client that sends raw ARP packets, a client that uses the kernel's ARP, and an API server.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -28,12 +28,12 @@ use tokio_util::task::TaskTracker;
 
 /// The load balancer's address.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
-/// The client that speaks ARP itself.
+/// The client that sends raw ARP packets.
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Whatever is waited for happens within this time, on a slow machine too.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to wait for an ARP reply.
-const ANSWER: Duration = Duration::from_millis(400);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A node's announcer.
 struct Running {
@@ -225,7 +225,7 @@ impl Lan {
         let api: Api<EndpointSlice> = Api::namespaced(self.admin.clone(), "default");
         let on = |node: &&str| json!({"addresses": ["10.42.0.7"], "nodeName": node, "conditions": {"ready": true}});
         let endpoints: Vec<Value> = nodes.iter().map(on).collect();
-        if api.get_opt("web-1").await.expect("an answer").is_none() {
+        if api.get_opt("web-1").await.expect("a response").is_none() {
             let labels = json!({"kubernetes.io/service-name": "web"});
             let slice = json!({"metadata": {"name": "web-1", "labels": labels}, "addressType": "IPv4", "endpoints": endpoints});
             return self.make(api, slice).await;
@@ -241,7 +241,7 @@ impl Lan {
     }
 
     /// The MAC addresses that reply to one ARP request for the address.
-    pub async fn answers(&self) -> Vec<MacAddress> {
+    pub async fn repliers(&self) -> Vec<MacAddress> {
         let asker = ArpEndpoint { mac: self.client.hardware_address().expect("a link"), address: CLIENT };
         let target = ArpEndpoint { mac: MacAddress::UNKNOWN, address: ADDRESS };
         let question = Packet { operation: Operation::Request, sender: asker, target };
@@ -256,7 +256,7 @@ impl Lan {
                 }
             }
         };
-        timeout(ANSWER, listening).await.expect_err("it listens for ever");
+        timeout(REPLY_TIMEOUT, listening).await.expect_err("it listens for ever");
         found
     }
 
@@ -268,7 +268,7 @@ impl Lan {
     }
 
     /// Whether a node broadcasts a claim in time.
-    pub async fn heard_claim(&self, node: &str) -> bool {
+    pub async fn received_claim(&self, node: &str) -> bool {
         let listening = async {
             loop {
                 let packet = self.client.receive().await.expect("a link");
@@ -279,7 +279,7 @@ impl Lan {
                 }
             }
         };
-        timeout(ANSWER, listening).await.is_ok()
+        timeout(REPLY_TIMEOUT, listening).await.is_ok()
     }
 
     /// Makes the kernel resolve the address.

@@ -71,8 +71,8 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
     }
     if request.resource.group == GROUP && request.resource.plural == "podcertificaterequests" {
         // Any status change by a signer counts as signing.
-        let responses = request.operation == Operation::Update && request.info.subresource == "status";
-        return if responses { may(authorizer, request, "sign").await } else { Ok(()) };
+        let updates_status = request.operation == Operation::Update && request.info.subresource == "status";
+        return if updates_status { may(authorizer, request, "sign").await } else { Ok(()) };
     }
     let Some(object) = request.object.as_deref().filter(|_| is_request(request)) else { return Ok(()) };
     match (request.operation, request.info.subresource.as_str()) {

@@ -46,7 +46,7 @@ mod tests {
     use api_machinery::resource::Scope;
 
     #[test]
-    fn only_what_is_missing() {
+    fn only_missing_tolerations_are_added() {
         let not_ready =
             json!({"key": KEYS[0], "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
         let unreachable =

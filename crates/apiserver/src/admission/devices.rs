@@ -95,7 +95,7 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn administrative_access_takes_a_label() {
+    async fn admin_access_requires_a_namespace_label() {
         let lookup = Objects::of(&[
             ("", "namespaces", json!({"metadata": {"name": "a"}})),
             ("", "namespaces", json!({"metadata": {"name": "b", "labels": {LABEL: "true"}}})),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn taints_say_since_when() {
+    async fn taints_get_a_time_added() {
         let clock = Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time"));
         let admitted = |plural, object: Value, old: Option<Value>| {
             let kind = resource(GROUP, "Kind", plural, Scope::Cluster);

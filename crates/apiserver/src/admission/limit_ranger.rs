@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn too_much_and_too_little() {
+    async fn minimum_and_maximum_are_enforced() {
         let two = json!({"containers": [cpu("1", "1")["containers"][0], cpu("2", "2")["containers"][0]]});
         let of = |kind: &str, rule: &str, amount: &str| json!([{"type": kind, rule: {"cpu": amount}}]);
         let table = [

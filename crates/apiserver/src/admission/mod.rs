@@ -228,8 +228,9 @@ fn created<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'
 
 /// The newest class that one of these annotations marks as default; ties go to the first by name.
 fn newest_default(classes: Scan<'_>, annotations: &[&str]) -> Option<Arc<Value>> {
-    let says = |class: &Value| annotations.iter().any(|key| meta::annotation(class, key) == Some("true"));
-    classes.flatten().filter(|class| says(class)).max_by(|a, b| {
+    let is_marked =
+        |class: &Value| annotations.iter().any(|key| meta::annotation(class, key) == Some("true"));
+    classes.flatten().filter(|class| is_marked(class)).max_by(|a, b| {
         let by_age = meta::creation_timestamp(a).cmp(&meta::creation_timestamp(b));
         by_age.then_with(|| meta::name(b).cmp(meta::name(a)))
     })
@@ -260,7 +261,7 @@ mod tests {
     }
 
     /// The error for a pod that every plugin rejects, given these objects.
-    async fn said(objects: &[(&str, &str, Value)], validating: bool) -> String {
+    async fn outcome(objects: &[(&str, &str, Value)], validating: bool) -> String {
         let lookup = Objects::of(objects);
         let authorizer = Arc::new(Authorizer::new(lookup.clone()));
         let admission = Admission {
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn plugins_speak_in_upstreams_order() {
+    async fn plugins_run_in_upstreams_order() {
         let named = |name: &str| json!({"name": name, "namespace": "a"});
         let level = json!({"name": "a", "labels": {"pod-security.kubernetes.io/enforce": "baseline"}});
         let held = json!({"name": "x", "namespace": "a", "annotations": {"kubernetes.io/enforce-mountable-secrets": "true"}});
@@ -297,11 +298,11 @@ mod tests {
         ];
         let mut there = Vec::new();
         for (want, fixed) in mutating {
-            let found = said(&there, false).await;
+            let found = outcome(&there, false).await;
             assert!(found.contains(want), "{found} instead of {want}");
             there.push(fixed);
         }
-        assert_eq!(said(&there, false).await, "");
+        assert_eq!(outcome(&there, false).await, "");
         let range =
             json!({"metadata": named("r"), "spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}});
         // The rejection of each plugin, in order; each is reached only when the earlier ones pass.
@@ -314,7 +315,7 @@ mod tests {
         for first in 0..validating.len() {
             let mut there: Vec<_> = validating[first..].iter().map(|(_, object)| object.clone()).collect();
             there.extend([namespace.clone(), account.clone()]);
-            let (found, want) = (said(&there, true).await, validating[first].0);
+            let (found, want) = (outcome(&there, true).await, validating[first].0);
             assert!(found.contains(want), "{found} instead of {want}");
         }
     }

@@ -418,18 +418,18 @@ async fn certificate(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().map(references::spec) else { return Ok(()) };
-    let (said, namespace) = (|field: &str| text(spec, field), request.info.namespace.as_str());
+    let (spec_text, namespace) = (|field: &str| text(spec, field), request.info.namespace.as_str());
     if request.operation != Operation::Create {
         return refuse(request, format_args!("unexpected operation {}", request.operation.as_str()));
     }
-    if said("/nodeName") != node {
-        let named = said("/nodeName");
+    if spec_text("/nodeName") != node {
+        let named = spec_text("/nodeName");
         let why = format!(
             "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node {node:?}"
         );
         return refuse(request, why);
     }
-    let (name, account) = (said("/podName"), said("/serviceAccountName"));
+    let (name, account) = (spec_text("/podName"), spec_text("/serviceAccountName"));
     let pod = lookup.get("", "pods", namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
     let full = format!("{namespace}/{name}");
@@ -454,13 +454,16 @@ async fn certificate(
     ] {
         let found = lookup.get("", plural, place, name).await?;
         let found = found.ok_or_else(|| ApiError::not_found("", plural, name))?;
-        if meta::uid(&found) != said(field) {
-            let why =
-                format!("the uid of {plural} {name:?} is {:?} and not {:?}", meta::uid(&found), said(field));
+        if meta::uid(&found) != spec_text(field) {
+            let why = format!(
+                "the uid of {plural} {name:?} is {:?} and not {:?}",
+                meta::uid(&found),
+                spec_text(field)
+            );
             return refuse(request, why);
         }
     }
-    let signer = said("/signerName");
+    let signer = spec_text("/signerName");
     let wants = items(references::spec(&pod), "volumes").any(|volume| {
         let mut sources =
             volume.get("projected").into_iter().flat_map(|projected| items(projected, "sources"));

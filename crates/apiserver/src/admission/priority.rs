@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_default_and_the_systems_own() {
+    async fn one_default_class_and_protected_system_classes() {
         let lookup = Objects::of(&[class("usual", 10, true)]);
         for (operation, name, refused) in [
             (Operation::Create, "other", true),

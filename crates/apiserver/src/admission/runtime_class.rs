@@ -102,7 +102,7 @@ mod tests {
     use api_machinery::resource::Scope;
 
     #[tokio::test]
-    async fn what_classes_add() {
+    async fn runtime_classes_are_applied_to_pods() {
         let toleration = json!({"key": "sandbox", "operator": "Exists"});
         let class = json!({"metadata": {"name": "sandbox"}, "handler": "h", "overhead": {"podFixed": {"cpu": "100m"}},
             "scheduling": {"nodeSelector": {"sandbox": "yes"}, "tolerations": [toleration]}});

@@ -38,7 +38,7 @@ mod tests {
     use api_machinery::resource::Scope;
 
     #[test]
-    fn volumes_and_claims_are_made_with_a_finalizer() {
+    fn pvs_and_pvcs_are_created_with_a_finalizer() {
         let (volume, claim) = (PROTECTED[0].1, PROTECTED[1].1);
         let table = [
             (Operation::Create, "persistentvolumes", json!({}), json!([volume])),

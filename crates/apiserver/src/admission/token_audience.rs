@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn volumes_and_their_drivers_say_it() {
+    async fn audiences_come_from_volumes_and_csi_drivers() {
         let volume = |name: &str, spec: Value| {
             let claim = json!({"metadata": {"name": name, "namespace": "x"}, "spec": {"volumeName": name}});
             let volume = json!({"metadata": {"name": name}, "spec": spec});

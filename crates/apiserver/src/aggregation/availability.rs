@@ -75,7 +75,7 @@ fn fill(condition: &mut Value, status: &str, verdict: &Availability, now: &str) 
     condition["message"] = verdict.message.as_str().into();
 }
 
-/// Why an APIService's Service cannot be available, judging by the Service and its EndpointSlices.
+/// The reason why an APIService is unavailable, based on its Service and EndpointSlices.
 pub fn of_service<'a>(
     spec: &Value,
     service: Option<&Value>,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_objects_report() {
+    fn availability_follows_services_and_endpoints() {
         let service = |port: u16| {
             Some(json!({"spec": {"type": "ClusterIP", "ports": [{"name": "https", "port": port}]}}))
         };

@@ -48,7 +48,7 @@ struct Backend {
     discovery_state: Mutex<BackendDiscovery>,
 }
 
-/// What a backend last published about itself.
+/// The last discovery data of an aggregated API server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackendDiscovery {
     /// Its resources in the form of aggregated discovery; `None` until it has responded once.

@@ -88,7 +88,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_a_token_looks_like() {
+    fn token_format() {
         for (token, good) in [
             ("abcdef.0123456789abcdef", true),
             ("abcdef.0123456789abcde", false),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_token_is_good_for() {
+    fn token_validity() {
         let now: Timestamp = "2026-06-01T12:00:00Z".parse().expect("a time");
         let good = [
             ("token-id", "abcdef"),

@@ -47,7 +47,7 @@ pub struct RequestHeader {
     pub authorities: String,
     /// The allowed common names; any if this is empty.
     pub allowed_names: Vec<String>,
-    /// Headers with the user's name, the first one that is there counts.
+    /// Headers with the user's name; the first one present is used.
     pub username_headers: Vec<String>,
     /// The same for the unique id.
     pub uid_headers: Vec<String>,
@@ -178,7 +178,11 @@ mod tests {
         };
         assert_eq!(code(&proxy("front", &[]), &headers, now()), Ok(true), "any name will do");
         assert_eq!(code(&proxy("other", &["front"]), &headers, now()), Err(401));
-        assert_eq!(code(&proxy("other", &["front"]), &HeaderMap::new(), now()), Ok(false), "it names nobody");
+        assert_eq!(
+            code(&proxy("other", &["front"]), &HeaderMap::new(), now()),
+            Ok(false),
+            "it names no user"
+        );
         let late = "2028-01-01T00:00:00Z".parse().expect("a time");
         assert_eq!(code(&proxy("front", &["front"]), &headers, late), Err(401), "its certificate has ended");
     }

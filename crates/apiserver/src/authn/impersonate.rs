@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_needs_its_right() {
+    fn each_impersonated_attribute_needs_permission() {
         let parts = [
             ("impersonate-user", "ann"),
             ("impersonate-group", "a"),

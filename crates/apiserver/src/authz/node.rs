@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_related() {
+    async fn objects_related_to_a_node() {
         let pod = json!({"metadata": {"name": "p", "namespace": "x"}, "spec": {
             "nodeName": "a", "serviceAccountName": "sa",
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "claim"}}],
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_ask_for_certificates_of_pods() {
+    async fn nodes_request_pod_certificates() {
         let requested = json!({"metadata": {"name": "pcr", "namespace": "x"}, "spec": {"nodeName": "a"}});
         let objects = [("certificates.k8s.io", "podcertificaterequests", requested)];
         let authorizer = NodeAuthorizer::new(Objects::of(&objects));

@@ -22,7 +22,7 @@ const RESOURCES: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", "r
 /// The namespace, which is empty for cluster scope, and the name of a role or binding.
 type ObjectKey = (String, String);
 
-/// What a binding gives to one of its subjects.
+/// The role that a binding grants to one of its subjects.
 #[derive(Debug)]
 struct Grant {
     binding: String,
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_count_where_they_are() {
+    fn bindings_apply_in_their_scope() {
         let table = table();
         let reader = UserInfo::new("x", &["readers"]);
         let account = UserInfo::new("system:serviceaccount:a:sa", &[]);

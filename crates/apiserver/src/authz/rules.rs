@@ -83,7 +83,7 @@ impl Rule {
             && (self.names.is_empty() || self.names.contains(&info.name))
     }
 
-    /// Names may have slashes of their own: some rights are for things that are no resources.
+    /// Names may contain slashes, since some permissions are for signers or other non-resources.
     fn allows_resource(&self, resource: &str, subresource: &str) -> bool {
         let is_of = |first: &str| first == resource || first == ALL;
         self.resources.iter().any(|allowed| match subresource {
@@ -168,7 +168,7 @@ pub fn go_list<T: AsRef<str>>(list: &[T]) -> String {
     format!("[{}]", quoted.join(" "))
 }
 
-/// What `wanted` allows and `held` does not, as descriptions in order; empty when everything is covered.
+/// Describes, in order, the permissions in `wanted` that `held` lacks; empty if all are covered.
 pub fn missing<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]) -> Vec<String> {
     let mut verbs: BTreeMap<[Vec<String>; 4], Vec<String>> = BTreeMap::new();
     for part in wanted.iter().flat_map(Rule::split) {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rules_allow() {
+    fn rules_match_requests() {
         let table = [
             ("get core pods", "get core pods", true),
             ("get core pods", "get core pods/log", false),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing() {
+    fn missing_permissions_are_listed() {
         let table: [(&[&str], &str, &[&str]); 9] = [
             (&["get,list core pods"], "get core pods", &[]),
             (&["get core pods", "list core pods"], "get,list core pods", &[]),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn there_and_back() {
+    fn rules_round_trip() {
         let rule = rule("get,list apps deployments a");
         assert_eq!(Rule::from_value(&rule.to_value()), rule);
         assert_eq!(

@@ -8,7 +8,7 @@ use api_machinery::selector::LabelSelector;
 use api_machinery::status::{ApiError, Reason};
 use serde_json::{Map, Value, json};
 
-/// Which part of an object a request is about.
+/// The part of an object that a request addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lens {
     /// The object, except for its status where there is a status subresource.
@@ -155,7 +155,7 @@ fn is_built_in(object: &Value) -> bool {
     api_catalog::catalog().get_kind(group, version, meta::kind(object)).is_some()
 }
 
-/// Sets a field by JSON pointer; parents that are missing are made.
+/// Sets a field by JSON pointer, creating missing parents.
 fn set_pointer(object: &mut Value, pointer: &str, value: Value) {
     let mut place = object;
     for field in pointer.split('/').skip(1) {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn scale_there_and_back() {
+    fn scale_round_trips() {
         let object = json!({
             "apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": "a", "namespace": "b", "resourceVersion": "7", "labels": {"x": "y"}},

@@ -48,7 +48,7 @@ impl Query {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// A boolean as upstream reads it: present counts as true unless it says `0` or `false`.
+    /// Parses a boolean as upstream does: any value other than `0` or `false` is true.
     pub fn flag(&self, key: &str) -> bool {
         self.optional_flag(key).unwrap_or(false)
     }
@@ -282,7 +282,7 @@ fn manager_is_fine(manager: &str, errors: &mut Errors) {
     }
 }
 
-/// Reads `dryRun`, of which `All` is the only word.
+/// Parses `dryRun`, whose only valid value is `All`.
 pub fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Errors) -> bool {
     let mut dry = false;
     for value in values.filter(|value| !value.is_empty()) {

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_computed_comes_from_somewhere() {
+    fn every_computed_resource_has_a_source() {
         let catalog = catalog::Catalog::built_in();
         let mut known = 0;
         for resource in catalog.all().filter(|resource| resource.storage == Storage::Computed) {

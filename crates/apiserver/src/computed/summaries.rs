@@ -132,7 +132,7 @@ async fn fetch(kubelets: &KubeletClient, node: &str) -> Result<Summary, String> 
     let sent = kubelets.send(&kubelet, request).await;
     let (parts, body) = sent.map_err(|error| error.to_string())?.response.into_parts();
     if !parts.status.is_success() {
-        return Err(format!("it answered {}", parts.status));
+        return Err(format!("it responded with {}", parts.status));
     }
     let body = webhook::whole(body, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;
     serde_json::from_slice(&body).map_err(|error| error.to_string())

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_have_the_use_of_their_containers() {
+    fn pod_metrics_have_container_usage() {
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"a": "b"}}});
         let container = |name: &str, second: u8, cores: u64| {
             let time = format!("2026-03-01T12:00:0{second}Z");

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_said_stays() {
+    fn entries_of_other_servers_are_kept() {
         let now: Timestamp = "2026-06-01T00:00:00Z".parse().expect("a time");
         let own = |ca: &str, front: &str, names: &[&str]| Authentication {
             client_ca: ca.to_owned(),

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_its_times_counts() {
+    fn the_latest_timestamp_is_used() {
         let now: Timestamp = "2026-01-01T12:00:00Z".parse().expect("a time");
         let old = |times| is_expired(&event(times), Duration::from_secs(3600), now);
         let created = "2026-01-01T10:00:00Z";
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_says_nothing_of_its_time_stays() {
+    fn an_event_without_a_timestamp_is_kept() {
         let now: Timestamp = "2026-01-01T12:00:00Z".parse().expect("a time");
         assert!(!is_expired(&event(json!({"metadata": {}})), Duration::ZERO, now));
     }

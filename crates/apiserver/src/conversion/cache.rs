@@ -42,14 +42,14 @@ struct Slots {
 
 /// Conversions that are finished or in progress.
 pub struct ConversionCache {
-    room: usize,
+    max_bytes: usize,
     places: Mutex<Slots>,
     changed: Notify,
 }
 
 impl Default for ConversionCache {
     fn default() -> ConversionCache {
-        ConversionCache { room: MAX_CACHE_BYTES, places: Mutex::default(), changed: Notify::new() }
+        ConversionCache { max_bytes: MAX_CACHE_BYTES, places: Mutex::default(), changed: Notify::new() }
     }
 }
 
@@ -78,7 +78,7 @@ impl ConversionCache {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Converts objects, in order, calling `ask` for those not cached. It waits once for conversions that another
+    /// Converts objects, in order, calling `send_request` for those not cached. It waits once for conversions that another
     /// request has in progress, then performs the missing ones itself.
     pub async fn get<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
         &self,
@@ -129,7 +129,7 @@ impl ConversionCache {
         }
         places.known.push_back(question.clone());
         places.bytes += question.state.len() + object.size();
-        while places.bytes > self.room {
+        while places.bytes > self.max_bytes {
             let Some(oldest) = places.known.pop_front() else { return };
             if let Some(Slot::Known(object)) = places.all.remove(&oldest) {
                 places.bytes -= oldest.state.len() + object.size();
@@ -167,7 +167,7 @@ impl<'a> Batch<'a> {
         (ConversionGuard { replies: self.replies, number, questions }, own, others)
     }
 
-    /// The objects that are still unconverted after another look at the cache.
+    /// The objects that are still unconverted after checking the cache again.
     fn missing(&mut self) -> Vec<usize> {
         let places = self.replies.lock();
         for (question, found) in self.questions.iter().zip(&mut self.found) {
@@ -186,8 +186,8 @@ impl<'a> Batch<'a> {
         if places.is_empty() {
             return Ok(());
         }
-        let answered = send_request(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
-        for (at, object) in places.iter().zip(answered) {
+        let converted = send_request(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
+        for (at, object) in places.iter().zip(converted) {
             self.replies.keep(&self.questions[*at], &object);
             self.found[*at] = Some(object);
         }
@@ -249,7 +249,11 @@ mod tests {
             send_request(1, &["bad", "a"])
         );
         assert_eq!(all, ("failed".to_owned(), "failed".to_owned(), "failed".to_owned()));
-        assert_eq!((seen().len(), begun.elapsed().as_secs()), (3, 2), "nobody waits for one after the other");
+        assert_eq!(
+            (seen().len(), begun.elapsed().as_secs()),
+            (3, 2),
+            "conversions are not awaited one by one"
+        );
         {
             let gone = send_request(1, &["e"]);
             assert!(tokio::time::timeout(std::time::Duration::ZERO, gone).await.is_err());
@@ -261,7 +265,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_conversions_are_evicted() {
         let (replies, requested) =
-            (ConversionCache { room: 4, ..ConversionCache::default() }, Mutex::default());
+            (ConversionCache { max_bytes: 4, ..ConversionCache::default() }, Mutex::default());
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
             send_request(&replies, &requested, 1, &names).await;
         }

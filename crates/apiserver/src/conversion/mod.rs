@@ -317,9 +317,9 @@ fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
     if !response.is_object() {
         return Err("no response provided".to_owned());
     }
-    let answered = response["uid"].as_str().unwrap_or_default();
-    if review.ends_with("/v1") && answered != uid {
-        return Err(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(answered)));
+    let response_uid = response["uid"].as_str().unwrap_or_default();
+    if review.ends_with("/v1") && response_uid != uid {
+        return Err(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(response_uid)));
     }
     let text = |field: &str| response["result"][field].as_str().unwrap_or_default();
     match (text("status"), text("message")) {

@@ -39,7 +39,7 @@ pub struct Body {
     pub media: String,
     /// The limit on its memory as a value, if it might exceed that.
     pub max_decoded_bytes: Option<usize>,
-    /// The memory for everything that is made of it.
+    /// The memory reserved for all values decoded from the body.
     pub reservation: Reservation,
     _upload: Option<Claim>,
 }

@@ -188,13 +188,14 @@ async fn read(budget: &ResponseBudget, response: Response<Body>) -> Result<Bytes
     let media = parts.headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     if !(200..=206).contains(&parts.status.as_u16()) {
         let readable = media.is_empty() || media.starts_with("text/");
-        let mut said = BytesMut::new();
-        if readable && read_into(&mut said, &mut body, MAX_ERROR_BYTES).await.is_err() {
-            said.clear();
+        let mut error_body = BytesMut::new();
+        if readable && read_into(&mut error_body, &mut body, MAX_ERROR_BYTES).await.is_err() {
+            error_body.clear();
         }
-        let said = String::from_utf8_lossy(&said[..said.len().min(MAX_ERROR_BYTES)]).trim().to_owned();
-        let said = if readable { said } else { "unknown".to_owned() };
-        return Err(ReadError::Error(CallError::Status(status_message(parts.status, &said))));
+        let error_body =
+            String::from_utf8_lossy(&error_body[..error_body.len().min(MAX_ERROR_BYTES)]).trim().to_owned();
+        let error_body = if readable { error_body } else { "unknown".to_owned() };
+        return Err(ReadError::Error(CallError::Status(status_message(parts.status, &error_body))));
     }
     let bytes = budget.read(body, MAX_RESPONSE_BYTES).await?;
     if bytes.is_empty() {

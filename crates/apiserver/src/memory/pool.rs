@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn users_take_turns_and_nobody_waits_forever() {
+    async fn users_take_turns_and_none_starves() {
         let (pool, order) = (FairPool::new(10 * UNIT), std::sync::Mutex::new(Vec::new()));
         let request = async |id: u64| {
             let _permit = pool.acquire(Tenant { id, is_system: false }, usize::MAX).await.expect("admitted");

@@ -137,7 +137,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_upload_gives_way() {
+    async fn a_stalled_upload_is_evicted() {
         let uploads = Uploads::new(4 * MIB);
         let read = async |body: RequestBody| {
             let read = uploads.read(Tenant::default(), body, 0, 3 * MIB).await;

@@ -300,8 +300,8 @@ mod tests {
             ),
             ("--data-dir /g --kubelet-preferred-address-types Name", "[possible values: Hostname"),
         ] {
-            let said = parse(more).expect_err(more);
-            assert!(said.contains(words), "{more}: {said}");
+            let message = parse(more).expect_err(more);
+            assert!(message.contains(words), "{more}: {message}");
         }
     }
 

@@ -56,7 +56,7 @@ enum Seats {
     Inflight(#[expect(dead_code, reason = "held for its Drop")] Permit),
 }
 
-/// What flow control keeps about one request.
+/// The flow control state of one request.
 #[derive(Default)]
 pub struct FlowState {
     class: Option<Arc<Class>>,

@@ -90,7 +90,7 @@ struct RequestSeries {
     histograms: [Option<HistogramSeries>; 3],
 }
 
-/// What the metrics need to know about one request.
+/// The attributes of one request that metrics record.
 #[derive(Default)]
 pub struct RequestMetrics {
     verb: &'static str,

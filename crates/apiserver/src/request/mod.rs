@@ -68,7 +68,7 @@ pub struct RequestHandler {
     pub request_timeout: Duration,
 }
 
-/// What the stages leave for the response, including that of an error.
+/// Data that the stages attach to the response, including an error response.
 struct RequestState {
     observation: Observation,
     flow: FlowState,

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_proxy_is_left_as_it_is() {
+    fn proxied_paths_are_unchanged() {
         let pod = "get a/pods/p/proxy";
         let table = [
             ("/api/v1/namespaces/a/pods/p/proxy", pod, ""),
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn tricks_are_refused() {
+    fn invalid_segments_are_rejected() {
         for path in [
             "/api/v1/namespaces/../pods",
             "/api/v1/namespaces/%2e%2e/pods",

@@ -118,7 +118,7 @@ async fn long_list(
         Media::Json | Media::Yaml => total,
     };
     responder.converter.prepare(call, &page.objects, MAX_PRECONVERTED_BYTES).await?;
-    // Compression is the first thing to do without.
+    // Compression is dropped first when memory is short.
     let compress = call.accept.gzip && total >= MIN_COMPRESSED_BYTES && claim.grow(GZIP_STATE_BYTES);
     let stream = ListStream {
         head: Some(encoder.head(&list, item_bytes)?),

@@ -24,7 +24,7 @@ struct EncodingKey {
     /// The type of the event, or the position in a list.
     role: &'static str,
     form: Arc<str>,
-    /// Tables show ages, so theirs is the time in seconds.
+    /// For tables, which show ages, this is the time in seconds.
     time: i64,
 }
 

@@ -73,7 +73,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn output_round_trips() {
         for value in [
             json!({"a": {"b": [1, "x: y", null, true, {"c": [], "d": {}}, [[2], {"e": 3}]]}, "f": "no", "g": "- z\n#"}),
             json!([]),

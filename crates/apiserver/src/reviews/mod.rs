@@ -1,4 +1,4 @@
-//! Answers TokenReviews, SubjectAccessReviews and the other reviews.
+//! Handles TokenReviews, SubjectAccessReviews and the other reviews.
 
 mod token;
 

@@ -58,7 +58,7 @@ impl SigningKey {
 
 /// A key that signatures are checked with.
 pub(super) struct Verifier {
-    /// Computed as upstream does, so that stock servers and ours accept each other's tokens.
+    /// Computed as upstream does, so that stock and Skiff servers accept each other's tokens.
     pub kid: String,
     /// The `alg` of token headers.
     pub algorithm: &'static str,

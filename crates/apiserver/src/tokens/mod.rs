@@ -165,7 +165,7 @@ pub struct Tokens {
 }
 
 impl Tokens {
-    /// With a private key in PKCS #8 (DER). Tokens are from `issuer` and, unless asked for otherwise, for it.
+    /// Takes a private key in PKCS #8 (DER). `issuer` is the issuer of tokens, and their default audience.
     pub fn new(pkcs8: &[u8], issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
         Ok(Tokens::with_keys(TokenKeys::new(pkcs8, None)?, issuer, entropy))
     }
@@ -265,7 +265,7 @@ impl Tokens {
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// The claims of a token that is ours, good at `now` and for one of `audiences`. What it is bound to may be gone.
+    /// The claims of a token that this cluster signed, valid at `now` for one of `audiences`. The bound object is not checked.
     pub fn verify(
         &self,
         token: &str,
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn good_for_its_audience_and_its_time() {
+    fn audience_and_lifetime_are_checked() {
         let tokens = Tokens::ephemeral(ISSUER, Entropy::seeded(1)).expect("a key");
         let token = tokens.sign(claims()).expect("a token");
         let own = tokens.audiences();
@@ -415,7 +415,7 @@ mod tests {
         new.trust(&both).expect("known already");
         assert_eq!(new.jwks()["keys"].as_array().map(Vec::len), Some(2));
         assert_eq!(new.jwks()["keys"][0]["kid"], new.keys.get().verifiers[0].kid, "our own comes first");
-        // A key's name alone makes no signature good.
+        // A known key ID alone does not make a signature valid.
         let forged = Tokens::ephemeral(ISSUER, Entropy::seeded(3)).expect("a key");
         let mut keys = forged.keys.0.write().expect("not poisoned");
         Arc::get_mut(&mut keys).expect("not shared").verifiers[0]
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn no_header_chooses_the_check() {
+    fn the_header_cannot_choose_the_algorithm() {
         let tokens = Tokens::ephemeral(ISSUER, Entropy::seeded(1)).expect("a key");
         let own = tokens.audiences();
         let mut claims = claims();

@@ -53,7 +53,7 @@ enum Shedding {
     Backlogs(u64),
 }
 
-/// In order of the harm to clients that keep up.
+/// Ordered by increasing impact on clients that keep up.
 const SHEDDING: [Shedding; 10] = [
     Shedding::History(4 << 20),
     Shedding::Backlogs(10),

@@ -20,7 +20,7 @@ impl CrdChange {
     pub fn of(catalog: &Catalog, name: &str, written: Option<(&Bytes, u64)>) -> Option<CrdChange> {
         let (plural, group) = name.split_once('.')?;
         if written.is_some_and(|(bytes, _)| store::unreadable::reason(bytes).is_some()) {
-            // An unreadable CRD is not a deleted one: its last state stays in force.
+            // An unreadable CRD is not a deleted one: its last state is still served.
             return None;
         }
         let known = catalog.custom(group, plural);

@@ -17,7 +17,7 @@ const MIN_UNUSED_CHANGES: usize = 1024;
 /// The most labels of one resource that are indexed at a time. Selectors of other labels scan their namespace.
 const MAX_LABEL_INDEXES: usize = 8;
 
-/// What an index is by.
+/// The field or label that an index covers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Attribute {
     /// The selectable field at this position.

@@ -97,7 +97,7 @@ impl ResourceCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic under this lock would be in a map's own code; what is there stays usable.
+        // Only a map's own code can panic under this lock, so the data stays usable.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,4 +1,4 @@
-//! Which objects of a resource a list or watch is about.
+//! Selects the objects of a resource for a list or watch.
 
 use api_machinery::resource::Resource;
 use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
@@ -112,7 +112,7 @@ impl Selection {
         !self.labels.is_empty() || !self.fields.is_empty() || self.has_deferred_fields()
     }
 
-    /// The one name that is selected, if the field selector says so.
+    /// The selected name, if the field selector requires a single one.
     pub fn name(&self) -> Option<&str> {
         self.fields.exact("metadata.name")
     }

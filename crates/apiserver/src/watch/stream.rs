@@ -61,7 +61,7 @@ pub trait Render: Send + Sync {
 pub struct WatchPlan {
     /// The cache of the resource.
     pub cache: Arc<ResourceCache>,
-    /// Which objects.
+    /// The namespace and selectors.
     pub selection: Selection,
     /// From where.
     pub start: Start,
@@ -84,11 +84,11 @@ impl WatchPlan {
 
 /// A watch with its encoder.
 pub struct WatchRequest {
-    /// What is watched.
+    /// The watched resource.
     plan: WatchPlan,
     /// The cache of all resources, whose revision bookmarks report.
     all: Arc<Cache>,
-    /// How objects are written.
+    /// The encoding of objects.
     render: Arc<dyn Render>,
     /// Ends all watches.
     shutdown: CancellationToken,
@@ -171,7 +171,7 @@ impl Watcher {
     fn new(request: WatchRequest) -> Result<(Watcher, usize), TooOld> {
         let (mut initial, mut count) = (None, 0);
         let mut skip_until = 0;
-        // Read before the cursor is made: everything up to here is in what the cursor starts from.
+        // Read before the cursor is created, so the cursor's initial state includes this revision.
         let reached = request.all.revision();
         let (subscription, sent) = match request.plan.start {
             Start::Initial => {

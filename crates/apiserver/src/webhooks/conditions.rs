@@ -1,6 +1,6 @@
 //! The variables of CEL expressions about a request, and their `authorizer` checks.
 //!
-//! Evaluation is synchronous. An authorization check that is not yet answered is recorded and resolved afterwards, and
+//! Evaluation is synchronous. An authorization check without a result yet is recorded and resolved afterwards, and
 //! the expression is evaluated again.
 
 use std::borrow::Cow;

@@ -34,7 +34,7 @@ pub struct DynamicAdmission {
     pub(super) policies: Compiled<BoundPolicy, 2>,
     pub(super) cache: Arc<Cache>,
     pub(super) converter: Arc<Converter>,
-    /// Answers the `authorizer` variable of CEL expressions.
+    /// Backs the `authorizer` variable of CEL expressions.
     pub(super) gate: Arc<dyn Gate>,
     pub(super) routes: Arc<Routes>,
     pub(super) entropy: Entropy,
@@ -130,12 +130,12 @@ pub fn warn(warnings: &mut Vec<String>, text: &str) {
         return;
     }
     let before: usize = warnings.iter().map(|warning| warning.chars().count()).sum();
-    let room = if before + text.chars().count() > MAX_WARNING_CHARS {
+    let available = if before + text.chars().count() > MAX_WARNING_CHARS {
         TRUNCATED_WARNING_CHARS
     } else {
         MAX_WARNING_CHARS
     };
-    let text: String = text.chars().take(room).collect();
+    let text: String = text.chars().take(available).collect();
     if !warnings.contains(&text) {
         warnings.push(text);
     }

@@ -226,15 +226,15 @@ async fn validate_by_webhooks(
     }
     let started = Instant::now();
     let requesting = matched.iter().map(|(hook, form)| async move {
-        let mut said = Vec::new();
-        let requested = call_webhook(dynamic, hook, subject, form, object, false, &mut said).await;
+        let mut hook_warnings = Vec::new();
+        let requested = call_webhook(dynamic, hook, subject, form, object, false, &mut hook_warnings).await;
         record_call(subject.operation(), hook, false, &requested, started);
-        (requested, said)
+        (requested, hook_warnings)
     });
     let responses = join_all(requesting).await;
     add_webhook_time(started);
-    for (_, said) in &responses {
-        said.iter().for_each(|warning| warn(warnings, warning));
+    for (_, hook_warnings) in &responses {
+        hook_warnings.iter().for_each(|warning| warn(warnings, warning));
     }
     for (index, ((hook, _), (requested, _))) in matched.iter().zip(responses).enumerate() {
         match requested {

@@ -148,9 +148,13 @@ pub fn read(
     let Some(response) = received.response else { return invalid("webhook response was absent") };
     let expected = group_version(GROUP, version.as_str());
     if version == Version::V1 {
-        let answered = response.uid.as_deref().unwrap_or_default();
-        if answered != uid {
-            return invalid(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(answered)));
+        let response_uid = response.uid.as_deref().unwrap_or_default();
+        if response_uid != uid {
+            return invalid(format!(
+                "expected response.uid={}, got {}",
+                go_quote(uid),
+                go_quote(response_uid)
+            ));
         }
         if received.api_version != expected || received.kind != "AdmissionReview" {
             return invalid(format!(
@@ -197,35 +201,35 @@ fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8
     }
 }
 
-fn denial(name: &str, said: ResponseStatus) -> ApiError {
+fn denial(name: &str, result: ResponseStatus) -> ApiError {
     let text = |text: Option<String>| text.filter(|text| !text.is_empty());
-    let (message, reason) = (text(said.message), text(said.reason));
+    let (message, reason) = (text(result.message), text(result.reason));
     let denied = format!("admission webhook {} denied the request", go_quote(name));
     let message = match message.or_else(|| reason.clone()) {
         Some(why) => format!("{denied}: {why}"),
         None => format!("{denied} without explanation"),
     };
     let reason = reason.as_deref().and_then(Reason::of).unwrap_or(Reason::Unknown);
-    let code = said.code.unwrap_or(0).max(400);
+    let code = result.code.unwrap_or(0).max(400);
     let code = u16::try_from(code).ok().filter(|code| *code < 1000).unwrap_or(500);
     let error = ApiError::new(reason, message).with_code(code);
-    match said.details.as_ref().and_then(Value::as_object) {
-        Some(said) => error.with_details(details(said)),
+    match result.details.as_ref().and_then(Value::as_object) {
+        Some(result) => error.with_details(details(result)),
         None => error,
     }
 }
 
-fn details(said: &Map<String, Value>) -> Details {
+fn details(result: &Map<String, Value>) -> Details {
     let text = |of: &Map<String, Value>, field: &str| {
         of.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
-    let causes = said.get("causes").and_then(Value::as_array).into_iter().flatten();
-    let retry = said.get("retryAfterSeconds").and_then(Value::as_u64).unwrap_or(0);
+    let causes = result.get("causes").and_then(Value::as_array).into_iter().flatten();
+    let retry = result.get("retryAfterSeconds").and_then(Value::as_u64).unwrap_or(0);
     Details {
-        name: text(said, "name"),
-        group: text(said, "group"),
-        kind: text(said, "kind"),
-        uid: text(said, "uid"),
+        name: text(result, "name"),
+        group: text(result, "group"),
+        kind: text(result, "kind"),
+        uid: text(result, "uid"),
         causes: causes
             .filter_map(Value::as_object)
             .map(|cause| Cause {
@@ -325,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_passed_on_as_errors_whatever_they_say() {
+    fn denials_always_become_errors() {
         let denied = "admission webhook \"w\" denied the request";
         for (status, code, reason, message) in [
             (Value::Null, 400, "", format!("{denied} without explanation")),
@@ -383,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_comes_is_read_or_refused() {
+    fn any_response_is_parsed_or_rejected() {
         let patch = STANDARD.encode(r#"[{"op": "add", "path": "/a/-", "value": [1]}]"#);
         let status = json!({"code": 403, "details": {"causes": [{"field": "a"}], "retryAfterSeconds": 1}});
         let response = json!({"uid": "u", "allowed": true, "patch": patch, "patchType": "JSONPatch", "status": status,
@@ -409,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent() {
+    fn the_review_has_the_requests_fields() {
         let about = json!({"operation": "CREATE"}).as_object().cloned().expect("an object");
         let object = json!({"a": 1});
         let body = body(Version::V1Beta1, "u", &about, Some(&object), None).expect("JSON");

@@ -35,7 +35,7 @@ async fn small() -> Fixture {
 
 /// 28 addresses are free (32 without the first, the last, `kubernetes` and DNS), but only 20 ports.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_given_twice_and_everything_is_given() {
+async fn all_values_are_allocated_exactly_once() {
     let fixture = small().await;
     let names: Vec<String> = (0..24).map(|number| format!("s{number}")).collect();
     let made = names.iter().map(|name| {
@@ -66,7 +66,7 @@ async fn nothing_is_given_twice_and_everything_is_given() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chosen_port_goes_to_one_of_those_who_want_it() {
+async fn a_contested_node_port_goes_to_one_service() {
     let fixture = small().await;
     let made = (0..8).map(|number| {
         let fixture = &fixture;
@@ -118,7 +118,7 @@ async fn addresses_run_out_with_a_name_and_a_further_range_helps() {
 
 /// Deleting a collection releases everything, and so does removing a Service's last finalizer.
 #[tokio::test(start_paused = true)]
-async fn every_way_to_go_releases() {
+async fn every_kind_of_removal_releases_allocations() {
     let fixture = small().await;
     for round in 0..3 {
         for number in 0..20 {
@@ -266,7 +266,7 @@ async fn break_claims(store: &EmbeddedStore) {
 
 /// Three servers on one store that repeatedly loses power.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_doubled_or_leaked_whatever_breaks() {
+async fn failures_neither_duplicate_nor_leak_allocations() {
     for seed in 1..=3 {
         let mut disk = SimDisk::new(seed);
         for round in 0..3 {
@@ -289,7 +289,7 @@ async fn nothing_is_doubled_or_leaked_whatever_breaks() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(60), fixed).await.expect("claims are mended");
+            tokio::time::timeout(Duration::from_secs(60), fixed).await.expect("claims are repaired");
 
             let users = |first: u64| {
                 (first..first + 6).map(|user| churn(&servers, seed * 1000 + round * 100 + user, 12))
@@ -316,7 +316,7 @@ async fn nothing_is_doubled_or_leaked_whatever_breaks() {
 
 /// A server that gets a second family later, and one that finds problems which only users can fix.
 #[tokio::test(start_paused = true)]
-async fn what_a_restart_finds() {
+async fn allocations_after_a_restart() {
     let first = small().await;
     let mut prefers = service("prefers");
     prefers["spec"]["ipFamilyPolicy"] = "PreferDualStack".into();

@@ -450,7 +450,7 @@ async fn five_hundred_large_lists_at_once() {
         fixture.must("GET", &format!("{MAPS}/large-1"), None).await;
         fixture.must("GET", "/api/v1/namespaces", None).await;
         // Each list is complete however late it is read, and then releases its permit.
-        let bytes = text(served.pop().expect("an answer")).await;
+        let bytes = text(served.pop().expect("a response")).await;
         assert!(bytes.len() > 40 * 200_000, "{} bytes", bytes.len());
         while lists(&fixture, accept, 1).await[0].status() == 429 {
             tokio::task::yield_now().await;

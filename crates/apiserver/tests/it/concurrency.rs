@@ -43,7 +43,7 @@ async fn no_update_is_lost() {
     assert_eq!(map["data"]["n"], (WRITERS * ROUNDS).to_string(), "after {conflicts} conflicts");
 }
 
-/// Patches that name no revision are applied to whatever is there.
+/// Patches without a resourceVersion apply to the current object.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn patches_of_different_fields_all_land() {
     let fixture = with_map(json!({})).await;
@@ -61,7 +61,7 @@ async fn patches_of_different_fields_all_land() {
 
 /// Of concurrent creates of one name, one succeeds and the others get a conflict.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_name_is_given_once() {
+async fn one_of_concurrent_creates_wins() {
     let fixture = Fixture::new().await;
     let create = async || fixture.send("POST", MAPS, Some(&json!({"metadata": {"name": "one"}}))).await;
     let responses = futures::future::join_all((0..16).map(|_| create())).await;

@@ -13,13 +13,13 @@ const MANY: usize = 400;
 /// The time to create and establish all of them.
 const SOON: Duration = Duration::from_secs(25);
 
-/// Each has names of its own in the same group. Judging one must not mean judging all of them again.
+/// The CRDs share a group and have distinct names. Reconciling one must not reconcile all the others again.
 #[tokio::test]
-async fn many_of_a_group_are_in_force_soon() {
-    tokio::time::timeout(SOON, all_are_in_force()).await.expect("all are in force in time");
+async fn many_crds_of_a_group_are_established_soon() {
+    tokio::time::timeout(SOON, establish_all()).await.expect("all are in force in time");
 }
 
-async fn all_are_in_force() {
+async fn establish_all() {
     let fixture = Fixture::new().await;
     let mut watch = fixture.watch(&format!("{DEFINITIONS}?watch=1")).await;
     for at in 0..MANY {
@@ -39,7 +39,7 @@ async fn all_are_in_force() {
             established.insert(event["object"]["metadata"]["name"].to_string());
         }
     }
-    assert!(events <= 2 * MANY, "each is made and then judged once: {events}");
+    assert!(events <= 2 * MANY, "each is created and then reconciled once: {events}");
     let last = format!("/apis/example.com/v1/kinds{}", MANY - 1);
     fixture.must("GET", &last, None).await;
 }

@@ -27,14 +27,14 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One of several servers.
-struct Face(Arc<ApiServer>);
+struct Replica(Arc<ApiServer>);
 
-impl Face {
-    async fn new(etcd: &Etcd, seed: u64, config: Config) -> Face {
-        Face::with(etcd.options("ours"), seed, config).await
+impl Replica {
+    async fn new(etcd: &Etcd, seed: u64, config: Config) -> Replica {
+        Replica::with(etcd.options("ours"), seed, config).await
     }
 
-    async fn with(options: store::EtcdOptions, seed: u64, config: Config) -> Face {
+    async fn with(options: store::EtcdOptions, seed: u64, config: Config) -> Replica {
         let dependencies = Dependencies {
             store: Arc::new(EtcdStore::open(options).await.expect("opened")),
             catalog: Catalog::built_in(),
@@ -43,7 +43,7 @@ impl Face {
             kubelets: Arc::new(NoKubelets),
         };
         let gate = |_: Arc<dyn Lookup>| Arc::new(OpenGate) as Arc<dyn Gate>;
-        Face(ApiServer::start(config, dependencies, gate).await.expect("a server"))
+        Replica(ApiServer::start(config, dependencies, gate).await.expect("a server"))
     }
 
     async fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Response<Body> {
@@ -76,7 +76,8 @@ fn map(name: &str) -> Value {
 async fn servers_read_and_watch_each_others_writes() {
     let etcd = Etcd::start(1).await;
     // Both start at once, as after a power failure: each bootstrap object is created once.
-    let (a, b) = tokio::join!(Face::new(&etcd, 1, Config::default()), Face::new(&etcd, 2, Config::default()));
+    let (a, b) =
+        tokio::join!(Replica::new(&etcd, 1, Config::default()), Replica::new(&etcd, 2, Config::default()));
     let at =
         a.must("GET", MAPS, None).await["metadata"]["resourceVersion"].as_str().expect("text").to_owned();
     let path = format!("{MAPS}?watch=true&resourceVersion={at}");
@@ -109,16 +110,16 @@ async fn servers_read_and_watch_each_others_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn addresses_and_ports_are_given_once_by_all_servers_together() {
+async fn addresses_and_ports_are_unique_across_servers() {
     let etcd = Etcd::start(1).await;
     let config = Config { node_ports: 30000..=30019, ..Config::default() };
-    let (a, b) = (Face::new(&etcd, 1, config.clone()).await, Face::new(&etcd, 1, config).await);
+    let (a, b) = (Replica::new(&etcd, 1, config.clone()).await, Replica::new(&etcd, 1, config).await);
     let made = (0..30).map(|number| {
         // The same seed: they try the same ports.
-        let face = if number % 2 == 0 { &a } else { &b };
+        let replica = if number % 2 == 0 { &a } else { &b };
         let service = json!({"metadata": {"name": format!("s{number}")},
             "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
-        async move { face.send("POST", SERVICES, Some(&service)).await }
+        async move { replica.send("POST", SERVICES, Some(&service)).await }
     });
     let responses = futures::future::join_all(made).await;
     let (good, bad): (Vec<_>, Vec<_>) = responses.into_iter().partition(|(code, _)| *code == 201);
@@ -135,7 +136,7 @@ async fn addresses_and_ports_are_given_once_by_all_servers_together() {
 async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() {
     let etcd = Etcd::start(1).await;
     let config = Config { node_ports: 30000..=30599, ..Config::default() };
-    let (a, b) = (Face::new(&etcd, 1, config.clone()).await, Face::new(&etcd, 2, config).await);
+    let (a, b) = (Replica::new(&etcd, 1, config.clone()).await, Replica::new(&etcd, 2, config).await);
     let service = |name: &str, ports: std::ops::Range<u16>| {
         let ports: Vec<Value> = ports.map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
         json!({"metadata": {"name": name}, "spec": {"type": "NodePort", "ports": ports}})
@@ -160,7 +161,7 @@ async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() 
 }
 
 /// Only people get the last known state, and they get all of it: further pages would need the store.
-async fn machines_get_errors(stale: &Face) {
+async fn machines_get_errors(stale: &Replica) {
     let namespaces = stale.must("GET", "/api/v1/namespaces?limit=1", None).await;
     assert!(
         namespaces["items"][1].is_object() && namespaces["metadata"]["continue"].is_null(),
@@ -183,24 +184,24 @@ async fn machines_get_errors(stale: &Face) {
 }
 
 /// What works without a quorum, and what reports an error.
-async fn without_quorum(strict: &Face, stale: &Face) {
+async fn without_quorum(strict: &Replica, stale: &Replica) {
     let (code, status) = strict.send("POST", MAPS, Some(&map("late"))).await;
     let message = status["message"].as_str().unwrap_or_default();
     assert!(code == 500 && message.starts_with("etcdserver: request timed out"), "{code} {status}");
-    for face in [strict, stale] {
-        assert_eq!(face.must("GET", &format!("{MAPS}/m?resourceVersion=0"), None).await["data"]["n"], "0");
+    for replica in [strict, stale] {
+        assert_eq!(replica.must("GET", &format!("{MAPS}/m?resourceVersion=0"), None).await["data"]["n"], "0");
         assert_eq!(
-            face.must("GET", &format!("{MAPS}?resourceVersion=0"), None).await["items"]
+            replica.must("GET", &format!("{MAPS}?resourceVersion=0"), None).await["items"]
                 .as_array()
                 .map(Vec::len),
             Some(1)
         );
-        let health = face.call("GET", "/readyz?verbose", None).await;
+        let health = replica.call("GET", "/readyz?verbose", None).await;
         assert_eq!(health.status(), 500);
         let health = String::from_utf8(text(health).await.to_vec()).expect("text");
         assert!(health.contains("[-]etcd failed: etcdserver: request timed out"), "{health}");
         assert!(health.contains("[+]ping ok") && health.contains("readyz check failed"), "{health}");
-        assert_eq!(face.send("GET", "/livez", None).await.0, 200, "nobody is helped by a restart");
+        assert_eq!(replica.send("GET", "/livez", None).await.0, 200, "a restart would not help");
     }
     for path in [format!("{MAPS}/m"), MAPS.to_owned()] {
         let (code, status) = strict.send("GET", &path, None).await;
@@ -216,8 +217,8 @@ async fn without_quorum(strict: &Face, stale: &Face) {
 async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     let mut etcd = Etcd::start(3).await;
     let config = Config { stale_reads_without_quorum: true, ..Config::default() };
-    let strict = Face::new(&etcd, 1, Config::default()).await;
-    let stale = Face::new(&etcd, 2, config).await;
+    let strict = Replica::new(&etcd, 1, Config::default()).await;
+    let stale = Replica::new(&etcd, 2, config).await;
     strict.must("POST", MAPS, Some(&map("m"))).await;
     stale.must("GET", MAPS, None).await;
     let mut watches =
@@ -258,7 +259,7 @@ async fn unreadable_values_block_neither_other_objects_nor_a_start() {
             ..etcd.options("ours")
         }
     };
-    let start = |seed| Face::with(options(vec!["/registry/secrets/".to_owned()]), seed, Config::default());
+    let start = |seed| Replica::with(options(vec!["/registry/secrets/".to_owned()]), seed, Config::default());
     let (running, raw) = (start(1).await, EtcdStore::open(options(Vec::new())).await.expect("opened"));
     let values = [
         ("secrets", "k8s:enc:aescbc:v1:unknown:xxxx"),

@@ -33,7 +33,7 @@ async fn a_burst_is_listed_in_order_and_its_rest_as_one() {
     expected.push("(combined from similar events): pod 599".to_owned());
     assert_eq!(json!(notes), json!(expected));
 
-    // One that has expired comes back with its count.
+    // An expired Event is recreated with its count.
     fixture.must("DELETE", EVENTS, None).await;
     recorder.event(&object, EventType::Normal, "SuccessfulCreate", "pod 3");
     while reported.next().await.expect("a change")["object"]["count"] != 2 {}

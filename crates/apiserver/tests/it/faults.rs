@@ -41,7 +41,7 @@ async fn a_full_disk_refuses_writes_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_sync_stops_writes_for_good_and_readiness_says_so() {
+async fn a_failed_sync_stops_writes_and_fails_readiness() {
     let fixture = Fixture::new().await;
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "before"}}))).await;
     fixture.disk.fail_next(Operation::Sync, std::io::ErrorKind::Other);
@@ -58,7 +58,7 @@ async fn a_failed_sync_stops_writes_for_good_and_readiness_says_so() {
 
 /// A write completes even if its client disconnects.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_goes_away_leaves_nothing_half_done() {
+async fn a_disconnect_leaves_no_partial_write() {
     let fixture = Fixture::new().await;
     let mut watch = fixture.watch(&format!("{MAPS}?watch=true")).await;
     let mut begun = 0;
@@ -76,7 +76,7 @@ async fn a_client_that_goes_away_leaves_nothing_half_done() {
         drop(call);
         begun += usize::from(!done);
     }
-    assert!(begun > 0, "some were dropped before their answer");
+    assert!(begun > 0, "some were dropped before their response");
     // All tasks finish; each object is stored completely or not at all.
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "last"}}))).await;
     let mut seen = Vec::new();

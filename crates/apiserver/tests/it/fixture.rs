@@ -194,7 +194,7 @@ pub async fn read(response: Response<Body>) -> (u16, Value) {
 /// The whole body of a response.
 pub async fn text(response: Response<Body>) -> Bytes {
     let body = tokio::time::timeout(WAIT_TIMEOUT, response.into_body().collect()).await;
-    body.expect("the answer ends").expect("the answer is whole").to_bytes()
+    body.expect("the response ends").expect("the response is complete").to_bytes()
 }
 
 /// The events of a watch, one by one.

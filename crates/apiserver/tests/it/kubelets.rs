@@ -38,7 +38,7 @@ pub struct Kubelet {
 
 fn whole(code: u16, text: &str) -> Reply {
     let body = Full::new(Bytes::from(text.to_owned())).map_err(|never: Infallible| match never {});
-    Response::builder().status(code).body(body.boxed_unsync()).expect("an answer")
+    Response::builder().status(code).body(body.boxed_unsync()).expect("a response")
 }
 
 impl Kubelet {
@@ -215,7 +215,7 @@ async fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_reader() {
     drop(body);
     tokio::time::timeout(WAIT_TIMEOUT, kubelet.lines.closed())
         .await
-        .expect("the kubelet hears that nobody reads");
+        .expect("the kubelet sees the disconnect");
 }
 
 #[tokio::test]

@@ -90,7 +90,7 @@ async fn as_many_as_are_allowed_and_not_one_more() {
 
 /// Writes that are not stored use no quota: dry runs, name conflicts, and rejections by another quota.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_charged_for_nothing() {
+async fn requests_without_effect_are_not_charged() {
     let store = store();
     let servers = servers_of(&store, 1).await;
     let server = &servers[0];
@@ -105,7 +105,7 @@ async fn nothing_is_charged_for_nothing() {
     let why = "pods \"c\" is forbidden: exceeded quota: zero, requested: requests.cpu=100m, used: requests.cpu=0, limited: requests.cpu=50m";
     assert_eq!(status["message"], why);
     let (code, _) = send(server, "POST", "pods?dryRun=All", pod("c")).await;
-    assert_eq!(code, 403, "a dry run is judged too");
+    assert_eq!(code, 403, "a dry run is checked too");
     assert_eq!(used(server, "pods").await, json!({"pods": "1"}));
 }
 

@@ -1,4 +1,4 @@
-//! Scenarios as text: requests, and what their answers must be.
+//! Scenarios as text: requests and their expected responses.
 //!
 //! ```text
 //! # a comment

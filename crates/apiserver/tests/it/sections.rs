@@ -259,11 +259,14 @@ async fn a_stored_object_is_served_without_new_defaults_of_over_8_mib() {
     let crd = format!("{CRDS}/boats.a.example");
     assert_eq!(fixture.send_as("PATCH", &crd, "application/json-patch+json", patch.to_string()).await.0, 200);
     let defaulted = async {
-        while fixture.must("GET", "/apis/a.example/v1/boats/small", None).await["items"][0]["text"].is_null() {
+        while fixture.must("GET", "/apis/a.example/v1/boats/small", None).await["items"][0]["text"].is_null()
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), defaulted).await.expect("the small object gets the default");
+    tokio::time::timeout(Duration::from_secs(30), defaulted)
+        .await
+        .expect("the small object gets the default");
     let large = fixture.must("GET", "/apis/a.example/v1/boats/large", None).await;
     assert!(large["items"] == boat("large", 9)["items"], "the large object got defaults");
     fixture.must("DELETE", "/apis/a.example/v1/boats/large", None).await;

@@ -75,7 +75,7 @@ async fn lead_to(server: &Arc<ApiServer>, wanted: &[&str]) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_service_leads_to_the_servers_that_are_there() {
+async fn the_kubernetes_service_lists_the_running_servers() {
     let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
     let store = Arc::new(store);
     let (a, b) = (server(&store, 1).await, server(&store, 2).await);

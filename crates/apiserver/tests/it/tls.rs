@@ -143,7 +143,7 @@ impl Client {
         self.tls.connect(ServerName::try_from("localhost").expect("a name"), stream).await
     }
 
-    /// One connection that speaks HTTP/2.
+    /// One HTTP/2 connection.
     async fn http2(&self) -> hyper::client::conn::http2::SendRequest<Full<Bytes>> {
         let stream = TokioIo::new(self.connect().await.expect("a connection"));
         let (sender, connection) =
@@ -179,12 +179,12 @@ impl Transport for Client {
                 sender.send_request(request).await
             }
         };
-        response.expect("an answer").map(|body| body.map_err(Into::into).boxed_unsync())
+        response.expect("a response").map(|body| body.map_err(Into::into).boxed_unsync())
     }
 }
 
 #[tokio::test]
-async fn who_is_let_in() {
+async fn clients_are_authenticated() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;
     let stranger = Authority::new().sign("client");
     let forbidden = "pods is forbidden: User \"system:anonymous\" cannot list resource \"pods\" in API group \"\" at the cluster scope";
@@ -237,7 +237,7 @@ async fn a_shutdown_ends_watches_and_connections() {
         assert_eq!(watch.next().await, None, "it ends, and not in an error");
     }
     secured.stop().await;
-    assert!(TcpStream::connect(address).await.is_err(), "nobody listens any more");
+    assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
 }
 
 #[tokio::test]
@@ -249,14 +249,14 @@ async fn connections_beyond_the_limit_wait() {
     let client = secured.client(Version::Http1).await;
     let first = client.connect().await.expect("a connection");
     let mut second = Box::pin(client.connect());
-    // Handshakes alternate on one thread: the second has had its chance once a request of the first is answered.
+    // Handshakes alternate on one thread, so the second could have finished once the first has received a response.
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(first)).await.expect("HTTP/1.1");
     let driver = TaskTracker::new().spawn(async { drop(connection.await) });
     let request = Request::get("/livez").header("host", "localhost").body(Full::<Bytes>::default());
     let mut response = Box::pin(sender.send_request(request.expect("a request")));
     tokio::select! {
-        response = &mut response => assert_eq!(response.expect("an answer").status(), 200),
+        response = &mut response => assert_eq!(response.expect("a response").status(), 200),
         second = &mut second => panic!("two connections at once: {}", second.is_ok()),
     }
     drop(response);
@@ -267,7 +267,7 @@ async fn connections_beyond_the_limit_wait() {
 }
 
 #[tokio::test]
-async fn idle_connections_without_credentials_give_way() {
+async fn idle_unauthenticated_connections_are_evicted() {
     let config = Config { max_connections: 64, ..Config::default() };
     let fixture =
         Fixture::with(config, Arc::new(apiserver::proxy::NoKubelets), store::simdisk::SimDisk::new(1)).await;
@@ -334,7 +334,7 @@ async fn a_flood_of_resets_ends_its_connection_only() {
 
 /// A client that sends nothing, or never finishes its headers, is disconnected within a minute.
 #[tokio::test]
-async fn the_slow_are_sent_away() {
+async fn slow_clients_are_disconnected() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;
     let client = secured.client(Version::Http1).await;
     let mut half = client.connect().await.expect("a connection");
@@ -386,7 +386,7 @@ async fn a_selector_of_a_mebibyte_is_not_read() {
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_refused() {
+async fn oversized_requests_are_rejected() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;
     let path = "/api/v1/namespaces/default/configmaps";
     for version in [Version::Http1, Version::Http2] {

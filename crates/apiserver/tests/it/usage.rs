@@ -21,13 +21,13 @@ const PODS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 
 /// Fake kubelets that each report one pod and record their requests. That of node `b` is down.
 #[derive(Default)]
-struct Telling {
+struct FakeKubelets {
     requested: Mutex<Vec<String>>,
     uid: Mutex<String>,
 }
 
 #[async_trait]
-impl Kubelets for Telling {
+impl Kubelets for FakeKubelets {
     async fn send(
         &self,
         _: &dyn Egress,
@@ -49,8 +49,8 @@ impl Kubelets for Telling {
     }
 }
 
-async fn cluster() -> (Fixture, Arc<Telling>) {
-    let kubelets = Arc::new(Telling::default());
+async fn cluster() -> (Fixture, Arc<FakeKubelets>) {
+    let kubelets = Arc::new(FakeKubelets::default());
     let fixture = Fixture::with(Config::default(), kubelets.clone(), SimDisk::new(1)).await;
     for (name, address) in [("a", "192.0.2.1"), ("b", "192.0.2.2")] {
         let status = json!({"addresses": [{"type": "InternalIP", "address": address}]});
@@ -83,13 +83,13 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn kubelets_say_what_is_used() {
+async fn metrics_come_from_kubelets() {
     let (fixture, kubelets) = cluster().await;
     let nodes = fixture.must("GET", NODES, None).await;
     assert_eq!((names(&nodes), &nodes["kind"]), (vec!["a"], &json!("NodeMetricsList")));
     assert_eq!(nodes["items"][0]["usage"], json!({"cpu": "250m", "memory": "1Mi"}));
     let pods = fixture.must("GET", PODS, None).await;
-    assert_eq!(names(&pods), ["web"], "of the other nobody says anything");
+    assert_eq!(names(&pods), ["web"], "the other has no metrics");
     for (path, found) in [
         (format!("{PODS}?labelSelector=app%3Dweb"), vec!["web"]),
         (format!("{PODS}?labelSelector=app%3Ddb"), vec![]),
@@ -122,13 +122,13 @@ async fn an_aggregated_metrics_server_takes_precedence() {
                  "service": {"namespace": "kube-system", "name": "metrics-server"}},
     });
     fixture.must("POST", services, Some(&service)).await;
-    assert_eq!(fixture.send("GET", NODES, None).await.0, 503, "nobody is behind it yet");
+    assert_eq!(fixture.send("GET", NODES, None).await.0, 503, "it has no backend yet");
     fixture.must("DELETE", &format!("{services}/v1beta1.metrics.k8s.io"), None).await;
     assert_eq!(names(&fixture.must("GET", NODES, None).await), ["a"]);
 }
 
 #[tokio::test]
-async fn components_say_how_they_are() {
+async fn component_statuses_are_reported() {
     let config = Config { runs_components: true, ..Config::default() };
     let fixture = Fixture::with(config, Arc::new(apiserver::proxy::NoKubelets), SimDisk::new(1)).await;
     let mut requesting = request("GET", "/api/v1/componentstatuses", None);

@@ -32,7 +32,7 @@ async fn an_idle_watch_gets_bookmarks() {
     assert_eq!(event["type"], "BOOKMARK");
     assert_eq!(event["object"]["metadata"]["resourceVersion"], made["metadata"]["resourceVersion"]);
     tokio::time::advance(std::time::Duration::from_secs(200)).await;
-    assert_eq!(silent.next().await, None, "no bookmark that was not asked for, and an end in time");
+    assert_eq!(silent.next().await, None, "no unrequested bookmark, and it ends in time");
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,7 +155,7 @@ async fn a_stop_ends_watches() {
 
 /// Events are the only kind that expires.
 #[tokio::test(start_paused = true)]
-async fn old_events_go_and_nothing_else_does() {
+async fn only_expired_events_are_deleted() {
     const EVENTS: &str = "/api/v1/namespaces/default/events";
     let event = |name: &str| json!({"metadata": {"name": name}, "involvedObject": {"kind": "Pod", "namespace": "default", "name": "p"}});
     for (ttl, goes) in [(Duration::ZERO, true), (Duration::from_secs(3600), false)] {

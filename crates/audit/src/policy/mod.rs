@@ -63,7 +63,7 @@ pub struct Attributes<'a> {
     pub name: &'a str,
 }
 
-/// What the policy says about one request.
+/// The policy's decision for one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) level: Level,

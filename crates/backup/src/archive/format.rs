@@ -28,7 +28,7 @@ pub(super) const ENTRY: u8 = 2;
 pub(super) const SEALED_ENTRY: u8 = 3;
 pub(super) const END: u8 = 4;
 
-/// What a snapshot tells without its passphrase.
+/// The snapshot's metadata, which is readable without the passphrase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// When it was taken, in Unix seconds.

@@ -7,7 +7,7 @@
 //! | trailer | a zero length, and the SHA-256 of everything before it |
 //!
 //! A record is a tag (u8), a name and a value, both with a length (u32). The files come first, then the store's entries, then
-//! an end record. The checksum needs no passphrase, so damage and a wrong passphrase can be told apart.
+//! an end record. The checksum needs no passphrase, so damage can be distinguished from a wrong passphrase.
 
 mod format;
 mod reader;

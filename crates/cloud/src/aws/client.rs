@@ -58,7 +58,7 @@ const TRANSIENT_CODES: &[&str] = &[
 /// The endpoint of a service.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// Where it is.
+    /// The service's endpoint.
     pub uri: Uri,
     /// Its name in signatures.
     pub service: &'static str,

@@ -63,7 +63,7 @@ impl Aws {
         groups.await
     }
 
-    /// Finds or creates the group, and revokes the rules that the Service does not ask for.
+    /// Finds or creates the group, and revokes the rules that the Service does not need.
     pub(super) async fn narrow_security_group(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! What AWS's SDKs take from their surroundings: the region, endpoints, CAs and the instance metadata service (IMDSv2).
+//! The settings that AWS's SDKs take from the environment: the region, endpoints, CAs and the instance metadata service (IMDSv2).
 //!
 //! `--cloud-config` overrides the environment, which overrides the profile.
 

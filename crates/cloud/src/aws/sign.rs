@@ -12,7 +12,7 @@ use ring::{digest, hmac};
 pub struct Credentials {
     /// The access key's public part.
     pub access_key: String,
-    /// Its secret part.
+    /// The secret access key.
     pub secret_key: String,
     /// Of temporary credentials.
     pub session_token: Option<String>,

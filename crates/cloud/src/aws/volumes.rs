@@ -102,7 +102,7 @@ impl Aws {
         }
     }
 
-    /// The zone that was asked for, or the one of the configuration.
+    /// The requested zone, or else the configured default.
     fn zone_of(&self, spec: &VolumeSpec) -> ProviderResult<String> {
         let named = spec.parameters.get("zone").or(spec.zone.as_ref()).or(self.config.default_zone.as_ref());
         named.cloned().ok_or_else(|| {

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn entities_that_grow_and_what_is_no_xml_are_refused() {
+    fn entity_expansion_and_invalid_xml_are_rejected() {
         for reply in ["", "{}", "<a><b></a>", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"] {
             assert!(matches!(parse(reply), Err(ProviderError::Transient(_))), "{reply}");
         }

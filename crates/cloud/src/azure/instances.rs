@@ -37,7 +37,7 @@ pub(super) fn provider_id(id: &str) -> String {
     format!("azure://{}", id.split('/').enumerate().map(segment).collect::<Vec<_>>().join("/"))
 }
 
-/// The primary one of a VM's interfaces or of an interface's IP configurations. A single one need not say so.
+/// The primary entry of a VM's interfaces or of an interface's IP configurations. A single entry need not be marked.
 fn primary(items: &[Value]) -> &Value {
     let marked = items.iter().find(|item| item.is_true("/properties/primary"));
     marked.or(items.first()).unwrap_or(&Value::Null)

@@ -53,7 +53,7 @@ impl Azure {
         self.modify(&id, &editor).await
     }
 
-    /// The existing address that the Service asks for. It is never changed.
+    /// The existing address that the Service requests. It is never changed.
     async fn find_public_ip(&self, own_name: &str, exposure: &Exposure<'_>) -> ProviderResult<Value> {
         let group = exposure.address_group.map(|group| group_id(&self.layout.subscription, group));
         let collection = collection(group.as_ref().unwrap_or(&self.layout.group));

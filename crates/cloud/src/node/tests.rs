@@ -58,7 +58,7 @@ fn a_new_node_gets_everything_and_keeps_its_other_taints() {
 }
 
 #[test]
-fn a_node_as_it_should_be_is_not_written() {
+fn an_up_to_date_node_is_not_written() {
     let labels = json!({
         "node.kubernetes.io/instance-type": "m5.large", "beta.kubernetes.io/instance-type": "m5.large",
         "topology.kubernetes.io/zone": "z1", "failure-domain.beta.kubernetes.io/zone": "z1",
@@ -73,7 +73,7 @@ fn a_node_as_it_should_be_is_not_written() {
         ]},
     }));
     assert_eq!(plan(&it, &metadata()).expect("a plan"), Plan::default());
-    // Another provider ID is not ours to change.
+    // An existing provider ID is never changed.
     it.spec.get_or_insert_default().provider_id = Some("aws:///z1/i-2".to_owned());
     assert_eq!(plan(&it, &metadata()).expect("a plan"), Plan::default());
 }

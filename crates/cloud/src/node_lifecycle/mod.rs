@@ -81,7 +81,8 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let machine = if plan::asks(&node) { self.look(&node).await } else { Ok(InstanceState::NotQueried) };
+        let machine =
+            if plan::needs_check(&node) { self.look(&node).await } else { Ok(InstanceState::NotQueried) };
         let machine = machine.inspect_err(|error| {
             let note = format!("Error checking whether the node's instance exists: {error}");
             self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);

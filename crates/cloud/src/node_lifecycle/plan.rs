@@ -34,7 +34,7 @@ pub(super) fn is_ready(node: &Node) -> bool {
 }
 
 /// Whether to check the node's instance. Uninitialized nodes are skipped.
-pub(super) fn asks(node: &Node) -> bool {
+pub(super) fn needs_check(node: &Node) -> bool {
     !is_ready(node) && !is_uninitialized(node) && node.metadata.deletion_timestamp.is_none()
 }
 

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use super::plan::{Action, InstanceState, asks, plan};
+use super::plan::{Action, InstanceState, needs_check, plan};
 use crate::node::plan::SHUTDOWN_TAINT;
 
 fn node(ready: &str, taints: &[&str]) -> Node {
@@ -24,7 +24,7 @@ fn only_initialized_unready_nodes_are_checked() {
         ("Unknown", Some("node.cloudprovider.kubernetes.io/uninitialized"), false),
     ];
     for (ready, taint, expected) in cases {
-        assert_eq!(asks(&node(ready, taint.as_slice())), expected, "{ready} {taint:?}");
+        assert_eq!(needs_check(&node(ready, taint.as_slice())), expected, "{ready} {taint:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads what a Service asks of its load balancer. Pure.
+//! Reads the load balancer settings of a Service. Pure.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ pub(crate) const HEALTH_PATH: &str = "/healthz";
 /// The port of kube-proxy's own health check.
 const PROXY_HEALTH_PORT: u16 = 10256;
 
-/// How the names of all of a Service's resources begin.
+/// The name prefix of all of a Service's resources.
 pub(crate) fn resource_prefix(cluster: &str, service: &ServiceId) -> String {
     format!("skiff-{}", digest(&[cluster, &service.uid], 24))
 }

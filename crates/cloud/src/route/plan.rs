@@ -61,7 +61,7 @@ pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Ipv4Net>)
     plan
 }
 
-/// Whether the node says that its pods can be reached; `None` if it says nothing.
+/// Whether the node's condition reports that its pods are reachable; `None` without the condition.
 pub(super) fn is_available(node: &Node) -> Option<bool> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let condition = conditions.iter().find(|condition| condition.type_ == "NetworkUnavailable")?;

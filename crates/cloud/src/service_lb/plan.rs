@@ -21,7 +21,7 @@ const POOL_LABEL: &str = "svccontroller.k3s.cattle.io/lbpool";
 /// A protocol and a port number.
 pub(super) type Port = (String, i32);
 
-/// What matters of a Node.
+/// The fields of a Node that the plan uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NodeFacts {
     name: String,
@@ -59,7 +59,7 @@ impl NodeFacts {
     }
 }
 
-/// Why a Service does not have all that it asks for.
+/// The reason why a Service is not fully served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Problem {
     pub(super) reason: &'static str,
@@ -144,7 +144,7 @@ fn protocol(name: Option<&String>) -> String {
     name.map_or("TCP", String::as_str).to_owned()
 }
 
-/// What one Service asks for.
+/// The ports and addresses that one Service requests.
 struct Request<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,

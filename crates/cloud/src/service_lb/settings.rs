@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Namespace;
 /// the Namespace, so an upgrade does not change an existing cluster.
 pub const ENABLED_ANNOTATION: (&str, &str) = ("skiff.dev/servicelb", "enabled");
 
-/// What the server's flags say about `servicelb`.
+/// The server's `servicelb` settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// On if `kube-system` has [`ENABLED_ANNOTATION`].

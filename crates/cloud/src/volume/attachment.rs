@@ -38,8 +38,9 @@ impl Controller {
         };
         if let Err(ReconcileError::Cloud(error)) = &done {
             let what = if leaves { "detachError" } else { "attachError" };
-            let said = json!({"time": self.clock.now_rfc3339(), "message": error.to_string()});
-            self.patch_attachment(key, &json!({"status": {"attached": attached, what: said}}), true).await?;
+            let volume_error = json!({"time": self.clock.now_rfc3339(), "message": error.to_string()});
+            self.patch_attachment(key, &json!({"status": {"attached": attached, what: volume_error}}), true)
+                .await?;
             let reason = if leaves { "FailedDetachVolume" } else { "FailedAttachVolume" };
             self.events.event(&reference(&*attachment), EventType::Warning, reason, error.to_string());
         }

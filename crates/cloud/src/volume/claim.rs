@@ -61,7 +61,7 @@ impl Controller {
         done
     }
 
-    /// Where a pod runs that uses the claim.
+    /// The node of a pod that uses the PVC.
     fn first_node(&self, key: &ObjectKey) -> Option<String> {
         let pods = self.pods.in_namespace(&key.namespace);
         pods.iter().flat_map(plan::uses).find(|(claim, _)| claim == key).map(|(_, node)| node)

@@ -2,7 +2,7 @@
 //!
 //! - [`claim`] provisions, binds and expands.
 //! - [`release`] applies the reclaim policy once a PVC is deleted.
-//! - [`attachment`] attaches and detaches, as the attach/detach controller's VolumeAttachments ask.
+//! - [`attachment`] attaches and detaches volumes according to the attach/detach controller's VolumeAttachments.
 //!
 //! Nothing leaks: the PVC gets a finalizer before the volume is created, and the PersistentVolume takes it over.
 //! The kubelet formats, mounts and grows the file system.

@@ -143,7 +143,7 @@ pub(super) fn finalizers(metadata: &ObjectMeta, provisioner: &str, present: bool
     json!({"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": all})
 }
 
-/// The size that a claim asks for, in GiB, rounded up.
+/// The size that a PVC requests, in GiB, rounded up.
 pub(super) fn gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, ProviderError> {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let text =
@@ -163,7 +163,7 @@ fn rounded_up(size: &Quantity) -> i64 {
     size.units().saturating_add(GIB - 1) / GIB
 }
 
-/// What to do for a claim. `zone_of` knows the zones of nodes, `node` that of the first pod.
+/// The next step for a PVC. `zone_of` returns a node's zone, and `node` is the first pod's node.
 pub(super) fn claim(
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,

@@ -127,7 +127,7 @@ impl Account {
         Aws::new(AwsConfig::default(), "test", &environment).await.map_err(|error| error.to_string())
     }
 
-    /// Who signs the provider's next request.
+    /// The access key that signs the provider's next request.
     async fn caller(&self, aws: &Aws) -> ProviderResult<String> {
         aws.exists(&node(SignedDuration::from_hours(1))).await?;
         Ok(self.state().callers.pop().expect("a request").trim().to_owned())

@@ -4,7 +4,10 @@ use cloud::provider::{LoadBalancerSpec, Progress};
 use serde_json::{Value, json};
 
 use crate::contract::TestCloud;
-use crate::fake::{Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports, route, service, volume};
+use crate::fake::{
+    Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports,
+    route, service, volume,
+};
 use crate::loopback::environment;
 
 const NETWORK: &str = "/subscriptions/sub/resourceGroups/Shop/providers/Microsoft.Network";

@@ -13,7 +13,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cloud::environment::Environment;
 use cloud::provider::{
-    LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, Route, ServiceId, VolumeSpec,
+    LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, Route, ServiceId,
+    VolumeSpec,
 };
 use component::ObjectKey;
 use http::{Request, Response};

@@ -41,7 +41,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
 }
 
 #[tokio::test]
-async fn a_load_balancer_is_made_changed_and_removed() {
+async fn a_load_balancer_is_created_updated_and_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
@@ -118,7 +118,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
         if aws.ensure(&wanted).await.is_err() {
             aws.ensure(&wanted).await.expect("the second time");
         }
-        assert_eq!(moto.balancers().await, (1, 2, 2), "after a lost answer of {broken}");
+        assert_eq!(moto.balancers().await, (1, 2, 2), "after a lost response of {broken}");
         for broken in ["DeleteLoadBalancer", "DeleteTargetGroup"] {
             moto.fail(broken, (0..4).map(|_| Fault::Refuse(500, None, String::new())));
             aws.delete(&wanted.service).await.expect_err("half-way");
@@ -146,7 +146,7 @@ async fn throttling_is_retried_briefly_and_then_reported() {
         [throttle(None), throttle(Some(1)), Fault::Refuse(429, None, String::new())],
     );
     aws.delete("vol-0123456789abcdef0").await.expect("what is gone is deleted");
-    assert_eq!(moto.count("DescribeVolumes"), 5, "three times refused, and told twice");
+    assert_eq!(moto.count("DescribeVolumes"), 5, "refused three times, and reported twice");
     moto.fail("DescribeVolumes", [throttle(Some(40))]);
     let reported = aws.delete("vol-0123456789abcdef0").await.expect_err("throttled");
     assert!(
@@ -168,7 +168,7 @@ async fn invalid_responses_change_nothing() {
         let failed = aws.delete("vol-1").await.expect_err("no response");
         assert!(matches!(failed, ProviderError::Transient(_)), "{failed}");
     }
-    // Larger than any page, and pages without end.
+    // A list that is larger than any page, and endless pagination.
     moto.fail("DescribeVolumes", (0..4).map(|_| Fault::Lie(format!("<a>{}</a>", " ".repeat(9 << 20)))));
     aws.delete("vol-1").await.expect_err("too large");
     let page = "<R><volumeSet/><nextToken>again</nextToken></R>".to_owned();
@@ -219,7 +219,7 @@ fn volume(name: &str) -> VolumeSpec {
 }
 
 #[tokio::test]
-async fn a_volume_is_made_once_attached_grown_and_removed() {
+async fn a_volume_is_created_once_attached_expanded_and_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
@@ -234,7 +234,7 @@ async fn a_volume_is_made_once_attached_grown_and_removed() {
         "CreateVolume",
         [Fault::LoseReply, Fault::Refuse(503, Some(30), error("RequestLimitExceeded"))],
     );
-    let broken = aws.create(&volume("pvc-1")).await.expect_err("the answer was lost");
+    let broken = aws.create(&volume("pvc-1")).await.expect_err("the response was lost");
     assert!(matches!(broken, ProviderError::Throttled { .. }), "{broken}");
     let made = settle(|| aws.create(&wanted)).await;
     assert_eq!((made.gibibytes, made.zone.as_str()), (3, "us-east-1a"));
@@ -282,7 +282,7 @@ async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
     insist(|| aws.detach(&made.handle, node)).await;
     insist(|| async { aws.delete(&made.handle).await.map(Progress::Done) }).await;
     assert!(moto.volumes().await.is_empty(), "{name}: nothing is left");
-    assert!(moto.is_calm(), "{name}: it went wrong as it was told to");
+    assert!(moto.is_calm(), "{name}: the injected failure occurred");
 }
 
 #[tokio::test]
@@ -310,7 +310,7 @@ async fn no_failed_request_duplicates_or_leaks_a_volume() {
 
 /// An existing volume is falsely reported as missing.
 #[tokio::test]
-async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
+async fn a_volume_that_is_denied_once_is_created_once_and_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
@@ -352,7 +352,7 @@ async fn untagged_resources_are_not_deleted() {
 }
 
 #[tokio::test]
-async fn routes_are_made_moved_and_removed() {
+async fn routes_are_created_moved_and_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let table =
         values(&moto.ec2("DescribeRouteTables", Parameters::default()).await, "routeTableId").remove(0);

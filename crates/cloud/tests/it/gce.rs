@@ -4,7 +4,10 @@ use cloud::provider::{LoadBalancerSpec, NodeRef, Route};
 use serde_json::json;
 
 use crate::contract::TestCloud;
-use crate::fake::{Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports, route, service, volume};
+use crate::fake::{
+    Fake, assert_fails, assert_invalid_parameters, create_routes_beside, delete, done, ensure, pairs, ports,
+    route, service, volume,
+};
 use crate::loopback::environment;
 
 const REGION: &str = "projects/shop/regions/europe-west1";

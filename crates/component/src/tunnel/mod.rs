@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_do_not_come_back_together() {
+    fn reconnects_are_jittered() {
         let longest = RECONNECT_BACKOFF.delay(u32::MAX);
         let entropy = Entropy::seeded(1);
         let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(longest, &entropy)).collect();

@@ -136,7 +136,7 @@ mod tests {
             assert!(matches!(targets.check(bad), Err(Refused::Forbidden(_))), "{bad}");
         }
         targets.set_pods(Vec::new());
-        assert!(targets.check("10.43.0.1:443").is_ok(), "Services, since it was told so");
+        assert!(targets.check("10.43.0.1:443").is_ok(), "Services, as configured");
         assert!(targets.check("10.42.0.1:443").is_err());
     }
 }

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 type Body = BoxBody<Bytes, std::convert::Infallible>;
 
-/// One answer of the script.
+/// One scripted response.
 pub enum Reply {
     /// A whole body.
     Json(u16, Value),
@@ -58,7 +58,7 @@ impl Api {
         api
     }
 
-    /// A client of it. When the script is at its end, answers never come.
+    /// A client of the fake server. Requests after the end of the script get no response.
     pub fn client(&self) -> kube::Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
@@ -75,7 +75,7 @@ impl Api {
         kube::Client::new(service, "default")
     }
 
-    /// What a query parameter was in each request, `-` where there was none.
+    /// The value of a query parameter in each request, or `-` if absent.
     pub fn requested(&self, parameter: &str) -> Vec<String> {
         let value = |query: &String| {
             let pairs = query.split('&').filter_map(|pair| pair.split_once('='));

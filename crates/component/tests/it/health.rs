@@ -1,4 +1,4 @@
-//! The small server: health for everybody, metrics for whom the API server allows it, nothing else.
+//! The health server: unauthenticated health checks, metrics for authorized clients, and no other paths.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ async fn health_is_open_and_metrics_are_not() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_reported_at_the_start() {
+async fn invalid_settings_fail_the_start() {
     let any = "127.0.0.1:0".parse().expect("an address");
     assert!(matches!(
         Tls { chain: b"", key: b"", clients: &Clients::default() }.build(),

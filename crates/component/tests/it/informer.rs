@@ -113,7 +113,7 @@ async fn after_a_gap_only_the_difference_is_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_failed_goes_on_from_where_it_was_and_the_view_stays() {
+async fn a_failed_watch_resumes_and_keeps_the_cache() {
     let world = world([
         list(10, &[object("a", 1)]),
         Reply::Ends(vec![event("ADDED", object("b", 11))]),

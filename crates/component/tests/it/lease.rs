@@ -97,7 +97,7 @@ async fn one_leads_and_another_takes_over_when_it_no_longer_renews() {
 
 /// A stopping leader keeps the Lease until its work is done, and then another leads at once.
 #[tokio::test(start_paused = true)]
-async fn another_leads_at_once_when_the_last_that_a_leader_did_has_ended() {
+async fn a_successor_leads_as_soon_as_the_leader_has_drained() {
     let store = Store::default();
     let (stop, others) = (CancellationToken::new(), CancellationToken::new());
     let (began, ended) = (Instant::now(), Arc::new(Mutex::new(None)));
@@ -122,7 +122,7 @@ async fn another_leads_at_once_when_the_last_that_a_leader_did_has_ended() {
     let ((), led) = tokio::join!(first, second);
     let ended = ended.lock().expect("no test panicked").expect("it has ended");
     assert!(ended - began >= Duration::from_secs(80), "{:?}", ended - began);
-    let took = led.checked_duration_since(ended).expect("nobody else leads before");
+    let took = led.checked_duration_since(ended).expect("no other candidate leads earlier");
     assert!(took <= Duration::from_secs(3), "{took:?}");
     assert_eq!(store.spec()["leaseTransitions"], 1);
 }
@@ -172,12 +172,12 @@ async fn a_leader_that_cannot_renew_stops_before_its_successor_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_is_never_answered_does_not_keep_a_leader() {
+async fn a_hanging_renewal_ends_leadership() {
     let store = Store::default();
     let (stop, silent) = (CancellationToken::new(), CancellationToken::new());
-    let (answering, store_of_client) = (silent.clone(), store.clone());
+    let (silent_of_client, store_of_client) = (silent.clone(), store.clone());
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-        let (silent, store) = (answering.clone(), store_of_client.clone());
+        let (silent, store) = (silent_of_client.clone(), store_of_client.clone());
         async move {
             if silent.is_cancelled() {
                 std::future::pending::<()>().await;
@@ -203,7 +203,7 @@ async fn a_renewal_that_is_never_answered_does_not_keep_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_given_up_is_free_at_once_and_that_of_another_is_not_touched() {
+async fn a_released_lease_is_free_at_once_and_a_foreign_one_is_untouched() {
     let store = Store::default();
     let stop = CancellationToken::new();
     let (mut first, mut second) = (store.candidate("first", &stop), store.candidate("second", &stop));

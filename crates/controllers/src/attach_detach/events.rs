@@ -1,4 +1,4 @@
-//! Events on the pods that wait for a volume to be attached, in upstream's words.
+//! Events on the pods that wait for a volume to be attached, with upstream's messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -124,10 +124,10 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Co
     let (keys, nodes, by_node) =
         (queue.clone(), controller.node_queue.clone(), controller.attachments_by_node.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let says = |node: &Arc<Node>| {
+        let reported_by = |node: &Arc<Node>| {
             (attachments::in_use(node).to_vec(), listed(node).to_vec(), force_detach_at(node, true))
         };
-        if change.old.map(says) != change.new.map(says) {
+        if change.old.map(reported_by) != change.new.map(reported_by) {
             let key = ObjectKey::of(&**change.latest());
             by_node.get(&key.name).iter().for_each(|attachment| keys.add(attached(attachment)));
             nodes.add(key);

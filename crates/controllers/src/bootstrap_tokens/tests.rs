@@ -63,13 +63,13 @@ fn tokens_that_are_for_signing_sign() {
 
 #[test]
 fn token_expiry() {
-    for (said, want) in [
+    for (expires, want) in [
         ("", None),
         ("2026-01-01T00:00:00Z", Some(at("2026-01-01T00:00:00Z"))),
         ("2026-01-01T01:00:00+01:00", Some(at("2026-01-01T00:00:00Z"))),
         ("tomorrow", Some(Timestamp::UNIX_EPOCH)),
     ] {
-        assert_eq!(expiration(&token("aaaaaa", &[("expiration", said)])), want, "{said}");
+        assert_eq!(expiration(&token("aaaaaa", &[("expiration", expires)])), want, "{expires}");
     }
     let empty: Secret = serde_json::from_value(json!({"metadata": {"name": "x"}})).unwrap();
     assert_eq!(expiration(&empty), None);

@@ -18,7 +18,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The most endpoints that are probed for one CSR.
 const MAX_PROBES: usize = 16;
 
-/// What the approver is told about the API servers.
+/// The API servers' identities, for the approver.
 #[derive(Clone, Debug, Default)]
 pub struct ApiServers {
     /// Their names and addresses, as far as they are known at start.

@@ -112,7 +112,7 @@ pub(super) enum Verdict {
     /// Approve it.
     Approve(&'static str),
     /// Approve it if the requester may create one of these CSR subresources, checked in order.
-    Ask(Vec<(&'static str, &'static str)>),
+    Authorize(Vec<(&'static str, &'static str)>),
     /// Leave it for manual approval.
     Leave,
     /// Leave it for manual approval, because the certificate could impersonate something else.
@@ -121,8 +121,8 @@ pub(super) enum Verdict {
 
 const SELF_CLIENT: &str = "Auto approving self kubelet client certificate after SubjectAccessReview.";
 const CLIENT: &str = "Auto approving kubelet client certificate after SubjectAccessReview.";
-const NETWORK: &str = "Auto approving certificate for the network of the node that asks.";
-const SERVING: &str = "Auto approving kubelet serving certificate for addresses of the node that asks.";
+const NETWORK: &str = "Auto approving certificate for the network of the requesting node.";
+const SERVING: &str = "Auto approving kubelet serving certificate for addresses of the requesting node.";
 
 /// Decides as far as is possible without a SubjectAccessReview.
 pub(super) fn decide(
@@ -144,16 +144,16 @@ pub(super) fn decide(
     if signer == KUBELET_CLIENT {
         let local =
             request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
-        let mut ways = Vec::new();
+        let mut reviews = Vec::new();
         if itself {
-            ways.push(("selfnodeclient", SELF_CLIENT));
+            reviews.push(("selfnodeclient", SELF_CLIENT));
         } else if in_use.is_server_node(name) && !local {
             return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
         } else if node.is_some_and(|node| !is_unreachable(node)) {
             return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));
         }
-        ways.push(("nodeclient", CLIENT));
-        return Verdict::Ask(ways);
+        reviews.push(("nodeclient", CLIENT));
+        return Verdict::Authorize(reviews);
     }
     let member = request.spec.groups.iter().flatten().any(|group| group == NODES);
     if signer == API_CLIENT {
@@ -217,9 +217,9 @@ impl Approver {
             }
             Verdict::Leave => return Ok(Next::Done),
             Verdict::Approve(message) => message,
-            Verdict::Ask(ways) => {
+            Verdict::Authorize(reviews) => {
                 let mut message = None;
-                for (subresource, words) in ways {
+                for (subresource, words) in reviews {
                     if self.may_create(&found, subresource).await? {
                         message = Some(words);
                         break;

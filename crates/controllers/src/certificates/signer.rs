@@ -89,7 +89,7 @@ const ALGORITHMS: [(&rcgen::SignatureAlgorithm, &[u8]); 4] = [
 ];
 
 impl Authority {
-    /// From a certificate and its key in PEM. `entropy` makes serial numbers.
+    /// Takes a certificate and its key in PEM. `entropy` generates serial numbers.
     pub fn from_pem(certificate: &str, key: &str, entropy: Entropy) -> Result<Authority, AuthorityError> {
         let bad = |error: String| AuthorityError::Certificate(error);
         let block = pem::parse(certificate).map_err(|error| bad(error.to_string()))?;

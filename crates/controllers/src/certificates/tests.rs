@@ -84,7 +84,7 @@ fn signer_rules() {
 }
 
 #[test]
-fn a_request_that_another_key_signed_is_none() {
+fn a_csr_signed_by_another_key_is_invalid() {
     let text = pkcs10("system:node:a", "system:nodes", &[]);
     let mut bytes = pem::parse(&text).unwrap().into_contents();
     let last = bytes.len() - 1;
@@ -106,12 +106,12 @@ fn approval_decisions() {
     let (name, nodes) = ("system:node:a", "system:nodes");
     let client = csr(name, nodes, &[]);
     let by = |user: &str| request(KUBELET_CLIENT, &CLIENT, user, json!({}));
-    let ways = |verdict: Verdict| match verdict {
-        Verdict::Ask(ways) => ways.into_iter().map(|(way, _)| way).collect::<Vec<_>>(),
+    let reviews = |verdict: Verdict| match verdict {
+        Verdict::Authorize(reviews) => reviews.into_iter().map(|(way, _)| way).collect::<Vec<_>>(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(ways(decide(&by(name), &client, None)), ["selfnodeclient", "nodeclient"]);
-    assert_eq!(ways(decide(&by("system:bootstrap:abcdef"), &client, None)), ["nodeclient"]);
+    assert_eq!(reviews(decide(&by(name), &client, None)), ["selfnodeclient", "nodeclient"]);
+    assert_eq!(reviews(decide(&by("system:bootstrap:abcdef"), &client, None)), ["nodeclient"]);
     let serving = |user: &str, names: &[&str], node: Option<&Node>| {
         let request = request(KUBELET_SERVING, &SERVER, user, json!({}));
         matches!(decide(&request, &csr(name, nodes, names), node), Verdict::Approve(_))
@@ -120,7 +120,7 @@ fn approval_decisions() {
     assert!(!serving(name, &["a", "192.0.2.2"], Some(&node)), "not its address");
     assert!(!serving(name, &["kubernetes.default.svc"], Some(&node)), "not its name");
     assert!(!serving(name, &["a"], None), "no such node yet");
-    assert!(!serving("system:node:b", &["a"], Some(&node)), "somebody else asks");
+    assert!(!serving("system:node:b", &["a"], Some(&node)), "another node is the requester");
     assert!(!serving("system:bootstrap:abcdef", &["a"], Some(&node)), "a token is not a node");
     let network = |user: &str, common_name: &str, group: &str| {
         let request = request(API_CLIENT, &CLIENT, user, json!({}));
@@ -131,7 +131,7 @@ fn approval_decisions() {
     assert!(!network(name, "skiff:node-network:b", group), "another node's");
     assert!(!network(name, "skiff:node-network:a", "system:masters"), "another group");
     assert!(!network(name, "ann", group), "another name");
-    assert!(!network("ann", "skiff:node-network:a", group), "no node asks");
+    assert!(!network("ann", "skiff:node-network:a", group), "the requester is not a node");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn a_certificate_does_not_outlive_its_authority() {
 }
 
 #[test]
-fn a_short_life_is_mostly_ahead() {
+fn a_short_lived_certificate_is_barely_backdated() {
     let authority = authority().0.with_longest(SignedDuration::from_secs(30));
     let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
     for wanted in [None, Some(600), Some(i32::MAX)] {
@@ -223,7 +223,7 @@ fn a_short_life_is_mostly_ahead() {
 }
 
 #[test]
-fn requests_go_when_they_are_of_no_use() {
+fn stale_csrs_are_deleted() {
     let created: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
     let hours = |request: &CertificateSigningRequest| deadline(request).duration_since(created).as_hours();
     let decided = |kind: &str| {

@@ -25,7 +25,7 @@ fn sum(parts: &[&str], verbs: &[&str]) -> ClusterRole {
 }
 
 #[test]
-fn a_sum_has_the_rules_of_its_parts() {
+fn an_aggregated_role_has_the_rules_of_its_parts() {
     let roles =
         [role("b", &["get", "list"]), role("a", &["watch", "get"]), role("sum", &["own"]), role("c", &[])];
     let verbs = |sum: &ClusterRole| {

@@ -69,7 +69,7 @@ fn due_jobs() {
         (json!({}), "10:10:00", "10:20:05", "10:10", "+10:20"),
         // Only the last one that was missed.
         (json!({}), "10:10:00", "10:45:00", "10:10c", "+10:40"),
-        // Made, but not said.
+        // The Job was created, but the status was not written.
         (json!({}), "10:10:00", "10:20:05", "10:20", ""),
         (json!({"suspend": true}), "", "10:10:00", "", ""),
         // Late by five seconds.

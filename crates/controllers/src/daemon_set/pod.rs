@@ -62,7 +62,7 @@ impl NodeConstraints {
     }
 }
 
-/// The node that a pod is on, or is for; empty if it does not say.
+/// The node that a pod is bound to or targets; empty if there is none.
 pub(crate) fn node_of(pod: &PartialPod) -> &str {
     let assigned = status::node_name(pod);
     if !assigned.is_empty() {

@@ -93,7 +93,7 @@ fn reported(plan: &Plan) -> String {
 }
 
 #[test]
-fn every_node_has_one() {
+fn every_node_gets_one_pod() {
     let set = set(&json!({}));
     for (there, pods, expected) in [
         ("a b", "", "+a +b"),
@@ -111,7 +111,7 @@ fn every_node_has_one() {
         ("a:NoSchedule", "", ""),
         ("a:NoSchedule", "a1", ""),
         ("a:NoExecute", "a1 a2d", "-a1"),
-        // Its node is gone before it came there.
+        // The pod's node was deleted before the pod was bound.
         ("a", "a1 b1w b2", "-b1w"),
     ] {
         assert_eq!(reported(&planned(&set, there, pods)), expected, "{there}: {pods}");
@@ -127,7 +127,7 @@ fn a_set_that_is_deleted_does_nothing() {
 }
 
 #[test]
-fn old_ones_are_replaced_a_few_at_a_time() {
+fn old_pods_are_replaced_a_few_at_a_time() {
     let rolling = |most: Value| set(&json!({"updateStrategy": {"rollingUpdate": {"maxUnavailable": most}}}));
     for (most, pods, expected) in [
         (json!(1), "a1o b1o c1o", "-a1o"),
@@ -135,7 +135,7 @@ fn old_ones_are_replaced_a_few_at_a_time() {
         (json!("50%"), "a1o b1o c1o", "-a1o -b1o"),
         (json!(1), "a1u b1o c1o", ""),
         (json!(1), "a1d b1o c1o", ""),
-        // What does not serve is replaced first and costs nothing.
+        // An unavailable pod is replaced first, and does not count against the limit.
         (json!(1), "a1o b1ou c1o", "-b1ou -a1o"),
         (json!(1), "a1 b1 c1", ""),
     ] {
@@ -153,7 +153,7 @@ fn with_surge_the_new_one_comes_first() {
         ("a1o a2u b1o", ""),
         ("a1o a2 b1o", "-a1o"),
         ("a1 b1o", "+b"),
-        // One that does not serve may be joined at once.
+        // An unavailable pod gets its surge pod at once.
         ("a1o b1ou", "+b +a"),
         ("a1ou a2u b1", "-a1ou"),
         ("a1o a2o a3 b1", "-a1o -a2o"),
@@ -163,7 +163,7 @@ fn with_surge_the_new_one_comes_first() {
 }
 
 #[test]
-fn which_nodes_are_meant() {
+fn eligible_nodes_are_selected() {
     let selector = json!({"template": {"spec": {"nodeSelector": {"zone": "1"}}}});
     let tolerant = json!({"template": {"spec": {"tolerations": [{"key": "special", "operator": "Exists"}]}}});
     let named = json!({"template": {"spec": {"nodeName": "b"}}});
@@ -183,7 +183,7 @@ fn which_nodes_are_meant() {
 }
 
 #[test]
-fn a_new_pod_names_its_node_and_tolerates_trouble() {
+fn a_new_pod_has_node_affinity_and_default_tolerations() {
     let set = set(&json!({"template": {"spec": {"hostNetwork": true, "affinity": {"nodeAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
             {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]}}}}}}));

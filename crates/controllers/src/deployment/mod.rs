@@ -62,7 +62,7 @@ enum Created {
     Yes,
     /// It already exists, perhaps from an earlier reconcile, but is not in the cache yet.
     Before,
-    /// Its name is taken by something else.
+    /// Another object already has the name.
     Collided,
     /// The namespace is terminating.
     NamespaceTerminating,

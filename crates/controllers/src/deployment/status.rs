@@ -126,7 +126,7 @@ pub(crate) fn is_complete(deployment: &Deployment, status: &DeploymentStatus) ->
         && status.observed_generation >= deployment.metadata.generation
 }
 
-/// Whether there are more new pods, fewer old ones, or more that are ready or available than the status said before.
+/// Whether there are more new pods, fewer old ones, or more ready or available ones than in the previous status.
 fn has_progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
     let number = |number: Option<i32>| number.unwrap_or(0);
     let old = |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);

@@ -41,7 +41,7 @@ fn deployment(changes: Value) -> Deployment {
     serde_json::from_value(changed).expect("a Deployment")
 }
 
-/// The change that makes another version of the template.
+/// A change that gives another version of the template.
 fn version(version: &str) -> Value {
     json!({"spec": {"template": {"metadata": {"annotations": {"version": version}}}}})
 }

@@ -17,7 +17,7 @@ pub(crate) struct WorkingSets<'a> {
     /// lack their selectors and templates, which never change.
     pub sets: Vec<ReplicaSet>,
     pub before: Vec<Arc<ReplicaSet>>,
-    /// Which set has the Deployment's template.
+    /// The ReplicaSet that has the Deployment's template.
     pub new: Option<usize>,
     pub conditions: Conditions,
 }
@@ -157,8 +157,8 @@ impl<'a> WorkingSets<'a> {
             return now;
         }
         let there: i32 = self.sets.iter().map(pods).sum();
-        let room = self.bounds.most().saturating_sub(there).max(0);
-        now + room.min(self.bounds.replicas - now).max(0)
+        let headroom = self.bounds.most().saturating_sub(there).max(0);
+        now + headroom.min(self.bounds.replicas - now).max(0)
     }
 
     pub(crate) fn is_scaling(&self) -> bool {

@@ -153,7 +153,7 @@ impl Draft {
         Self { before: before.clone(), changed: endpoints != had, endpoints }
     }
 
-    fn room(&self, capacity: usize) -> usize {
+    fn free(&self, capacity: usize) -> usize {
         capacity.saturating_sub(self.endpoints.len())
     }
 }
@@ -235,9 +235,9 @@ fn fill(
     let mut rest: Vec<Endpoint> = wanted.into_values().collect();
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
-    written.sort_by_key(|draft| draft.room(capacity));
+    written.sort_by_key(|draft| draft.free(capacity));
     for draft in written {
-        let fits = rest.len().min(draft.room(capacity));
+        let fits = rest.len().min(draft.free(capacity));
         draft.endpoints.extend(rest.drain(..fits));
     }
     let mut new = Vec::new();
@@ -245,8 +245,8 @@ fn fill(
         new.push(rest.drain(..capacity).collect());
     }
     if !rest.is_empty() {
-        let fitting = drafts.iter_mut().filter(|draft| !draft.changed && draft.room(capacity) >= rest.len());
-        match fitting.min_by_key(|draft| draft.room(capacity)) {
+        let fitting = drafts.iter_mut().filter(|draft| !draft.changed && draft.free(capacity) >= rest.len());
+        match fitting.min_by_key(|draft| draft.free(capacity)) {
             Some(draft) => draft.endpoints.append(&mut rest),
             None => new.push(rest),
         }

@@ -63,7 +63,7 @@ impl Store {
         plan::plan(service, &pods, &slices, &zone_of, CAPACITY)
     }
 
-    /// Carries a plan out; returns how many slices were made, changed and removed.
+    /// Applies a plan, and returns how many slices were created, updated and deleted.
     fn follow(&mut self, service: &Service, pods: &[Arc<PartialPod>]) -> (usize, usize, usize) {
         let plan = self.plan(service, pods);
         let counts = (plan.create.len(), plan.update.len(), plan.delete.len());
@@ -102,7 +102,7 @@ impl Store {
 }
 
 #[test]
-fn a_slice_says_all_about_its_pods() {
+fn a_slice_has_all_fields_of_its_pods() {
     let mut store = Store::default();
     assert_eq!(store.follow(&service(json!({})), &[pod("a", "10.42.0.1", json!({}))]), (1, 0, 0));
     let slice = store.only();
@@ -214,7 +214,7 @@ fn a_service_of_two_families_has_slices_of_both() {
 }
 
 #[test]
-fn changes_are_as_few_as_can_be() {
+fn changes_are_minimal() {
     let service = service(json!({}));
     let mut store = Store::default();
     assert_eq!(store.follow(&service, &[]), (1, 0, 0), "nothing yet");

@@ -23,7 +23,7 @@ fn subset(ready: &[&str], waiting: &[&str], port: u16) -> Value {
     json!({"addresses": all(ready), "notReadyAddresses": all(waiting), "ports": [{"port": port}]})
 }
 
-/// What the API makes of created slices.
+/// Created slices as the API server returns them.
 fn stored(plan: Plan) -> Vec<Arc<EndpointSlice>> {
     let named = plan.create.into_iter().enumerate().map(|(number, mut slice)| {
         slice.metadata.name = Some(format!("db-{number}"));
@@ -114,7 +114,7 @@ fn labels_and_annotations_are_copied_but_for_those_about_the_object() {
 }
 
 #[test]
-fn nothing_is_written_without_need_and_slices_change_rather_than_go() {
+fn writes_are_minimal_and_slices_are_reused() {
     let before =
         endpoints(&json!({"subsets": [subset(&["192.0.2.1"], &[], 80), subset(&["192.0.2.2"], &[], 81)]}));
     let slices = stored(plan::plan(&before, &[], 1000).0);

@@ -117,7 +117,7 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    /// Deletes the Endpoints of a deleted Service, whoever wrote them.
+    /// Deletes the Endpoints of a deleted Service, even if this controller did not create them.
     async fn remove(&self, api: &Api<Endpoints>, key: &ObjectKey) -> kube::Result<Next> {
         let Some(endpoints) = self.endpoints.get(key) else { return Ok(Next::Done) };
         let only = Preconditions { uid: endpoints.metadata.uid.clone(), resource_version: None };

@@ -21,7 +21,7 @@ pub struct Graph {
 pub struct Affected {
     /// The changed object.
     pub itself: bool,
-    /// Those whose owner it is, or was.
+    /// The object's current and former dependents.
     pub dependents: Vec<Item>,
     /// Its owners, which may be waiting for its deletion or orphaning.
     pub owners: bool,

@@ -56,7 +56,7 @@ pub enum Action {
     KeepOwners(Vec<OwnerReference>),
     /// Delete it.
     Delete {
-        /// What happens to its dependents; `None` is background.
+        /// The propagation policy for its dependents; `None` is background.
         propagation: Option<Propagation>,
         /// It is part of a cycle: clear `blockOwnerDeletion` on its references first.
         unblock: bool,
@@ -68,7 +68,7 @@ pub fn owners(meta: &ObjectMeta) -> &[OwnerReference] {
     meta.owner_references.as_deref().unwrap_or_default()
 }
 
-/// What the finalizers say; orphaning wins, since it loses nothing.
+/// The policy that the finalizers select; orphaning wins, since it deletes nothing.
 pub fn propagation(meta: &ObjectMeta) -> Option<Propagation> {
     let has = |name: &str| meta.finalizers.iter().flatten().any(|finalizer| finalizer == name);
     match () {

@@ -115,7 +115,7 @@ fn objects_affected_by_a_change() {
 }
 
 #[test]
-fn the_graph_knows_dependents_of_owners_that_it_has_not_seen_and_forgets_what_let_go() {
+fn the_graph_tracks_unseen_owners_and_drops_removed_references() {
     let mut graph = Graph::default();
     graph.change(&item("x"), None, Some(&object("x owner:a owner:b")));
     graph.change(&item("y"), None, Some(&object("y owner:a")));
@@ -128,7 +128,7 @@ fn the_graph_knows_dependents_of_owners_that_it_has_not_seen_and_forgets_what_le
 }
 
 #[test]
-fn references_are_taken_away_and_unblocked() {
+fn owner_references_are_removed_and_unblocked() {
     let meta = object("x owner:a blocking:b");
     assert_eq!(plan::without_owner(&meta, "c"), None);
     assert_eq!(plan::without_owner(&meta, "b").unwrap(), plan::owners(&object("x owner:a")));
@@ -137,7 +137,7 @@ fn references_are_taken_away_and_unblocked() {
 
 /// A circle that is deleted in the foreground comes to an end: x <-> y, both blocking.
 #[test]
-fn a_circle_comes_to_an_end() {
+fn an_ownership_cycle_terminates() {
     let x = object("x blocking:y deleting foreground");
     let y = object("y blocking:x");
     // y's owner waits, and y's dependent x waits: y is unblocked and deleted.

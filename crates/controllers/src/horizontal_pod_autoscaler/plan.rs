@@ -77,7 +77,7 @@ pub(crate) struct Pass<'a> {
     pub notes: Vec<Event>,
 }
 
-/// What follows from the current size alone.
+/// The decision that the current replica count alone determines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Case {
     /// A user scaled the target to zero.
@@ -151,7 +151,7 @@ impl<'a> Pass<'a> {
         self.set("AbleToScale", false, "FailedGetScale", &why);
     }
 
-    /// Decides on another size, or says why there is none.
+    /// Computes a new replica count, or the reason why there is none.
     pub(crate) fn decide(&mut self, view: &View<'_>, history: &mut History) -> Option<Resize> {
         let (from, bounds) = (view.current(), bounds(self.autoscaler));
         let why = "the HPA controller was able to get the target's current scale";

@@ -23,7 +23,7 @@ fn at(seconds: i64) -> Timestamp {
     Timestamp::from_second(1_780_000_000 + seconds).expect("a time that exists")
 }
 
-/// `a=500` is ready and uses so much, `b?` is ready and says nothing, `c!` waits to be started, `d-` is being deleted. All
+/// `a=500` is ready and uses 500, `b?` is ready without metrics, `c!` is pending, `d-` is being deleted. All
 /// request 1000.
 fn pods(text: &str) -> (Vec<Arc<PartialPod>>, Readings) {
     let (mut pods, mut readings) = (Vec::new(), Readings::new());
@@ -104,7 +104,7 @@ fn calculation_errors_are_reported() {
 }
 
 #[test]
-fn starting_costs_cpu_that_does_not_count() {
+fn cpu_of_starting_pods_is_ignored() {
     let table = [
         // started, ready or not since, measured: seconds ago; counts
         (1000, true, 900, 0, true),
@@ -135,7 +135,7 @@ fn starting_costs_cpu_that_does_not_count() {
     }
 }
 
-/// An autoscaler of 1 to 20 replicas that wants as many as an external metric says.
+/// An autoscaler of 1 to 20 replicas that follows an external metric.
 fn autoscaler(changes: &Value) -> HorizontalPodAutoscaler {
     let target = json!({"type": "AverageValue", "averageValue": "1"});
     let whole = json!({
@@ -189,7 +189,7 @@ fn pass(
 }
 
 #[test]
-fn targets_change_as_fast_as_they_may() {
+fn scaling_is_rate_limited() {
     let up = |rules: Value| json!({"scaleUp": rules, "scaleDown": {"stabilizationWindowSeconds": 0}});
     let down = |rules: Value| json!({"scaleUp": {}, "scaleDown": rules});
     let policy = |kind: &str, value: i32| json!({"type": kind, "value": value, "periodSeconds": 60});
@@ -223,7 +223,7 @@ fn targets_change_as_fast_as_they_may() {
     ];
     for (behavior, mut size, steps, expected) in table {
         let mut autoscaler = autoscaler(&json!({"spec": {"behavior": behavior}}));
-        // What the API fills in.
+        // The API server's defaults.
         if let Some(behavior) = &mut autoscaler.spec.behavior {
             for rules in [&mut behavior.scale_up, &mut behavior.scale_down].into_iter().flatten() {
                 let all = json!([{"type": "Percent", "value": 100, "periodSeconds": 15}]);
@@ -309,10 +309,10 @@ fn status_reports_the_decision() {
             resized.clone(),
         ),
     ];
-    for (changes, size, values, expected, notes, said) in table {
+    for (changes, size, values, expected, notes, summary) in table {
         let mut autoscaler = autoscaler(&changes);
         let (to, reported) = pass(&mut autoscaler, size, &values, &mut History::default(), at(0));
-        assert_eq!((to, reported, conditions(&autoscaler)), (expected, notes, said), "{size} {values:?}");
+        assert_eq!((to, reported, conditions(&autoscaler)), (expected, notes, summary), "{size} {values:?}");
         let status = autoscaler.status.expect("it was written");
         // Zero replicas are stored as none.
         let current = Some(size).filter(|size| *size != 0);

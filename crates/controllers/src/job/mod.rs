@@ -54,7 +54,7 @@ struct Controller {
     jobs: Informer<Job>,
     pods: Informer<PartialPod>,
     pods_by_owner: ByOwner<PartialPod>,
-    /// Tracked pods by namespace and name of the Job that controls them, whether that is there or not.
+    /// Tracked pods by namespace and name of the Job that controls them, even if that Job no longer exists.
     tracked: Index<PartialPod>,
     control: PodControl,
     job_writes: Expectations,
@@ -118,7 +118,7 @@ impl Controller {
     /// Reconciles an existing Job, and sets `action` to its label in the metrics.
     async fn sync(&self, key: &ObjectKey, job: &Job, action: &mut &'static str) -> Result<Next, Error> {
         let selector = labels::compile(selector(job))?;
-        // One that selects nothing would never find its own pods.
+        // A Job with an empty selector would never find its own pods.
         if job.spec.as_ref().is_none_or(|spec| spec.selector.is_none()) {
             return Ok(Next::Done);
         }

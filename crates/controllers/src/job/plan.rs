@@ -183,9 +183,9 @@ impl Snapshot<'_> {
             .collect();
         match keep.len().cmp(&wanted) {
             Ordering::Greater => {
-                let crowds = BTreeMap::new();
+                let pods_per_node = BTreeMap::new();
                 let extra = keep.len() - wanted;
-                surplus.extend(deletion_order(keep, &crowds, self.now).into_iter().take(extra));
+                surplus.extend(deletion_order(keep, &pods_per_node, self.now).into_iter().take(extra));
             }
             Ordering::Less if surplus.is_empty() => self.grow(wanted - keep.len(), plan),
             Ordering::Less | Ordering::Equal => {}
@@ -235,9 +235,8 @@ impl Snapshot<'_> {
             plan.create = vec![None; missing.min(BURST)];
             return;
         };
-        let on_their_way = self.terminating.iter().filter(|_| waits);
-        let taken: Indexes =
-            self.active.iter().chain(on_their_way).filter_map(|pod| pod::index(pod)).collect();
+        let awaited = self.terminating.iter().filter(|_| waits);
+        let taken: Indexes = self.active.iter().chain(awaited).filter_map(|pod| pod::index(pod)).collect();
         let free = (0..completions).filter(|index| {
             let Tally { done, lost, .. } = &self.tally;
             !(done.contains(index) || lost.contains(index) || taken.contains(index))
@@ -268,7 +267,7 @@ impl Snapshot<'_> {
     fn backoff(&self) -> Option<Timestamp> {
         let ended = |failed: bool| {
             let pods = self.pods.iter().filter(move |pod| match failed {
-                // One that was discarded did not fail.
+                // A discarded pod does not count as failed.
                 true => {
                     tally::has_failed(self.job, pod) && (pod::is_tracked(pod) || !status::is_deleting(pod))
                 }

@@ -40,7 +40,7 @@ fn place(pod: &PartialPod) -> String {
     format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// A container that ended as the rule says. Success is not a failure, whatever the rule says.
+/// A container whose exit code matches the rule. Exit code 0 never matches.
 fn exited(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
     let wanted = |name: &str| rule.container_name.as_deref().is_none_or(|wanted| wanted == name);
     let (name, code) =

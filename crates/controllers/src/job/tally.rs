@@ -16,7 +16,7 @@ use super::policy::{self, Verdict};
 /// A Job's succeeded and failed pods and indexes.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
-    /// Counted for good.
+    /// Permanently counted.
     pub succeeded: i32,
     pub failed: i32,
     /// Recorded but not yet counted.

@@ -95,7 +95,7 @@ fn stands(status: &JobStatus) -> String {
 }
 
 #[test]
-fn as_many_run_as_should() {
+fn the_right_number_of_pods_runs() {
     for (spec, pods, expected) in [
         (json!({}), "", "+"),
         (json!({}), "a", ""),
@@ -112,7 +112,7 @@ fn as_many_run_as_should() {
         (json!({}), "af", "+ ~a"),
         (json!({}), "an", "~a"),
         (json!({"completions": 3, "parallelism": 3}), "as bn", "~a ~b"),
-        // One that is being deleted is replaced at once, or when it has ended.
+        // A terminating pod is replaced at once, or after it has terminated.
         (json!({}), "ad!", "+"),
         (json!({"podReplacementPolicy": "Failed"}), "ad", ""),
         (json!({"podReplacementPolicy": "Failed"}), "ad!", ""),
@@ -123,7 +123,7 @@ fn as_many_run_as_should() {
 }
 
 #[test]
-fn every_index_has_one() {
+fn every_index_gets_one_pod() {
     let spec = |more: Value| {
         let base = json!({"completionMode": "Indexed", "completions": 3, "parallelism": 3});
         api_machinery::patch::merge::apply(&base, &more)
@@ -154,7 +154,7 @@ fn every_index_has_one() {
 }
 
 #[test]
-fn how_it_ends() {
+fn completion_and_failure() {
     let codes = |action: &str| json!({"podFailurePolicy": {"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [5]}}]}});
     let indexed = |more: Value| {
         let base = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2});
@@ -216,7 +216,7 @@ fn how_it_ends() {
 }
 
 #[test]
-fn what_runs_on_is_ended_and_what_is_over_stays_over() {
+fn remaining_pods_are_deleted_and_finished_jobs_stay_finished() {
     let failed =
         json!([{"type": "FailureTarget", "status": "True", "reason": "DeadlineExceeded", "message": "m"}]);
     let plan = planned(&json!({}), &json!({"conditions": failed}), "a bs");

@@ -202,7 +202,7 @@ impl Provisioner {
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         let done = match plan::volume(&volume, node.as_deref()) {
             VolumeStep::Nothing => Ok(()),
-            VolumeStep::Ask(node) => {
+            VolumeStep::RequestRemoval(node) => {
                 self.annotate(&node, &key.name, Value::from(Removal::Wanted.as_str())).await
             }
             VolumeStep::Delete => {

@@ -37,7 +37,7 @@ pub(super) enum ClaimStep {
 pub(super) enum VolumeStep {
     Nothing,
     /// Request the removal of the directory from this node.
-    Ask(String),
+    RequestRemoval(String),
     /// The directory is removed: delete the PV.
     Delete,
     LetGo,
@@ -137,14 +137,14 @@ fn grow(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> ClaimStep {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let wanted = storage(requests);
     let has = storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()));
-    let says = storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()));
+    let reported = storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()));
     if let Some(wanted) = wanted.clone().filter(|_| size(&wanted) > size(&has)) {
         let mut larger = volume.clone();
         let spec = larger.spec.get_or_insert_default();
         spec.capacity.get_or_insert_default().insert("storage".to_owned(), wanted);
         return ClaimStep::Grow(Box::new(larger));
     }
-    match has.clone().filter(|_| says.is_some() && size(&has) > size(&says)) {
+    match has.clone().filter(|_| reported.is_some() && size(&has) > size(&reported)) {
         Some(has) => {
             let mut grown = claim.clone();
             let status = grown.status.get_or_insert_default();
@@ -182,7 +182,7 @@ pub(super) fn volume(volume: &PersistentVolume, node: Option<&Node>) -> VolumeSt
             Some((_, Removal::Done)) => {}
             Some((_, Removal::Wanted)) => return VolumeStep::Nothing,
             None if local_path::removals(node).count() >= MAX_PENDING_REMOVALS => return VolumeStep::Nothing,
-            None => return VolumeStep::Ask(node_name.to_owned()),
+            None => return VolumeStep::RequestRemoval(node_name.to_owned()),
         }
     }
     if volume.metadata.deletion_timestamp.is_none() {

@@ -15,19 +15,19 @@ fn claim(spec: &Value, annotations: &Value) -> PersistentVolumeClaim {
     for (key, value) in spec.as_object().into_iter().flatten() {
         whole[key] = value.clone();
     }
-    let mut said = json!({"volume.kubernetes.io/storage-provisioner": "rancher.io/local-path",
+    let mut merged = json!({"volume.kubernetes.io/storage-provisioner": "rancher.io/local-path",
                           "volume.kubernetes.io/selected-node": "n1"});
     for (key, value) in annotations.as_object().into_iter().flatten() {
-        said[key] = value.clone();
+        merged[key] = value.clone();
     }
-    let said: serde_json::Map<String, Value> = said
+    let merged: serde_json::Map<String, Value> = merged
         .as_object()
         .into_iter()
         .flatten()
         .filter(|(_, value)| !value.is_null())
         .map(|(k, v)| (k.clone(), v.clone()))
         .collect();
-    parsed(json!({"metadata": {"name": "data", "namespace": "default", "uid": "7", "annotations": said},
+    parsed(json!({"metadata": {"name": "data", "namespace": "default", "uid": "7", "annotations": merged},
                   "spec": whole, "status": {"phase": "Pending"}}))
 }
 
@@ -71,10 +71,10 @@ fn a_pvc_gets_a_directory_on_the_selected_node() {
 #[test]
 fn a_resize_only_updates_the_objects() {
     let made = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
-    let step = |wanted: &str, has: &str, says: &str| {
+    let step = |wanted: &str, has: &str, reported: &str| {
         let spec = json!({"volumeName": "v", "resources": {"requests": {"storage": wanted}}});
         let mut claim = claim(&spec, &json!({"pv.kubernetes.io/bind-completed": "yes"}));
-        claim.status = Some(parsed(json!({"phase": "Bound", "capacity": {"storage": says}})));
+        claim.status = Some(parsed(json!({"phase": "Bound", "capacity": {"storage": reported}})));
         let volume: PersistentVolume = parsed(
             json!({"metadata": {"name": "v", "annotations": made}, "spec": {"capacity": {"storage": has}}}),
         );
@@ -92,11 +92,11 @@ fn a_resize_only_updates_the_objects() {
 
 #[test]
 fn a_pv_is_deleted_after_its_directory() {
-    let wish = "remove.local-path.skiff.dev/v";
+    let annotation_key = "remove.local-path.skiff.dev/v";
     let (none, requested, done) =
-        (node(json!({})), node(json!({wish: "wanted"})), node(json!({wish: "done"})));
+        (node(json!({})), node(json!({annotation_key: "wanted"})), node(json!({annotation_key: "done"})));
     let many: serde_json::Map<String, Value> =
-        (0..100).map(|number| (format!("{wish}{number}"), json!("wanted"))).collect();
+        (0..100).map(|number| (format!("{annotation_key}{number}"), json!("wanted"))).collect();
     let busy = node(Value::Object(many));
     let deleted = json!("2026-01-01T00:00:00Z");
     let table = [
@@ -105,7 +105,7 @@ fn a_pv_is_deleted_after_its_directory() {
         ("Bound", "Delete", deleted.clone(), Some(&none), VolumeStep::Nothing),
         ("Released", "Retain", Value::Null, Some(&none), VolumeStep::Nothing),
         ("Released", "Retain", deleted.clone(), Some(&none), VolumeStep::LetGo),
-        ("Released", "Delete", Value::Null, Some(&none), VolumeStep::Ask("n1".to_owned())),
+        ("Released", "Delete", Value::Null, Some(&none), VolumeStep::RequestRemoval("n1".to_owned())),
         ("Released", "Delete", Value::Null, Some(&busy), VolumeStep::Nothing),
         ("Released", "Delete", Value::Null, Some(&requested), VolumeStep::Nothing),
         ("Released", "Delete", Value::Null, Some(&done), VolumeStep::Delete),

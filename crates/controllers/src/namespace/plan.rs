@@ -17,7 +17,7 @@ pub const DELETED_FIRST: &str = "pods";
 pub struct Content {
     /// Group versions that could not be discovered.
     pub undiscovered: Vec<String>,
-    /// What could not be deleted or listed, in the server's words.
+    /// The server's errors for resources that could not be deleted or listed.
     pub failures: Vec<String>,
     /// How many objects are left, by `plural.group`.
     pub remaining: BTreeMap<String, usize>,
@@ -76,7 +76,7 @@ pub fn conditions(
     let status = namespace.status.clone().unwrap_or_default();
     let before = status.conditions.unwrap_or_default();
     let mut after = before.clone();
-    for (kind, set, reason, message) in said(content) {
+    for (kind, set, reason, message) in condition_texts(content) {
         let status = if set { "True" } else { "False" };
         let known = after.iter_mut().find(|condition| condition.type_ == kind);
         let same_status = known.as_ref().is_some_and(|known| known.status == status);
@@ -97,7 +97,7 @@ pub fn conditions(
     (after != before || status.phase.as_deref() != Some("Terminating")).then_some(after)
 }
 
-fn said(content: &Content) -> [ConditionText; 5] {
+fn condition_texts(content: &Content) -> [ConditionText; 5] {
     let listed = |counts: &BTreeMap<String, usize>, word: &str| {
         let parts: Vec<String> =
             counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();

@@ -16,7 +16,7 @@ fn time(text: &str) -> Timestamp {
 }
 
 #[test]
-fn only_a_namespace_that_is_deleted_and_waits_for_us_is_ours() {
+fn only_a_terminating_namespace_with_the_finalizer_is_processed() {
     let cases = [
         (json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}}), false),
         (
@@ -45,7 +45,7 @@ fn conditions_report_remaining_content() {
     left.remains("secrets.", [].into_iter());
     let undiscovered = Content { undiscovered: vec!["b/v1".to_owned()], ..Content::default() };
     let failed = Content { failures: vec!["pods: no".to_owned()], ..Content::default() };
-    // What was found; for each condition that is true its type, reason and message.
+    // The remaining content, and the type, reason and message of each true condition.
     type ConditionText = &'static [(&'static str, &'static str, &'static str)];
     let cases: [(&Content, ConditionText); 4] = [
         (&Content::default(), &[]),
@@ -83,14 +83,14 @@ fn conditions_report_remaining_content() {
     ];
     for (content, expected) in cases {
         assert_eq!(content.is_empty(), expected.is_empty());
-        let said =
+        let actual =
             plan::conditions(&namespace(json!({"metadata": {}})), content, Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(said.len(), 5, "every condition is always there");
+        assert_eq!(actual.len(), 5, "every condition is always there");
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
-        let set: Vec<[String; 3]> = said
+        let set: Vec<[String; 3]> = actual
             .iter()
             .filter(|condition| condition.status == "True")
-            .map(|said| [said.type_.clone(), text(&said.reason), text(&said.message)])
+            .map(|actual| [actual.type_.clone(), text(&actual.reason), text(&actual.message)])
             .collect();
         let expected: Vec<[String; 3]> =
             expected.iter().map(|(a, b, c)| [a, b, c].map(|text| text.to_string())).collect();
@@ -99,14 +99,15 @@ fn conditions_report_remaining_content() {
 }
 
 #[test]
-fn conditions_change_only_when_they_say_something_new() {
+fn unchanged_conditions_are_not_written() {
     let (first, later) = (time("2026-01-01T00:00:00Z"), time("2026-01-01T00:01:00Z"));
     let mut one = Content::default();
     one.remains("pods.", [&ObjectMeta::default()].into_iter());
     let mut two = Content::default();
     two.remains("pods.", [&ObjectMeta::default(), &ObjectMeta::default()].into_iter());
-    let said = plan::conditions(&namespace(json!({"metadata": {}})), &two, first).unwrap();
-    let reported = namespace(json!({"metadata": {}, "status": {"phase": "Terminating", "conditions": said}}));
+    let actual = plan::conditions(&namespace(json!({"metadata": {}})), &two, first).unwrap();
+    let reported =
+        namespace(json!({"metadata": {}, "status": {"phase": "Terminating", "conditions": actual}}));
     assert_eq!(plan::conditions(&reported, &two, later), None);
     // Another message, the same status since the same time.
     let changed = plan::conditions(&reported, &one, later).unwrap();

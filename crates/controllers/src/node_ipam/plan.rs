@@ -117,7 +117,7 @@ impl Allocations {
         Ok(Self { pools, held: BTreeMap::new() })
     }
 
-    /// Notes what a node says that it has.
+    /// Records the pod CIDRs that a node already has.
     pub fn see(&mut self, name: &str, node: &Node) {
         let ranges = ranges(node);
         if !ranges.is_empty() && self.held.get(name) != Some(&ranges) {

@@ -28,7 +28,7 @@ fn given(decision: &Decision) -> Vec<String> {
 }
 
 #[test]
-fn texts_become_ranges_and_texts_again() {
+fn cidrs_round_trip() {
     let cases = [
         ("10.42.7.9/16", Some("10.42.0.0/16")),
         ("0.0.0.0/0", Some("0.0.0.0/0")),
@@ -78,7 +78,7 @@ fn parts_are_counted_and_found() {
 }
 
 #[test]
-fn every_node_gets_its_own_and_keeps_it() {
+fn every_node_gets_a_distinct_stable_cidr() {
     let mut pool = pool(&["10.42.0.0/16", "fd00::/48"]);
     let bare = Node::default();
     assert_eq!(given(&pool.decide("a", &bare)), ["10.42.0.0/24", "fd00::/64"]);
@@ -125,7 +125,7 @@ fn ranges_that_two_nodes_have_are_reported_and_stay_taken_until_both_are_gone() 
 }
 
 #[test]
-fn half_a_pair_is_not_given() {
+fn dual_stack_allocation_is_all_or_nothing() {
     let mut pool = pool(&["10.42.0.0/23", "fd00::/64"]);
     pool.decide("a", &Node::default());
     assert_eq!(pool.decide("b", &Node::default()), Decision::Exhausted);
@@ -134,7 +134,7 @@ fn half_a_pair_is_not_given() {
 }
 
 #[test]
-fn configurations_that_cannot_be_are_refused() {
+fn invalid_configurations_are_rejected() {
     let refused = |cluster: &[&str]| {
         let cluster: Vec<Range> = cluster.iter().map(|text| range(text)).collect();
         Allocations::new(&cluster, (24, 64)).expect_err("refused")

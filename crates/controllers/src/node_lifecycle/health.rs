@@ -65,7 +65,7 @@ pub struct Monitor {
     nodes: Informer<Node>,
     pods: Informer<PartialPod>,
     by_node: Index<PartialPod>,
-    heard: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
+    seen: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
     /// Whether the last Lease request failed.
     away: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
@@ -86,7 +86,7 @@ impl Monitor {
             nodes: informers.nodes.clone(),
             pods: informers.pods.clone(),
             by_node: informers.pods_by_node.clone(),
-            heard: Arc::default(),
+            seen: Arc::default(),
             away: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
             leases: Api::namespaced(informers.client.clone(), NODE_LEASES),
@@ -97,8 +97,8 @@ impl Monitor {
         }
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn seen(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn zones(&self) -> MutexGuard<'_, Zones> {
@@ -113,9 +113,9 @@ impl Monitor {
             return;
         };
         let now = Instant::now();
-        let mut heard = self.heard();
+        let mut seen = self.seen();
         let known =
-            heard.entry(name.to_owned()).or_insert_with(|| Heartbeat { lease: None, status: None, at: now });
+            seen.entry(name.to_owned()).or_insert_with(|| Heartbeat { lease: None, status: None, at: now });
         if known.lease.as_ref() != Some(&renewed) {
             known.lease = Some(renewed);
             known.at = now;
@@ -125,13 +125,13 @@ impl Monitor {
     /// Records a node's status.
     pub fn see_node(&self, name: &str, node: Option<&Node>) {
         match node {
-            None => drop(self.heard().remove(name)),
+            None => drop(self.seen().remove(name)),
             Some(node) => {
                 evictions(node).add(0);
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
-                let mut heard = self.heard();
-                let known = heard.entry(name.to_owned()).or_insert_with(|| Heartbeat {
+                let mut seen = self.seen();
+                let known = seen.entry(name.to_owned()).or_insert_with(|| Heartbeat {
                     lease: None,
                     status: None,
                     at: now,
@@ -156,13 +156,13 @@ impl Monitor {
 
     fn silence(&self, name: &str) -> Duration {
         let now = Instant::now();
-        self.heard().get(name).map_or(Duration::ZERO, |heard| now - heard.at)
+        self.seen().get(name).map_or(Duration::ZERO, |beat| now - beat.at)
     }
 
     fn silent(&self) -> BTreeSet<String> {
         let now = Instant::now();
-        let heard = self.heard();
-        let silent = heard.iter().filter(|(_, heard)| now - heard.at >= MISSED_AFTER);
+        let seen = self.seen();
+        let silent = seen.iter().filter(|(_, beat)| now - beat.at >= MISSED_AFTER);
         silent.map(|(name, _)| name.clone()).collect()
     }
 
@@ -222,15 +222,15 @@ impl Monitor {
     /// Reads the Lease live, because the cache may be stale or renewals impossible. Returns whether the API server
     /// responded. During an outage and after it, every node gets a full grace period.
     async fn read_lease(&self, name: &str) -> kube::Result<bool> {
-        let answered = match crate::live::get(&self.leases, name).await {
+        let responded = match crate::live::get(&self.leases, name).await {
             Ok(lease) => {
                 self.see_lease(name, lease.as_ref());
                 true
             }
             // An unreadable Lease says nothing about its node, and nothing about the API server or other nodes.
             Err(kube::Error::Api(status)) if status.reason == "StorageReadError" => {
-                if let Some(heard) = self.heard().get_mut(name) {
-                    heard.at = Instant::now();
+                if let Some(seen) = self.seen().get_mut(name) {
+                    seen.at = Instant::now();
                 }
                 true
             }
@@ -242,14 +242,14 @@ impl Monitor {
                 false
             }
         };
-        let was_away = self.away.swap(!answered, Ordering::Relaxed);
-        if was_away || !answered {
+        let was_away = self.away.swap(!responded, Ordering::Relaxed);
+        if was_away || !responded {
             let now = Instant::now();
-            for heard in self.heard().values_mut() {
-                heard.at = now;
+            for seen in self.seen().values_mut() {
+                seen.at = now;
             }
         }
-        Ok(answered)
+        Ok(responded)
     }
 
     async fn taint(&self, api: &Api<Node>, name: &str, node: &Node) -> kube::Result<Next> {

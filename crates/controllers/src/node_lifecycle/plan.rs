@@ -35,7 +35,7 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Whether the node says that it is ready.
+/// Whether the node reports that it is ready.
 pub fn is_ready(node: &Node) -> bool {
     condition(node, "Ready").is_some_and(|condition| condition.status == "True")
 }
@@ -55,7 +55,7 @@ pub fn evicting(node: &Node) -> Vec<Taint> {
 pub enum Health {
     /// The last heartbeat is recent. Check again after this time.
     Alive(Duration),
-    /// It is silent and its conditions say so.
+    /// It has stopped reporting, and its conditions are already Unknown.
     Silent,
     /// It is silent, and these must become its conditions.
     Lost(Vec<NodeCondition>),
@@ -196,7 +196,7 @@ pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
 }
 
 /// When these taints evict a pod; `None` if never. `first_seen` stands in for the `timeAdded` that users' taints lack.
-/// Ours have it, which survives a restart.
+/// This controller's taints have it, so it survives a restart.
 pub fn eviction(pod: &PartialPod, taints: &[Taint], first_seen: Timestamp) -> Option<Timestamp> {
     let scheduled =
         pod_condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());

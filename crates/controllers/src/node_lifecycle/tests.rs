@@ -135,7 +135,7 @@ fn taints_follow_conditions() {
         ("Ready=True MemoryPressure=Unknown", Granted, None),
         ("Ready=True cordoned", Granted, Some("unschedulable:NoSchedule")),
         ("Ready=True unschedulable:NoSchedule", Granted, Some("")),
-        // Those of others stay, in their places.
+        // Other taints are kept, in their order.
         (
             "Ready=True a/b:NoSchedule not-ready:NoSchedule out-of-service:NoExecute",
             Granted,
@@ -154,7 +154,7 @@ fn taints_follow_conditions() {
 }
 
 #[test]
-fn trouble_that_gets_worse_does_not_begin_anew() {
+fn a_worsening_condition_keeps_its_start_time() {
     let mut silent = node("Ready=Unknown not-ready:NoExecute");
     silent.spec.as_mut().unwrap().taints.as_mut().unwrap()[0].time_added =
         Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(3)));
@@ -168,7 +168,7 @@ fn trouble_that_gets_worse_does_not_begin_anew() {
 }
 
 #[test]
-fn pods_of_a_node_in_trouble_are_not_ready_unless_they_became_so_since() {
+fn pods_of_an_unhealthy_node_are_not_ready_unless_they_became_ready_since() {
     let pod = |ready: &str, since: i64| -> PartialPod {
         parsed(json!({"status": {"conditions": [
             {"type": "Ready", "status": ready, "lastTransitionTime": at(since).to_string()}]}}))
@@ -192,7 +192,7 @@ fn pods_of_a_node_in_trouble_are_not_ready_unless_they_became_so_since() {
 }
 
 #[test]
-fn pods_leave_when_their_toleration_runs_out() {
+fn pods_are_evicted_when_their_toleration_expires() {
     let tolerating = |key: &str, seconds: Option<i64>| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
     let (five, ever) = (tolerating("node.kubernetes.io/unreachable", Some(300)), tolerating("a/b", None));
     let added = |key: &str, minute: Option<i64>| {
@@ -262,7 +262,7 @@ fn the_more_of_a_zone_fails_the_less_is_evicted() {
 }
 
 #[test]
-fn nodes_of_a_zone_are_emptied_one_after_the_other() {
+fn nodes_of_a_zone_are_evicted_one_at_a_time() {
     let mut zones = zones("a:9+3 b:9+1");
     let start = Instant::now();
     let wait = |seconds| Err(Some(Duration::from_secs(seconds)));
@@ -280,7 +280,7 @@ fn nodes_of_a_zone_are_emptied_one_after_the_other() {
 #[test]
 fn missed_renewals_count_before_a_node_is_lost() {
     let silent: BTreeSet<String> = (0..3).map(|number| format!("a-Ready=True-{number}")).collect();
-    // Of the zone's nodes, the one that is asked for is the only one that is known to be lost.
+    // The given node is the only one in its zone that is known to be lost.
     let cases = [
         ("a:3+1 b:1+0", Ok(())),
         ("a:4+1 b:1+0", Err(Some(Duration::from_secs(10)))),
@@ -293,10 +293,10 @@ fn missed_renewals_count_before_a_node_is_lost() {
 }
 
 #[test]
-fn after_a_halt_each_node_has_its_grace() {
+fn after_a_pause_each_node_gets_its_grace_period() {
     let start = Instant::now();
     let later = |seconds| start + Duration::from_secs(seconds);
-    // Nodes that come back one after the other at the start; whether the last one may be emptied at once.
+    // Nodes that become ready one by one after a start, and whether the last one's pods may be evicted at once.
     for (state, back, at_once) in [("a:2+3", 1, false), ("a:0+2", 1, false), ("a:3+3", 2, true)] {
         let mut zones = zones(state);
         for number in 1..=back {

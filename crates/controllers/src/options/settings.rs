@@ -57,7 +57,7 @@ pub struct ControllerSettings {
 }
 
 impl ControllerSettings {
-    /// Validates the flags and returns the configuration that they make up.
+    /// Validates the flags and builds the configuration.
     pub fn config(&self) -> Result<crate::Config> {
         if self.cluster_name != "kubernetes" {
             tracing::warn!("--cluster-name has no effect here; pass it to cloud-controller-manager");

@@ -128,7 +128,7 @@ fn lost(claim: &PersistentVolumeClaim, reason: &'static str, why: &str) -> Step 
 
 /// A claim whose user chose the volume.
 fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&PersistentVolume>) -> Step {
-    // The volume may still be made.
+    // The volume may still be created.
     let Some(volume) = volume else { return Step::default() };
     if volumes::is_promised(volume, claim) {
         return bind(claim, volume);

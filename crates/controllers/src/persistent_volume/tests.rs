@@ -139,7 +139,7 @@ fn a_volume_follows_its_claim() {
     let recycles = json!({"spec": {"persistentVolumeReclaimPolicy": "Recycle"}});
     let named = |name: &str| Some(json!({"spec": {"volumeName": name}}));
     let table = [
-        // What the volume is besides, its claim, and what happens.
+        // Further fields of the PersistentVolume, its PVC, and the expected step.
         (vec![phase("Available")], named("v"), ("volume status", "")),
         (vec![phase("Bound")], named("v"), ("", "")),
         (vec![phase("Bound")], Some(json!({})), ("", "")),

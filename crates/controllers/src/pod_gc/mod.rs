@@ -155,7 +155,7 @@ impl Collector {
         Ok(Next::Done)
     }
 
-    /// Deletes the pods of a node that is gone for good.
+    /// Deletes the pods of a node that no longer exists.
     async fn node(&self, name: &str) -> kube::Result<Next> {
         let pods = self.by_node.get(name);
         if self.nodes.get(&ObjectKey::new("", name)).is_some() || pods.is_empty() {

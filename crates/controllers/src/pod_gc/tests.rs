@@ -20,7 +20,7 @@ fn pod(name: &str, value: Value) -> PartialPod {
 }
 
 #[test]
-fn of_the_pods_that_have_ended_evicted_ones_go_first_and_then_the_oldest() {
+fn evicted_pods_are_deleted_first_and_then_the_oldest() {
     let created = |minute: u8, status: Value| json!({"metadata": {"creationTimestamp": format!("2026-01-01T00:{minute:02}:00Z")}, "status": status});
     let pods = [
         pod("old", created(1, json!({"phase": "Succeeded"}))),
@@ -47,7 +47,7 @@ fn of_the_pods_that_have_ended_evicted_ones_go_first_and_then_the_oldest() {
 }
 
 #[test]
-fn pods_are_taken_away_by_force_only_if_no_kubelet_can_let_go() {
+fn pods_are_force_deleted_only_without_a_working_kubelet() {
     let deleted = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
     let node = |ready: &str, taint: &str| -> Node {
         let taints = json!([{"key": taint, "effect": "NoExecute"}]);

@@ -64,11 +64,11 @@ pub(crate) fn scale(
         Ordering::Greater => {
             let surplus = owned.len() - wanted;
             let related = related();
-            let mut crowds: BTreeMap<&str, usize> = BTreeMap::new();
+            let mut pods_per_node: BTreeMap<&str, usize> = BTreeMap::new();
             for pod in related.iter().filter(status::is_active) {
-                *crowds.entry(status::node_name(pod)).or_default() += 1;
+                *pods_per_node.entry(status::node_name(pod)).or_default() += 1;
             }
-            let mut victims = deletion_order(owned, &crowds, now);
+            let mut victims = deletion_order(owned, &pods_per_node, now);
             victims.truncate(surplus.min(BURST));
             Scale::Delete(victims)
         }
@@ -79,13 +79,13 @@ pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
 
-/// Sorts pods into deletion order. `crowds` has the number of related pods on each node.
+/// Sorts pods into deletion order. `pods_per_node` has the number of related pods on each node.
 pub(crate) fn deletion_order(
     mut pods: Vec<Arc<PartialPod>>,
-    crowds: &BTreeMap<&str, usize>,
+    pods_per_node: &BTreeMap<&str, usize>,
     now: Timestamp,
 ) -> Vec<Arc<PartialPod>> {
-    pods.sort_by_cached_key(|pod| DeletionRank::of(pod, crowds, now));
+    pods.sort_by_cached_key(|pod| DeletionRank::of(pod, pods_per_node, now));
     pods
 }
 
@@ -96,7 +96,7 @@ struct DeletionRank {
     phase: u8,
     ready: bool,
     cost: i32,
-    crowd: Reverse<usize>,
+    colocated: Reverse<usize>,
     /// Ages count by their order of magnitude, so that victims spread over pods of about the same age.
     ready_for: Magnitude,
     restarts: Reverse<(i32, i32)>,
@@ -108,7 +108,7 @@ struct DeletionRank {
 type Magnitude = Option<u32>;
 
 impl DeletionRank {
-    fn of(pod: &PartialPod, crowds: &BTreeMap<&str, usize>, now: Timestamp) -> Self {
+    fn of(pod: &PartialPod, pods_per_node: &BTreeMap<&str, usize>, now: Timestamp) -> Self {
         let node = status::node_name(pod);
         let cost = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(DELETION_COST));
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -121,7 +121,7 @@ impl DeletionRank {
             },
             ready: status::is_ready(pod),
             cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
-            crowd: Reverse(crowds.get(node).copied().unwrap_or(0)),
+            colocated: Reverse(pods_per_node.get(node).copied().unwrap_or(0)),
             ready_for: magnitude(status::ready_since(pod), now),
             restarts: Reverse(restarts(pod)),
             age: magnitude(created, now),

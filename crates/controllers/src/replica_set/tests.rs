@@ -90,7 +90,7 @@ fn a_set_is_brought_to_its_size() {
     );
 }
 
-/// In each row the first pod goes before the second, whatever their uids say, in either order of the input.
+/// In each row the first pod is deleted before the second, regardless of their UIDs and of the input order.
 #[test]
 fn pods_are_deleted_in_rank_order() {
     let cost = |cost: &str| json!({"metadata": {"annotations": {"controller.kubernetes.io/pod-deletion-cost": cost}}});

@@ -35,7 +35,7 @@ fn statuses() {
             json!({"pods": "1", "cpu": "0"}),
             json!({"hard": one, "used": {"pods": "1", "cpu": "0"}}),
         ),
-        // What is not limited any longer goes; what cannot be counted stays.
+        // Usage without a limit is removed, and usage that cannot be counted is kept.
         (
             json!({"pods": "5", "count/x.example.com": "3"}),
             json!({"hard": one, "used": {"pods": "2", "cpu": "1", "count/x.example.com": "2"}}),
@@ -68,7 +68,7 @@ fn new_quotas_are_detected() {
 }
 
 #[test]
-fn pods_that_give_back() {
+fn pod_changes_that_release_quota() {
     let pod = |phase: &str, deleted: bool, generation: i64| -> PartialPod {
         let mut metadata = json!({"generation": generation});
         if deleted {

@@ -19,7 +19,7 @@ pub enum Action {
     Nothing,
     /// There is none.
     Create(ConfigMap),
-    /// There is one that says something else.
+    /// The ConfigMap exists with different data.
     Repair(ConfigMap),
 }
 

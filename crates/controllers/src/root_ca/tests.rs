@@ -17,7 +17,7 @@ fn the_config_map_is_created_and_repaired() {
     assert_eq!(made.data.as_ref().unwrap()["ca.crt"], "PEM");
     assert_eq!(plan(Some(&namespace), Some(&made), "PEM"), Action::Nothing);
 
-    // What others did to it, and whether they keep their annotation.
+    // An external change, and whether its annotation is kept.
     let spoiled = [
         json!({"data": {"ca.crt": "other"}}),
         json!({"data": {"ca.crt": "PEM", "more": "x"}}),

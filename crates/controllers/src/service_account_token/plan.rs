@@ -15,9 +15,9 @@ const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
 /// What to do about a Secret.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// All is there.
+    /// The Secret is complete.
     Nothing,
-    /// Its account is gone, or another has its name.
+    /// Its ServiceAccount was deleted, or replaced by another of the same name.
     Delete,
     /// It has a token, and something beside that is not right.
     Write(Box<Secret>),

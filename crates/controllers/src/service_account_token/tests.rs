@@ -42,7 +42,7 @@ fn a_secret_gets_a_token_that_is_bound_to_it() {
 }
 
 #[test]
-fn what_is_signed_here_names_secret_and_account() {
+fn a_signed_token_names_its_secret_and_account() {
     let made = |algorithm| rcgen::KeyPair::generate_for(algorithm).unwrap().serialize_pem();
     let signer = Signer::from_pem(&made(&rcgen::PKCS_ECDSA_P256_SHA256)).expect("a key");
     let token = signer.sign(&secret(None), &account("1")).expect("a token");

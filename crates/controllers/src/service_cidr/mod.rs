@@ -80,12 +80,12 @@ impl Controller {
                 // Other ServiceCIDRs may no longer be needed for the addresses that this one covers.
                 self.wake_leaving();
                 if step == Step::Nothing {
-                    return self.say(&range, plan::READY).await;
+                    return self.set_state(&range, plan::READY).await;
                 }
             }
             Some(_) if step == Step::Nothing => return Ok(Next::Done),
             Some(_) if plan::is_needed(&range, &self.ranges.list(), &self.addresses()) => {
-                return self.say(&range, plan::TERMINATING).await;
+                return self.set_state(&range, plan::TERMINATING).await;
             }
             Some(deleted) => {
                 let rested = self.context.clock.now().duration_since(deleted.0);
@@ -110,7 +110,7 @@ impl Controller {
         objects.iter().filter_map(|object| plan::address(object.metadata())).collect()
     }
 
-    async fn say(&self, range: &ServiceCIDR, state: plan::State) -> kube::Result<Next> {
+    async fn set_state(&self, range: &ServiceCIDR, state: plan::State) -> kube::Result<Next> {
         let Some(status) = plan::status(range, state, self.context.clock.now()) else {
             return Ok(Next::Done);
         };

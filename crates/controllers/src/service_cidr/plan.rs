@@ -45,7 +45,7 @@ pub fn is_needed(object: &ServiceCIDR, all: &[Arc<ServiceCIDR>], addresses: &[Ip
     addresses.iter().any(|address| within(&own, *address) && !within(&others, *address))
 }
 
-/// The status that says so; `None` if it does already.
+/// The status with this state; `None` if it is already set.
 pub fn status(
     object: &ServiceCIDR,
     (state, reason, message): State,

@@ -55,7 +55,7 @@ fn addresses_that_users_keep_hold_no_range() {
 }
 
 #[test]
-fn a_condition_is_written_when_it_says_something_new() {
+fn a_condition_is_written_only_when_it_changes() {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a time");
     let later: Timestamp = "2026-01-01T01:00:00Z".parse().expect("a time");
     let mut object = (*range("a 10.0.0.0/24")).clone();

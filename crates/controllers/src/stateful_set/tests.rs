@@ -69,7 +69,7 @@ fn reported(plan: &Plan) -> String {
 }
 
 #[test]
-fn one_after_the_other() {
+fn pods_are_handled_in_order() {
     let (partition, parallel) = (
         json!({"updateStrategy": {"rollingUpdate": {"partition": 2}}}),
         json!({"podManagementPolicy": "Parallel"}),
@@ -131,7 +131,7 @@ fn a_pod_that_an_update_deleted_comes_back_updated_while_the_status_is_behind() 
 }
 
 #[test]
-fn what_is_reported() {
+fn the_status_is_reported() {
     let status = planned(&set(&json!({})), "0o 1o 2u").status;
     assert_eq!((status.replicas, status.ready_replicas, status.available_replicas), (3, Some(2), Some(2)));
     assert_eq!((status.current_replicas, status.updated_replicas), (Some(2), Some(1)));

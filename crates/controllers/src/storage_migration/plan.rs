@@ -53,7 +53,7 @@ pub fn wanted(migration: &DynamicObject) -> (&str, &str) {
     (resource["group"].as_str().unwrap_or(""), resource["resource"].as_str().unwrap_or(""))
 }
 
-/// When to look again for a resource that is not there; nothing if it is not waited for.
+/// The delay before checking again for a missing resource; `None` if the migration no longer waits for it.
 pub fn may_appear(migration: &DynamicObject, now: Timestamp) -> Option<Duration> {
     let made = migration.metadata.creation_timestamp.as_ref()?.0;
     (now.duration_since(made) < GRACE).then_some(RECHECK_INTERVAL)

@@ -19,21 +19,21 @@ fn a_migration_runs_and_ends_once() {
     let mut object =
         migration(json!({"metadata": {"name": "m"}, "spec": {"resource": {"group": "a", "resource": "bs"}}}));
     assert_eq!(plan::wanted(&object), ("a", "bs"));
-    let said = |object: &DynamicObject, phase: &Phase, now: &str| {
+    let summary = |object: &DynamicObject, phase: &Phase, now: &str| {
         let conditions = plan::conditions(object, phase, time(now));
         let words = ["type", "status", "message", "lastTransitionTime"];
         let line = |c: &Value| words.map(|word| c[word].as_str().unwrap_or("?").to_owned()).join(" ");
         (conditions.iter().map(line).collect::<Vec<_>>(), json!({"conditions": conditions}))
     };
-    let (lines, status) = said(&object, &Phase::Running, "2026-01-01T00:00:00Z");
+    let (lines, status) = summary(&object, &Phase::Running, "2026-01-01T00:00:00Z");
     assert_eq!(lines, ["Running True  2026-01-01T00:00:00Z"]);
     object.data["status"] = status;
     assert!(!plan::is_done(&object));
-    let (lines, _) = said(&object, &Phase::Running, "2026-01-01T00:01:00Z");
+    let (lines, _) = summary(&object, &Phase::Running, "2026-01-01T00:01:00Z");
     assert_eq!(lines, ["Running True  2026-01-01T00:00:00Z"], "a second pass changes nothing");
-    let (lines, _) = said(&object, &Phase::Failed("no".to_owned()), "2026-01-01T00:02:00Z");
+    let (lines, _) = summary(&object, &Phase::Failed("no".to_owned()), "2026-01-01T00:02:00Z");
     assert_eq!(lines, ["Running False  2026-01-01T00:02:00Z", "Failed True no 2026-01-01T00:02:00Z"]);
-    let (lines, status) = said(&object, &Phase::Succeeded, "2026-01-01T00:02:00Z");
+    let (lines, status) = summary(&object, &Phase::Succeeded, "2026-01-01T00:02:00Z");
     assert_eq!(lines, ["Running False  2026-01-01T00:02:00Z", "Succeeded True  2026-01-01T00:02:00Z"]);
     object.data["status"] = status;
     assert!(plan::is_done(&object));

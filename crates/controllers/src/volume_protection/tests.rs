@@ -69,7 +69,7 @@ fn a_volume_is_in_use_while_it_is_bound() {
 }
 
 #[test]
-fn a_class_is_in_use_by_what_has_it_wants_it_or_is_about_to_get_it() {
+fn a_class_is_in_use_as_current_requested_or_target_class() {
     let claim: PersistentVolumeClaim = parsed(json!({
         "metadata": {}, "spec": {"volumeAttributesClassName": "wanted"},
         "status": {"currentVolumeAttributesClassName": "has",

@@ -34,7 +34,7 @@ pub struct State {
     entropy: Entropy,
     /// Checked after every change.
     pub check: Option<Check>,
-    /// Pods that may be made; `None` for any number.
+    /// How many pods may be created; `None` for no limit.
     pub quota: Option<usize>,
     /// One write in so many fails, before or after it was done.
     pub faults: u64,
@@ -151,7 +151,7 @@ impl State {
             _ => panic!("{method} {path}"),
         };
         if fault == 2 {
-            return failure(500, "InternalError", "the answer was lost");
+            return failure(500, "InternalError", "the response was lost");
         }
         response
     }

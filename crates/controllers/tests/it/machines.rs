@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::Api;
 
-/// Pods whose template says so in an annotation never get ready.
+/// Pods whose template has this annotation never become ready.
 pub const BROKEN: &str = "broken";
 
 /// Moves pods along until it is dropped with the runtime.

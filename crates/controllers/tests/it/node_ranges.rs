@@ -44,7 +44,7 @@ async fn exhaustion_is_reported_and_a_released_cidr_is_reused() {
         }
         add(&api, "n3");
         let words = ("CIDRNotAvailable", "Node n3 status is now: CIDRNotAvailable");
-        api.until("an event", |state| reported(state, "n3").any(|said| said == words)).await;
+        api.until("an event", |state| reported(state, "n3").any(|message| message == words)).await;
         assert!(range(&api.state(), "n3").is_null(), "it stays without");
         api.state().drop_object(&key("n1"));
         api.changed.notify_waiters();

@@ -50,7 +50,7 @@ fn condition(state: &State, kind: &str) -> Value {
     conditions.into_iter().find(|condition| condition["type"] == kind).cloned().unwrap_or_default()
 }
 
-/// All pods are there and of one version, and the status says so.
+/// All pods exist and have the same version, and the status reports that.
 fn is_complete(state: &State, replicas: usize, version: &Value) -> bool {
     let deployment = state.of("deployments").next().cloned().unwrap_or_default();
     let counts = ["replicas", "updatedReplicas", "readyReplicas", "availableReplicas"];
@@ -140,7 +140,7 @@ async fn an_update_keeps_its_bounds_and_goes_back_to_the_old_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn controllers_that_die_and_come_back_keep_the_bounds() {
+async fn restarted_controllers_keep_the_bounds() {
     for seed in 0..8 {
         let mut tasks = tokio::task::JoinSet::new();
         let api = cluster(seed, &mut tasks);
@@ -184,7 +184,7 @@ async fn lost_requests_and_responses_still_converge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replaced_at_once_old_and_new_never_meet() {
+async fn recreate_never_runs_old_and_new_pods_together() {
     let mut tasks = tokio::task::JoinSet::new();
     let api = cluster(3, &mut tasks);
     let strategy = json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}});

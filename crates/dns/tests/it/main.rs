@@ -185,10 +185,7 @@ async fn large_responses_are_truncated_over_udp_only() {
     assert!(cut.starts_with("NoError cut 10.42.0.") && cut.split(' ').count() == 2 + 29, "{cut}");
     assert_eq!(print(&by_tcp(world.server, &small).await).split(' ').count(), 201);
     let answer = by_udp(world.server, &offered).await;
-    assert!(
-        Packet::parse(&answer).unwrap().opt().is_some(),
-        "who offers a size is told that it was understood"
-    );
+    assert!(Packet::parse(&answer).unwrap().opt().is_some(), "an EDNS query gets an EDNS response");
 }
 
 #[tokio::test]

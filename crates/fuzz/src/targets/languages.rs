@@ -233,12 +233,12 @@ pub fn tokens(input: &[u8]) -> String {
 /// Parses the input as a DNS query and as an upstream's response.
 pub fn dns_queries(input: &[u8]) -> String {
     ZONE.with(|zone| {
-        let mut said = String::new();
+        let mut output = String::new();
         for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65535)] {
             for verdict in
                 [answer::answer(zone, input, transport), answer::followed(zone, input, input, transport)]
             {
-                said.push_str(match verdict {
+                output.push_str(match verdict {
                     Verdict::Answer(bytes) => {
                         assert!(bytes.len() <= most, "{} bytes over {transport:?}", bytes.len());
                         ["none,", "some,", "error,"][usize::from(bytes[3] & 15 > 0) * 2
@@ -251,7 +251,7 @@ pub fn dns_queries(input: &[u8]) -> String {
             }
         }
         answer::server_failure(input);
-        said
+        output
     })
 }
 

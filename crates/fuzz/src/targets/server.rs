@@ -159,7 +159,7 @@ pub fn requests(input: &[u8]) -> String {
 
 /// A body in protobuf, as an object of several kinds and as the options of a deletion.
 pub fn protobuf(input: &[u8]) -> String {
-    let mut said = String::new();
+    let mut output = String::new();
     for (method, path) in [
         ("POST", "/api/v1/namespaces/default/pods?dryRun=All"),
         ("POST", "/api/v1/namespaces/default/configmaps?dryRun=All"),
@@ -171,9 +171,9 @@ pub fn protobuf(input: &[u8]) -> String {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/vnd.kubernetes.protobuf");
         let request = request.body(Bytes::copy_from_slice(input)).expect("a request");
-        said.push_str(&send_request(request, Some(admin())));
+        output.push_str(&send_request(request, Some(admin())));
     }
-    said
+    output
 }
 
 /// A request for a certificate (DER, or PEM as it is).
@@ -196,7 +196,7 @@ pub fn bearer_tokens(input: &[u8]) -> String {
         return "no header".to_owned();
     };
     let request = Request::get("/api/v1/namespaces/default/secrets").header("authorization", value);
-    let said = send_request(request.body(Bytes::new()).expect("a request"), None);
-    assert!(said.starts_with("401") || said.starts_with("403"), "{said}");
-    said
+    let output = send_request(request.body(Bytes::new()).expect("a request"), None);
+    assert!(output.starts_with("401") || output.starts_with("403"), "{output}");
+    output
 }

@@ -7,64 +7,64 @@ use host::dbus::Message;
 use streaming::{spdy, websocket};
 use tokio_util::codec::Decoder;
 
-/// Decodes `input` in chunks of `size`; `say` describes each decoded item.
-fn read<D>(mut frames: D, input: &[u8], size: usize, say: fn(D::Item, &mut Vec<u8>)) -> (Vec<u8>, String)
+/// Decodes `input` in chunks of `size`; `describe` writes each decoded item.
+fn read<D>(mut frames: D, input: &[u8], size: usize, describe: fn(D::Item, &mut Vec<u8>)) -> (Vec<u8>, String)
 where
     D: Decoder<Error: Display>,
 {
-    let (mut source, mut said) = (BytesMut::new(), Vec::new());
+    let (mut source, mut output) = (BytesMut::new(), Vec::new());
     for piece in input.chunks(size) {
         source.extend_from_slice(piece);
         loop {
             match frames.decode(&mut source) {
-                Ok(Some(item)) => say(item, &mut said),
+                Ok(Some(item)) => describe(item, &mut output),
                 Ok(None) => break,
-                Err(error) => return (said, error.to_string()),
+                Err(error) => return (output, error.to_string()),
             }
         }
     }
-    (said, String::new())
+    (output, String::new())
 }
 
 /// WebSocket frames from clients.
 pub fn websocket_frames(input: &[u8]) -> String {
-    let say = |item, said: &mut Vec<u8>| match item {
+    let describe = |item, output: &mut Vec<u8>| match item {
         websocket::Received::Part { first, bytes } => {
             assert!(!bytes.is_empty(), "a part has bytes");
-            said.extend(first.then_some(b'|'));
-            said.extend_from_slice(&bytes);
+            output.extend(first.then_some(b'|'));
+            output.extend_from_slice(&bytes);
         }
-        other => said.extend_from_slice(format!("{other:?}").as_bytes()),
+        other => output.extend_from_slice(format!("{other:?}").as_bytes()),
     };
-    let whole = read(websocket::Frames::default(), input, input.len().max(1), say);
-    assert_eq!(whole, read(websocket::Frames::default(), input, 1, say));
+    let whole = read(websocket::Frames::default(), input, input.len().max(1), describe);
+    assert_eq!(whole, read(websocket::Frames::default(), input, 1, describe));
     format!("{} {}", whole.0.len(), whole.1)
 }
 
 /// SPDY frames from kubelets.
 pub fn spdy_frames(input: &[u8]) -> String {
-    let say = |item, said: &mut Vec<u8>| match item {
+    let describe = |item, output: &mut Vec<u8>| match item {
         spdy::Frame::Data { bytes, last, .. } => {
             assert!(last || !bytes.is_empty(), "something is said");
-            said.extend_from_slice(&bytes);
-            said.extend(last.then_some(b'.'));
+            output.extend_from_slice(&bytes);
+            output.extend(last.then_some(b'.'));
         }
-        other => said.extend_from_slice(format!("{other:?}").as_bytes()),
+        other => output.extend_from_slice(format!("{other:?}").as_bytes()),
     };
-    let whole = read(spdy::Frames::default(), input, input.len().max(1), say);
-    assert_eq!(whole, read(spdy::Frames::default(), input, 1, say));
+    let whole = read(spdy::Frames::default(), input, input.len().max(1), describe);
+    assert_eq!(whole, read(spdy::Frames::default(), input, 1, describe));
     format!("{} {}", whole.0.len(), whole.1)
 }
 
 /// HTTP/2 frames from node plugins to a gRPC server, after the connection preface.
 pub fn grpc_authorities(input: &[u8]) -> String {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    let say = |frame: bytes::Bytes, said: &mut Vec<u8>| said.extend_from_slice(&frame);
+    let describe = |frame: bytes::Bytes, output: &mut Vec<u8>| output.extend_from_slice(&frame);
     let input = [PREFACE, input].concat();
-    let whole = read(grpc::Frames::default(), &input, input.len(), say);
-    assert_eq!(whole, read(grpc::Frames::default(), &input, 1, say));
+    let whole = read(grpc::Frames::default(), &input, input.len(), describe);
+    assert_eq!(whole, read(grpc::Frames::default(), &input, 1, describe));
     assert!(whole.0.len() <= input.len(), "what is new is short");
-    let again = read(grpc::Frames::default(), &whole.0, input.len(), say);
+    let again = read(grpc::Frames::default(), &whole.0, input.len(), describe);
     assert_eq!(again.0, whole.0, "what is understood stays as it is");
     format!("{} {} {}", whole.0.len(), input.starts_with(&whole.0), whole.1)
 }

@@ -33,7 +33,7 @@ fn pair(input: &[u8]) -> Result<(Value, Value), String> {
     }
 }
 
-fn said<T>(result: Result<T, impl ToString>) -> String {
+fn output<T>(result: Result<T, impl ToString>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "fine".to_owned())
 }
 
@@ -61,18 +61,18 @@ pub fn yaml(input: &[u8]) -> String {
     let schema = deployments().schema.view();
     let typed = evaluated(decode::yaml(input, Some(schema)));
     match evaluated(decode::yaml(input, None)) {
-        Ok(value) => format!("{}{}", said(typed), value.is_object()),
+        Ok(value) => format!("{}{}", output(typed), value.is_object()),
         Err(why) => why,
     }
 }
 
 /// Runs an object through the defaulting and validation of its kind.
 pub fn objects(input: &[u8]) -> String {
-    let said = match evaluated(decode::json(input, None)) {
-        Ok(said) => said,
+    let object = match evaluated(decode::json(input, None)) {
+        Ok(object) => object,
         Err(why) => return why,
     };
-    let (version, kind) = (meta::api_version(&said), meta::kind(&said));
+    let (version, kind) = (meta::api_version(&object), meta::kind(&object));
     let found = catalog().iter().find(|resource| resource.kind == kind && resource.api_version() == version);
     let Some(resource) = found else { return "no such kind".to_owned() };
     let decoded = decode::json(input, Some(resource.schema.view())).expect("it is JSON");
@@ -119,7 +119,7 @@ pub fn json_patches(input: &[u8]) -> String {
         let most = input.len() + decode::MAX_BYTES;
         assert!(done.to_string().len() <= 2 * most, "copies are bounded");
     }
-    said(done)
+    output(done)
 }
 
 /// A document and a merge patch of it, which may be repeated without any effect.
@@ -143,7 +143,7 @@ pub fn strategic_merge_patches(input: &[u8]) -> String {
     if let Ok(done) = &done {
         assert!(done.to_string().len() <= 4 * input.len() + 64, "nothing is in it that was not sent");
     }
-    said(done)
+    output(done)
 }
 
 fn write<'a>(resource: &'static Resource, versions: &'a [String]) -> Write<'a> {
@@ -186,7 +186,7 @@ pub fn apply(input: &[u8]) -> String {
             let second = second.expect("a configuration can be applied twice");
             assert_eq!(owned(second.object, &second.tracked.json), stored);
             assert!(!second.tracked.changed, "apply is idempotent");
-            said(known)
+            output(known)
         }
         Err(error) => error.to_string(),
     }
@@ -212,5 +212,5 @@ pub fn managed_fields(input: &[u8]) -> String {
         assert!(!decode::is_too_deep(&json), "nor are they too deep");
     }
     let applied = value!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}, "spec": {"replicas": 3}});
-    said(api_machinery::apply::apply(Some(&live), &applied, &write, false))
+    output(api_machinery::apply::apply(Some(&live), &applied, &write, false))
 }

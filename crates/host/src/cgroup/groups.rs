@@ -222,10 +222,10 @@ mod tests {
 
     #[test]
     fn limits_become_systemd_properties() {
-        let said = |unified, limits| {
-            let mut said = properties(unified, &limits).split_off(ACCOUNTING[0].len());
-            said.iter_mut().for_each(|property| assert_eq!(property.len(), 2));
-            said.into_iter().map(|property| format!("{property:?}")).collect::<Vec<_>>().join("\n")
+        let rendered = |unified, limits| {
+            let mut rendered = properties(unified, &limits).split_off(ACCOUNTING[0].len());
+            rendered.iter_mut().for_each(|property| assert_eq!(property.len(), 2));
+            rendered.into_iter().map(|property| format!("{property:?}")).collect::<Vec<_>>().join("\n")
         };
         let limits = Limits {
             cpu_shares: Some(1024),
@@ -234,7 +234,7 @@ mod tests {
             memory: Some(-1),
             pids: Some(9),
         };
-        let found = said(true, limits);
+        let found = rendered(true, limits);
         for part in [
             "CPUWeight\"), Variant(U64(39))",
             "PerSecUSec\"), Variant(U64(130000))",
@@ -243,12 +243,12 @@ mod tests {
         ] {
             assert!(found.contains(part), "{part}: {found}");
         }
-        let found = said(false, limits);
+        let found = rendered(false, limits);
         for part in
             ["CPUShares\"), Variant(U64(1024))", &format!("MemoryLimit\"), Variant(U64({}))", u64::MAX)]
         {
             assert!(found.contains(part), "{part}: {found}");
         }
-        assert_eq!(said(true, Limits::default()), "");
+        assert_eq!(rendered(true, Limits::default()), "");
     }
 }

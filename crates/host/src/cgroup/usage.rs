@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_say_the_same() {
+    fn v1_and_v2_report_the_same_usage() {
         let v1 = hierarchy(
             1,
             &[
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_is_not_there_uses_nothing() {
+    fn a_missing_cgroup_has_no_usage() {
         for version in [1, 2] {
             let (_dir, found) = hierarchy(version, &[]);
             assert_eq!(found.usage("/gone").expect("no error"), None);

@@ -166,12 +166,13 @@ impl Message {
             _ => String::new(),
         };
         // Unsolicited signals may have arguments of unsupported types.
-        let said = if kind == Kind::Signal && !signature.chars().all(|code| DECODABLE_TYPES.contains(code)) {
-            ""
-        } else {
-            &signature
-        };
-        let body = said.chars().map(|code| reader.value(code)).collect::<io::Result<_>>()?;
+        let decodable =
+            if kind == Kind::Signal && !signature.chars().all(|code| DECODABLE_TYPES.contains(code)) {
+                ""
+            } else {
+                &signature
+            };
+        let body = decodable.chars().map(|code| reader.value(code)).collect::<io::Result<_>>()?;
         Ok(Self { kind, serial, fields, body, descriptors: Vec::new() })
     }
 
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_written_and_signals_of_other_types_say_nothing() {
+    fn lists_are_written_and_signals_of_other_types_have_no_values() {
         let list = |items| Value::Structures("sv", items);
         let one = vec![Value::Text("a".to_owned()), Value::Variant(Box::new(Value::Bool(true)))];
         let mut bytes = Vec::new();
@@ -362,7 +363,7 @@ mod tests {
         let read = Message::decode(&message.encode()).expect("a signal");
         assert_eq!((read.text(MEMBER), read.body.len()), ("Go", 0));
         message.kind = Kind::Return;
-        assert!(Message::decode(&message.encode()).is_err(), "an answer is not to be misread");
+        assert!(Message::decode(&message.encode()).is_err(), "a reply must not be misread");
     }
 
     #[test]

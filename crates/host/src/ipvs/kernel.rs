@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_are_told_apart_by_their_numbers() {
+    fn kernel_releases_are_compared_numerically() {
         for (release, older) in
             [("6.1.0-56-cloud-amd64", false), ("5.9", false), ("5.8.18", true), ("4.19.0", true), ("", true)]
         {

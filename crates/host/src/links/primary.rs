@@ -27,7 +27,7 @@ fn has_prefix(link: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| link.starts_with(prefix))
 }
 
-/// Whether a link's name says that it leads to pods, containers or virtual machines on this host.
+/// Whether a link's name marks it as leading to pods, containers or virtual machines on this host.
 pub(crate) fn is_internal(link: &str) -> bool {
     has_prefix(link, &CLUSTER_LINKS) || has_prefix(link, &GUEST_LINKS)
 }

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_names_its_table_and_who_made_it() {
+    fn a_change_names_its_table_and_its_origin() {
         let mut bytes = Vec::new();
         for (kind, family, table) in [
             (NEW_ELEMENTS, IPV4, "proxy"),

@@ -66,7 +66,7 @@ impl World {
         Self { kernel, mode, plan: Plan::default() }
     }
 
-    /// Brings one port to a plan, and says which changes that took.
+    /// Syncs one port to a plan, and returns the changes that were applied.
     async fn apply(&mut self, service: &str, port: Option<PortPlan>) -> Vec<Change> {
         let name = PortName {
             namespace: "shop".to_owned(),

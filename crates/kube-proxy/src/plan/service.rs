@@ -39,7 +39,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
     let Some(address) = addresses.into_iter().find_map(|address| node.family.parse_address(address)) else {
         return ServicePlan::default();
     };
-    if node.answered.contains(&address) || is_skipped(&service.metadata) {
+    if node.served_locally.contains(&address) || is_skipped(&service.metadata) {
         return ServicePlan::default();
     }
     let slices: Vec<&EndpointSlice> = slices

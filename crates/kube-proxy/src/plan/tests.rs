@@ -9,7 +9,7 @@ fn node() -> Node {
     Node {
         name: "here".to_owned(),
         zone: Some("east".to_owned()),
-        answered: vec![IpAddr::from([10, 43, 0, 10])],
+        served_locally: vec![IpAddr::from([10, 43, 0, 10])],
         family: IpFamily::V4,
     }
 }
@@ -81,7 +81,7 @@ fn a_multi_port_node_port_service_leads_to_its_ready_endpoints_by_port_name() {
 }
 
 #[test]
-fn of_two_addresses_the_one_of_ipv4_is_answered() {
+fn the_ipv4_plan_uses_the_ipv4_cluster_ip() {
     for addresses in [["10.43.0.9", "fd00::9"], ["fd00::9", "10.43.0.9"]] {
         let spec = json!({"clusterIP": addresses[0], "clusterIPs": addresses, "ports": [{"port": 80}]});
         let lines = lines(spec, json!({}), json!([{"port": 8080}]), json!([ready(2)]));
@@ -126,7 +126,7 @@ fn ranges_are_paired_by_family_and_only_nftables_serves_ipv6() {
 }
 
 #[test]
-fn affinity_lasts_as_long_as_the_service_says() {
+fn affinity_has_the_services_timeout() {
     for (config, expected) in [
         (json!(null), "tcp 10.43.0.9:80 -> 10.42.0.2:8080 sticky 10800s"),
         (json!({"clientIP": {"timeoutSeconds": 7}}), "tcp 10.43.0.9:80 -> 10.42.0.2:8080 sticky 7s"),
@@ -222,7 +222,7 @@ fn health_checks_count_the_nodes_own_ready_endpoints() {
 }
 
 #[test]
-fn headless_external_and_locally_answered_services_get_no_rules() {
+fn headless_external_and_locally_served_services_get_no_rules() {
     for spec in [
         json!({"clusterIP": "None", "ports": [{"port": 80}]}),
         json!({"type": "ExternalName", "externalName": "example.org"}),
@@ -234,7 +234,7 @@ fn headless_external_and_locally_answered_services_get_no_rules() {
 }
 
 #[test]
-fn a_plan_says_what_a_service_changed_in_it() {
+fn a_plan_reports_the_changes_of_a_service() {
     let name = ("shop".to_owned(), "web".to_owned());
     let part = |pods: &[u8]| {
         let spec = json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]});
@@ -253,7 +253,7 @@ fn a_plan_says_what_a_service_changed_in_it() {
 }
 
 #[test]
-fn networks_are_read_as_they_are_meant() {
+fn cidrs_are_parsed() {
     for (text, expected) in [
         ("10.1.2.3/8", Some("10.0.0.0/8")),
         ("0.0.0.0/0", Some("0.0.0.0/0")),

@@ -89,18 +89,18 @@ fn the_first_by_name_wins_a_conflict() {
     let (mine, other) = (port(9, &[1], &[], false), port(9, &[2], &[], false));
     let frontend = Key::Address(IpAddr::from([10, 43, 0, 9]), Protocol::Tcp, 80);
     let mut ledger = Ledger::new(Translator::Maps, &ranges());
-    let mut answering = |changes| {
+    let mut backend_after = |changes| {
         ledger.apply(&changes);
         ledger.ruleset().maps["service-slot-0"].elements[&frontend].clone()
     };
     let pod = |number| Value::Backend(IpAddr::from([10, 42, 0, number]), 8080);
-    assert_eq!(answering(change("b", None, Some(&other))), pod(2));
-    assert_eq!(answering(change("a", None, Some(&mine))), pod(1));
-    assert_eq!(answering(change("a", Some(&mine), None)), pod(2));
+    assert_eq!(backend_after(change("b", None, Some(&other))), pod(2));
+    assert_eq!(backend_after(change("a", None, Some(&mine))), pod(1));
+    assert_eq!(backend_after(change("a", Some(&mine), None)), pod(2));
 }
 
 #[test]
-fn no_difference_is_nothing_to_do() {
+fn an_empty_diff_changes_nothing() {
     let plan = Plan { ports: BTreeMap::from([(name("a"), port(9, &[1, 2], &[1], true))]), ..Plan::default() };
     let ruleset = build(&plan, &ranges());
     assert!(difference(Some(&ruleset), &ruleset).is_empty());

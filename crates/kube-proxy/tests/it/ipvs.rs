@@ -39,7 +39,7 @@ async fn weights(kernel: &Kernel) -> Vec<(u8, u32)> {
 }
 
 #[test]
-fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
+fn ipvs_deleted_services_and_addresses_are_restored() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         backends(2).await;
         let kernel = kernel();
@@ -70,7 +70,7 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
 
 /// The whole proxy: the kernel does not report deleted virtual services, so the periodic sync finds them.
 #[test]
-fn ipvs_services_that_others_delete_come_back_by_the_sync_period() {
+fn ipvs_deleted_services_are_restored_within_the_sync_period() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         drop(world);
         let kernel = kernel();
@@ -147,7 +147,7 @@ fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
 }
 
 #[test]
-fn ipvs_says_which_module_a_scheduler_lacks() {
+fn ipvs_reports_a_missing_scheduler_module() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         let nft = Arc::new(NftProgram::new(TaskTracker::new()));
         let settings = Settings { scheduler: "nonesuch".to_owned(), ..Settings::default() };

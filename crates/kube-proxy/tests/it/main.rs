@@ -138,7 +138,7 @@ fn changes(old: &Plan, new: &Plan) -> Changes {
     changes.filter(|(_, change)| change.old != change.new).collect()
 }
 
-/// A port with one frontend, which backends anywhere answer. An address outside of the service range is a load
+/// A port with one frontend, served by backends on any node. An address outside of the service range is a load
 /// balancer's.
 fn port(frontend: Frontend, backends: impl Into<Vec<Backend>>) -> PortPlan {
     let reach = match frontend {

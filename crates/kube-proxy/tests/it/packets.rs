@@ -20,7 +20,7 @@ use crate::{World, isolated_in, plan, ranges, service};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pods without containers: addresses on this host that answer with their own address.
+/// Pods without containers: addresses on this host that respond with their own address.
 pub async fn backends(count: u8) {
     let tasks = TaskTracker::new();
     process::run("ip", &["link", "add", "pods", "type", "bridge"]).await.unwrap();
@@ -47,7 +47,7 @@ pub fn at(last: u8) -> SocketAddr {
     (Ipv4Addr::new(10, 43, 0, last), 80).into()
 }
 
-/// The table holds what the plan says, and nothing else.
+/// The table holds exactly the plan's rules.
 pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
     let listing =
         world.nft.list(host::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
@@ -109,8 +109,8 @@ fn a_change_is_a_difference_and_leads_to_the_same_rules_as_a_fresh_start() {
     });
 }
 
-every_mode!(what_others_delete_is_noticed_and_put_back);
-async fn what_others_delete_is_noticed_and_put_back(mut world: World) {
+every_mode!(deleted_rules_are_detected_and_restored);
+async fn deleted_rules_are_detected_and_restored(mut world: World) {
     backends(2).await;
     let mut touched = world.mode.monitor().unwrap();
     let plan = plan([service(9, 2)]);

@@ -335,8 +335,8 @@ fn addresses(response: &[u8]) -> Vec<Ipv4Addr> {
     packet.answers.iter().filter_map(address).collect()
 }
 
-every_mode!(a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds);
-async fn a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds(mut world: World) {
+every_mode!(a_pod_queries_the_cluster_dns_at_the_nodes_local_address);
+async fn a_pod_queries_the_cluster_dns_at_the_nodes_local_address(mut world: World) {
     let site = site().await;
     world.apply(&Plan::default()).await;
     let config = dns::Config {
@@ -354,7 +354,7 @@ async fn a_pod_asks_the_cluster_dns_at_the_address_that_the_node_holds(mut world
         socket.send_to(&query("web.shop.svc.cluster.local"), at(DNS, 53)).await.unwrap();
         let mut response = vec![0; 512];
         let (length, from) = timeout(TIMEOUT, socket.recv_from(&mut response)).await.unwrap().unwrap();
-        assert_eq!(from, at(DNS, 53), "a client drops an answer from another address");
+        assert_eq!(from, at(DNS, 53), "a client drops a response from another address");
         addresses(&response[..length])
     };
     assert_eq!(site.pods[0].run(by_datagram).await, [SERVICE]);

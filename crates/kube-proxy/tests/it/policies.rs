@@ -106,7 +106,7 @@ async fn external_traffic_that_stays_on_its_node_keeps_its_source(mut world: Wor
     for to in [at(BALANCER, 80), at(NODE, 30080)] {
         assert_eq!(seen_by(&site.outside, to, 10).await, [2].into(), "{to}");
         let (_, client) = site.outside.run(send_request(to)).await.unwrap();
-        assert_eq!(client, IpAddr::V4(OUTSIDE), "the pod sees who asks at {to}");
+        assert_eq!(client, IpAddr::V4(OUTSIDE), "the pod sees the client's address at {to}");
         // A virtual service cannot distinguish clients, as in upstream's IPVS mode.
         let all = if world.kind == ProxyMode::Ipvs { [2].into() } else { [1, 2].into() };
         assert_eq!(seen_by(&site.pods[0], to, 40).await, all, "what pods reach at {to}");

@@ -59,7 +59,7 @@ impl Proxier for Observed {
     }
 }
 
-/// Serves one Service and its EndpointSlice once `answers` is true. Watches stay open without events.
+/// Serves one Service and its EndpointSlice once the flag is set. Watches stay open without events.
 fn client(responses: watch::Receiver<bool>) -> kube::Client {
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
         let mut responses = responses.clone();
@@ -114,7 +114,7 @@ pub fn surroundings(
 every_mode!(rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds);
 async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds(mut world: World) {
     backends(2).await;
-    // What an earlier proxy left behind: a service with one pod.
+    // Rules left by an earlier proxy: a Service with one pod.
     world.apply(&plan([service(9, 1)])).await;
 
     let (what, mut reported) = mpsc::unbounded_channel();
@@ -141,7 +141,7 @@ async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds
     until(&mut reported, "established").await;
     assert_eq!(send_request(at(9)).await.unwrap(), 1, "without an API the old rules stay");
     reply.send_replace(true);
-    // What the API says counts.
+    // The API's state replaces the old rules.
     responds_after_work(&mut reported).await;
     let (program, damage): (_, &[&str]) = match world.kind {
         ProxyMode::Nftables | ProxyMode::Ipvs => {
@@ -151,7 +151,7 @@ async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds
     };
     while reported.try_recv().is_ok() {}
     process::run(program, damage).await.unwrap();
-    // What others delete is put back.
+    // Rules that another program deletes are restored.
     responds_after_work(&mut reported).await;
     shutdown.cancel();
     proxy.await.unwrap().unwrap();

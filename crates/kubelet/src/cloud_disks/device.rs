@@ -121,7 +121,7 @@ impl Devices {
         })
     }
 
-    /// What a device says that it is. Empty if it says nothing, as Xen's disks do.
+    /// The identity that a device reports. Empty if it reports none, as Xen's disks do.
     async fn identities(&self, runner: &dyn Runner, device: &Device) -> Vec<String> {
         let is_nvme = device.sysfs.join("nsid").exists();
         let address = device.scsi_address();
@@ -216,7 +216,7 @@ impl Device {
         Ok(())
     }
 
-    /// The size in bytes. A SCSI disk is asked anew, because it does not announce that it has grown.
+    /// The size in bytes. A SCSI disk is rescanned, because it does not announce that it has grown.
     pub fn current_size(&self) -> Result<u64> {
         if self.scsi_address().is_some() {
             let requested = std::fs::write(self.sysfs.join("device/rescan"), "1");

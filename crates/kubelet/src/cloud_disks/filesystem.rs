@@ -16,7 +16,7 @@ const SUPPORTED: [&str; 4] = ["ext4", "ext3", "ext2", "xfs"];
 /// Only detects a hang: checking a large file system takes long.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// What staging a volume asks for.
+/// The parameters for staging a volume.
 pub(super) struct Desired<'a> {
     /// Empty for any supported type.
     pub kind: &'a str,

@@ -94,7 +94,7 @@ impl Layout {
 /// The host capabilities that affect containerd's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// Without `CAP_SYS_RESOURCE`, containers whose OOM score is below ours would not start.
+    /// Without `CAP_SYS_RESOURCE`, containers whose OOM score is below the kubelet's would not start.
     pub may_lower_oom_score: bool,
     /// `overlayfs`, or `native` where overlay cannot be stacked.
     pub snapshotter: &'static str,
@@ -129,7 +129,7 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     line("stream_server_address = \"127.0.0.1\"".into());
     line("stream_server_port = \"0\"".into());
     line("disable_tcp_service = true".into());
-    // In the default /run/netns they could not be told from the namespaces of other programs.
+    // In the default /run/netns they could not be distinguished from the namespaces of other programs.
     line("netns_mounts_under_state_dir = true".into());
     // containerd 1.7 needs this for CDI devices. It is the default from 2.0 on, and 1.6 ignores it.
     line("enable_cdi = true".into());

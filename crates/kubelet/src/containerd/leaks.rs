@@ -88,8 +88,8 @@ impl Networks {
         for path in files::list(&layout.addresses())? {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if name.parse::<IpAddr>().is_ok() {
-                let said = std::fs::read_to_string(&path)?;
-                addresses.insert(path, said);
+                let contents = std::fs::read_to_string(&path)?;
+                addresses.insert(path, contents);
             }
         }
         Ok(Networks { namespaces: files::list(&layout.network_namespaces())?, addresses })
@@ -113,11 +113,11 @@ impl Networks {
                 std::fs::remove_file(path).map_err(fail(path))?;
             }
         }
-        for (path, said) in self.addresses {
-            let id = said.lines().next().unwrap_or_default().trim().to_owned();
+        for (path, contents) in self.addresses {
+            let id = contents.lines().next().unwrap_or_default().trim().to_owned();
             let known = client.get_container(GetContainerRequest { id }).await;
             // The address may have been reallocated to a sandbox that containerd does not list yet.
-            let unchanged = || std::fs::read_to_string(&path).is_ok_and(|now| now == said);
+            let unchanged = || std::fs::read_to_string(&path).is_ok_and(|now| now == contents);
             match known {
                 Err(error) if error.is_not_found() && unchanged() => {
                     warn!(path = %path.display(), "releasing a leaked pod IP address");
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(of(ours).as_deref(), Some("abc"));
         assert_eq!(of(&format!("{ours} start")), None);
         assert_eq!(of(&ours.replace("our.sock", "other.sock")), None);
-        assert_eq!(of(&ours.replace("k8s.io", "default")), None, "somebody's own container");
+        assert_eq!(of(&ours.replace("k8s.io", "default")), None, "a container of another program");
         assert_eq!(of(&ours.replace("containerd-shim", "shim")), None);
         assert_eq!(of("containerd-shim-runc-v2 -address /run/our.sock -id"), None);
     }

@@ -171,7 +171,7 @@ impl Containerd {
             if current == wanted && (self.keeps_configuration || proxy::is_current(running.pid)) {
                 info!(pid = running.pid, "adopted the running containerd");
                 self.remember(running)?;
-                self.answering(running).await?;
+                self.wait_ready(running).await?;
                 return Ok(running);
             }
             // Containers belong to their shims and do not notice.
@@ -254,7 +254,7 @@ impl Containerd {
         let identity = daemon.spawn()?;
         self.remember(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
-        self.answering(identity).await?;
+        self.wait_ready(identity).await?;
         if let Err(error) = networks.release(&cri::Client::new(&self.layout.socket)).await {
             warn!(%error, "failed to clean up the network state of the previous containerd");
         }
@@ -282,7 +282,7 @@ impl Containerd {
     }
 
     /// Waits until containerd and its CRI plugin respond.
-    async fn answering(&self, process: Identity) -> Result<(), ContainerdError> {
+    async fn wait_ready(&self, process: Identity) -> Result<(), ContainerdError> {
         let client = cri::Client::new(&self.layout.socket);
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -318,7 +318,7 @@ impl Containerd {
         }
     }
 
-    /// Imports the sandbox image unless it is there.
+    /// Imports the sandbox image if it is missing.
     pub async fn ensure_pause_image(
         &self,
         client: &cri::Client,

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     /// The validation errors of a valid provider with these changes.
-    fn said(changes: &Value) -> Vec<String> {
+    fn problems(changes: &Value) -> Vec<String> {
         let sound = json!({"name": "ecr", "matchImages": ["*.example"], "defaultCacheDuration": "10m",
             "apiVersion": VERSIONS[0], "tokenAttributes": {"serviceAccountTokenAudience": "registry",
             "cacheType": "Token", "requireServiceAccount": true}});
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_wrong_configuration_names_the_field() {
-        assert!(said(&json!({})).is_empty());
+        assert!(problems(&json!({})).is_empty());
         for (changes, detail) in [
             (json!({"name": "a/b"}), "name: Invalid value: \"a/b\": provider name cannot contain '/'"),
             (json!({"name": ".."}), "name: Invalid value: \"..\": provider name cannot be '..'"),
@@ -204,7 +204,7 @@ mod tests {
                  \"credentialprovider.kubelet.k8s.io/v1alpha1\", \"credentialprovider.kubelet.k8s.io/v1beta1\"",
             ),
         ] {
-            assert_eq!(said(&changes), [format!("providers[0].{detail}")]);
+            assert_eq!(problems(&changes), [format!("providers[0].{detail}")]);
         }
         let [none, one] = [validate(&[]), validate(&vec![ProviderConfiguration::default(); 2])];
         assert_eq!(none.iter().next().expect("one").field, "providers");
@@ -243,11 +243,11 @@ mod tests {
                 ".cacheType: Unsupported value: \"Pod\": supported values: \"ServiceAccount\", \"Token\"",
             ),
         ] {
-            let said = said(&json!({"tokenAttributes": changes}));
-            assert_eq!(said, [format!("providers[0].tokenAttributes{detail}")]);
+            let problems = problems(&json!({"tokenAttributes": changes}));
+            assert_eq!(problems, [format!("providers[0].tokenAttributes{detail}")]);
         }
         assert_eq!(
-            said(&json!({"apiVersion": VERSIONS[1]})),
+            problems(&json!({"apiVersion": VERSIONS[1]})),
             ["providers[0].tokenAttributes: Forbidden: tokenAttributes is only supported for \
               credentialprovider.kubelet.k8s.io/v1 API version"]
         );

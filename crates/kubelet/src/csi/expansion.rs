@@ -61,7 +61,7 @@ pub(crate) fn may_need_expansion(claim: &PersistentVolumeClaim) -> bool {
 /// Why a volume must be expanded on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// `allocatedResourceStatuses` says so.
+    /// `allocatedResourceStatuses` requests it.
     Status,
     /// The PersistentVolume is larger than the PVC reports.
     LargerVolume,
@@ -107,14 +107,14 @@ fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
     patch
 }
 
-/// The status patch after a failed call. `None` if the PVC says so already, or if the call may still succeed.
+/// The status patch after a failed call. `None` if the PVC already has that status, or if the call may still succeed.
 fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Value> {
     let infeasible = match error {
         Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
         Error::Unavailable(_)
         | Error::Deadline(_)
         | Error::Failed { code: "Canceled" | "ResourceExhausted" | "Aborted", .. } => return None,
-        // If the user has asked for another size since, only the resizer can go on, and it waits for this status.
+        // If the user has since requested another size, only the resizer can continue, and it waits for this status.
         Error::Unimplemented(_) | Error::Failed { .. } => volumes::requested(claim) != allocated(claim),
     };
     let message = format!("failed to expand pvc with {error}");

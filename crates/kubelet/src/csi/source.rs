@@ -1,4 +1,4 @@
-//! What the kubelet asks of a CSI driver for a PersistentVolume or an inline volume. Pure.
+//! The parameters of CSI calls for a PersistentVolume or an inline volume. Pure.
 
 use std::collections::BTreeMap;
 

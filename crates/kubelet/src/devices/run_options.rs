@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn the_first_plugin_and_the_pod_spec_take_precedence() {
         let part = |value: serde_json::Value| -> ContainerAllocateResponse {
-            serde_json::from_value(value).expect("an answer")
+            serde_json::from_value(value).expect("a response")
         };
         let parts = [
             part(json!({

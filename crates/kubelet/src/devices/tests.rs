@@ -66,7 +66,7 @@ async fn devices_of_init_containers_are_reused() {
     devices.serve();
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");
     let early = pod("early", &[], &["1"]);
-    assert_eq!(devices.admit(&early).await, Ok(()), "nobody knows of any plugin");
+    assert_eq!(devices.admit(&early).await, Ok(()), "no plugin is registered");
     plugin.register().await;
     until(&devices, 5).await;
     assert!(plugin.calls().is_empty());

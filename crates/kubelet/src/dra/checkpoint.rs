@@ -1,5 +1,5 @@
 //! The ResourceClaims that may be prepared on this node, one file each. A file is written before a driver is asked to prepare
-//! its claim and removed after the claim is unprepared, so no crash leaves a claim prepared for good.
+//! its claim and removed after the claim is unprepared, so no crash leaves a claim permanently prepared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

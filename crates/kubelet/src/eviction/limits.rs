@@ -105,7 +105,7 @@ mod tests {
             ),
             (json!({"containers": [{"name": "a"}], "volumes": scratch("11Mi")}), None),
             (
-                // Logs, layers, volumes and what the kubelet made for the pod.
+                // Logs, layers, volumes and the files that the kubelet created for the pod.
                 json!({"containers": [limited("a", "10Mi"), limited("b", "10Mi")]}),
                 Some("Pod ephemeral local storage usage exceeds the total limit of containers 20Mi. "),
             ),

@@ -79,7 +79,7 @@ impl ArchiveImporter {
         Self { names, ..self }
     }
 
-    /// Imports the archives that are there, sets `ready`, and then imports those that are added. Never returns.
+    /// Imports the existing archives, sets `ready`, and then imports new ones. Never returns.
     pub async fn run(mut self, ready: &watch::Sender<bool>, workers: &WorkerRegistry) {
         self.import(false).await;
         ready.send_replace(true);

@@ -130,7 +130,7 @@ mod tests {
         drop(pulled);
 
         let pulled = open();
-        assert_eq!(pulled.access("r.example/a:1", "i"), holders(&[]), "nobody knows how it came");
+        assert_eq!(pulled.access("r.example/a:1", "i"), holders(&[]), "its origin is unknown");
         let here = [image("i", &["r.example/a:1", "local/a:1", "s.example/a:1"]), image("j", &[])];
         pulled.begin("s.example/a:1").expect("written");
         pulled.succeed("r.example/a:1", &here[0], Some("x".to_owned()), &here).expect("written");

@@ -514,13 +514,14 @@ fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) ->
 
 /// `PodResizePending` and `PodResizeInProgress`, which are present only while true.
 fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
-    let says =
+    let matches_status =
         |kind, reason, message: &str| Verdict { kind, holds: true, reason, message: message.to_owned() };
     let pending = resizing.pending.as_ref();
-    let pending = pending.map(|pending| says("PodResizePending", &pending.reason, &pending.message));
+    let pending =
+        pending.map(|pending| matches_status("PodResizePending", &pending.reason, &pending.message));
     let progress = resizing.begun.then(|| match &resizing.error {
-        Some(error) => says("PodResizeInProgress", "Error", error),
-        None => says("PodResizeInProgress", "", ""),
+        Some(error) => matches_status("PodResizeInProgress", "Error", error),
+        None => matches_status("PodResizeInProgress", "", ""),
     });
     pending.into_iter().chain(progress)
 }

@@ -342,9 +342,9 @@ fn ephemeral_containers_are_started_once() {
 
 #[test]
 fn running_containers_are_resized_to_their_allocation() {
-    let asks =
+    let requesting =
         |cpu: &str| json!([{"name": "main", "image": "image", "resources": {"requests": {"cpu": cpu}}}]);
-    let mut by_restart = asks("2");
+    let mut by_restart = requesting("2");
     by_restart[0]["resizePolicy"] = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
     let case = |name, containers: &Value, runtime, memory, actions, status| Case {
         name,
@@ -355,7 +355,7 @@ fn running_containers_are_resized_to_their_allocation() {
         actions,
         status,
     };
-    let (two, fine) = (asks("2"), "Running Ready; main running+");
+    let (two, fine) = (requesting("2"), "Running Ready; main running+");
     check(vec![
         case("the same", &two, "sandbox s0 ready ip=1; main running cpu=2000m", "", "", fine),
         case("unknown", &two, "sandbox s0 ready ip=1; main running", "", "", fine),

@@ -73,15 +73,15 @@ mod tests {
         let own: Vec<IpAddr> = vec![[192, 0, 2, 1].into()];
         let none = NodeStatus::default();
         let usual = Config::new("n", "/d");
-        let said = NodeStatus { addresses: addresses(&usual, &own, &none), ..NodeStatus::default() };
-        assert_eq!(kinds(said.addresses.clone()), ["InternalIP", "Hostname"]);
-        assert_eq!(kinds(addresses(&usual, &own, &said)), ["InternalIP", "Hostname"]);
+        let posted = NodeStatus { addresses: addresses(&usual, &own, &none), ..NodeStatus::default() };
+        assert_eq!(kinds(posted.addresses.clone()), ["InternalIP", "Hostname"]);
+        assert_eq!(kinds(addresses(&usual, &own, &posted)), ["InternalIP", "Hostname"]);
         assert_eq!(
             kinds(addresses(&external(), &own, &none)),
             ["Hostname"],
-            "what was not told is not known"
+            "an unreported address is unknown"
         );
-        assert_eq!(addresses(&external(), &own, &said), None);
+        assert_eq!(addresses(&external(), &own, &posted), None);
         let reported = Config { node_ips: own.clone(), ..external() };
         assert_eq!(kinds(addresses(&reported, &own, &none)), ["InternalIP", "Hostname"]);
         assert_eq!(

@@ -303,14 +303,14 @@ mod tests {
     #[test]
     fn unsupported_fields_are_errors_that_name_them() {
         let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
-        KubeletConfiguration::parse(head).expect("nothing asked for");
+        KubeletConfiguration::parse(head).expect("nothing is configured");
         let usual = "authentication: {webhook: {cacheTTL: 0s, enabled: true}}\n\
                      authorization: {mode: Webhook, webhook: {cacheAuthorizedTTL: 0s, cacheUnauthorizedTTL: 0s}}\n\
                      cpuManagerReconcilePeriod: 0s\nfailSwapOn: false\nimageMinimumGCAge: 0s\nmemorySwap: {}\n\
                      logging: {flushFrequency: 0, options: {json: {infoBufferSize: \"0\"}}, verbosity: 0}\n\
                      shutdownGracePeriod: 0s\nshutdownGracePeriodCriticalPods: 0s";
         let found = KubeletConfiguration::parse(&format!("{head}{usual}")).expect("as kubeadm writes it");
-        assert!(found.shutdown().expect("sound").is_empty(), "no machine waits unless told to");
+        assert!(found.shutdown().expect("sound").is_empty(), "shutdown is not delayed by default");
         for (text, words) in [
             ("cpuManagerPolicy: static", "cpuManagerPolicy"),
             ("runOnce: true", "runOnce: not supported"),

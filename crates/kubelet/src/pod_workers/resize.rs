@@ -56,12 +56,12 @@ impl PodWorker {
     }
 
     fn request_resize(&mut self, grants: &mut Grants, wanted: &Grants) {
-        let wish = PendingResize {
+        let pending_resize = PendingResize {
             amount: amount(&self.pod),
             priority: spec(&self.pod).priority.unwrap_or(0),
             class: pod_rules::qos::class(&self.pod),
         };
-        let (reason, message) = match self.deps.allocations.request_resize(uid(&self.pod), wish) {
+        let (reason, message) = match self.deps.allocations.request_resize(uid(&self.pod), pending_resize) {
             ResizeOutcome::Granted => {
                 grants.clone_from(wanted);
                 self.memory.resizing = ResizeState { begun: true, ..ResizeState::default() };

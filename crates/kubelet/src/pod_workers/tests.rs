@@ -222,7 +222,7 @@ async fn a_crashing_container_backs_off() {
     for (gap, expected) in gaps.iter().zip(expected) {
         assert!(*gap == expected || *gap == expected + 1, "{gaps:?}");
     }
-    assert_eq!(node.events("BackOff").len(), 1, "told again and again, but as one event");
+    assert_eq!(node.events("BackOff").len(), 1, "repeated, but counted in one event");
     assert!(node.runtime.calls("remove ").len() >= 7, "old containers are removed");
 }
 

@@ -12,24 +12,24 @@ use crate::pod::uid;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodGroups {
     root: String,
-    reported: Driver,
+    configured: Driver,
     /// The runtime's cgroup driver, which must be matched.
-    said: Arc<OnceLock<Driver>>,
+    reported: Arc<OnceLock<Driver>>,
     /// The runtime's name, on which the names of container cgroups depend.
     runtime: Arc<OnceLock<String>>,
 }
 
 impl PodGroups {
-    /// For `kubepods` below `root`. `told` is the driver unless the runtime reports another.
-    pub fn new(root: &str, reported: Driver) -> Self {
+    /// For `kubepods` below `root`. `configured` is the driver unless the runtime reports another.
+    pub fn new(root: &str, configured: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
-        Self { root, reported, said: Arc::default(), runtime: Arc::default() }
+        Self { root, configured, reported: Arc::default(), runtime: Arc::default() }
     }
 
     /// Adopts the runtime's cgroup driver. Only the first call has an effect.
-    pub(crate) fn follow_runtime(&self, said: Driver) {
-        let driver = *self.said.get_or_init(|| said);
-        if driver != self.reported {
+    pub(crate) fn follow_runtime(&self, reported: Driver) {
+        let driver = *self.reported.get_or_init(|| reported);
+        if driver != self.configured {
             tracing::info!(
                 ?driver,
                 "using the container runtime's cgroup driver instead of the configured one"
@@ -54,7 +54,7 @@ impl PodGroups {
 
     /// The cgroup driver.
     pub fn driver(&self) -> Driver {
-        self.said.get().copied().unwrap_or(self.reported)
+        self.reported.get().copied().unwrap_or(self.configured)
     }
 
     /// The parent cgroup of all pods.

@@ -77,7 +77,7 @@ pub(crate) fn container_hash(container: &Container) -> String {
 pub(crate) fn log_directory_name(pod: &Pod) -> String {
     const MAX_FILE_NAME: usize = 255;
     let (namespace, uid) = (namespace(pod), uid(pod));
-    let room = MAX_FILE_NAME.saturating_sub(namespace.len() + uid.len() + 2);
+    let max_name = MAX_FILE_NAME.saturating_sub(namespace.len() + uid.len() + 2);
     let name = name(pod);
-    format!("{namespace}_{}_{uid}", name.get(..room).unwrap_or(name))
+    format!("{namespace}_{}_{uid}", name.get(..max_name).unwrap_or(name))
 }

@@ -150,7 +150,7 @@ fn seccomp(profile: Option<&SeccompProfile>) -> SecurityProfile {
     }
 }
 
-/// The SELinux label of a container, or with `None` of the sandbox. Empty options ask for nothing.
+/// The SELinux label of a container, or with `None` of the sandbox. Empty options request no label.
 pub(crate) fn selinux_options(pod: &Pod, container: Option<&Container>) -> Option<SeLinuxOption> {
     let own = container.and_then(|container| container.security_context.as_ref()?.se_linux_options.clone());
     let options = own.or_else(|| pod_context(pod).se_linux_options)?;

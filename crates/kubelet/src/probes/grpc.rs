@@ -53,19 +53,19 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| failed(&error))?;
-        // A server that refuses at once says so in the headers.
+        // A server that rejects the call at once sends its status in the headers.
         let trailers = body.trailers().cloned().unwrap_or_default();
-        let said = |name: &str| {
+        let metadata = |name: &str| {
             let value = trailers.get(name).or_else(|| parts.headers.get(name));
             value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
         };
-        match said("grpc-status").as_str() {
+        match metadata("grpc-status").as_str() {
             "0" => state(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
             UNIMPLEMENTED => Err(format!(
                 "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
-                said("grpc-message")
+                metadata("grpc-message")
             )),
-            code => Err(failed(&format!("code {code}: {}", said("grpc-message")))),
+            code => Err(failed(&format!("code {code}: {}", metadata("grpc-message")))),
         }
     };
     tokio::select! {

@@ -85,9 +85,9 @@ async fn command(runtime: &dyn Runtime, target: &Target, cmd: Vec<String>, secon
     match runtime.exec(request).await {
         Ok(reply) if reply.exit_code == 0 => Outcome::Success,
         Ok(reply) => {
-            let mut said = reply.stdout.to_vec();
-            said.extend_from_slice(&reply.stderr);
-            Outcome::Failure(String::from_utf8_lossy(&said[..said.len().min(10 << 10)]).into_owned())
+            let mut output = reply.stdout.to_vec();
+            output.extend_from_slice(&reply.stderr);
+            Outcome::Failure(String::from_utf8_lossy(&output[..output.len().min(10 << 10)]).into_owned())
         }
         Err(cri::Error::Deadline(_)) => {
             Outcome::Failure(format!("command timed out: \"{}\" timed out after {seconds}s", cmd.join(" ")))

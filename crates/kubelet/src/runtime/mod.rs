@@ -131,11 +131,11 @@ impl Runtime for cri::Client {
     }
 
     async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
-        let said = match self.runtime_config(RuntimeConfigRequest {}).await {
+        let reported = match self.runtime_config(RuntimeConfigRequest {}).await {
             Err(Error::Unimplemented(_)) => return Ok(None),
-            said => said?.linux,
+            reported => reported?.linux,
         };
-        Ok(said.map(|linux| match linux.cgroup_driver() {
+        Ok(reported.map(|linux| match linux.cgroup_driver() {
             CgroupDriver::Systemd => Driver::Systemd,
             CgroupDriver::Cgroupfs => Driver::Cgroupfs,
         }))

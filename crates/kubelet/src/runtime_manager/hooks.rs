@@ -25,8 +25,8 @@ pub(crate) async fn run(
         if response.exit_code == 0 {
             return Ok(None);
         }
-        let said = String::from_utf8_lossy(&response.stderr).into_owned();
-        return Err(format!("command '{}' exited with {}: {said}", cmd.join(" "), response.exit_code));
+        let output = String::from_utf8_lossy(&response.stderr).into_owned();
+        return Err(format!("command '{}' exited with {}: {output}", cmd.join(" "), response.exit_code));
     }
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port)?;

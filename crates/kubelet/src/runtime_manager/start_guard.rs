@@ -1,5 +1,5 @@
 //! Keeps a container start from being aborted inside CreateContainer or StartContainer. The runtime would go on with the
-//! call, and leave a container that cannot be removed yet, that nobody knows of, or that failed with "context canceled".
+//! call, and leave a container that cannot be removed yet, that is untracked, or that failed with "context canceled".
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -34,7 +34,7 @@ impl StartGuard {
         self.set_in_runtime(false).then_some(result)
     }
 
-    /// Returns whether the start goes on.
+    /// Returns whether the start continues.
     fn set_in_runtime(&self, in_runtime: bool) -> bool {
         let mut state = self.lock();
         state.in_runtime = in_runtime;

@@ -74,7 +74,7 @@ pub(super) async fn reply(
     page: &Page<'_>,
     query: &str,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let asks = |wanted: &str| query.split('&').any(|pair| pair == wanted);
+    let has_parameter = |wanted: &str| query.split('&').any(|pair| pair == wanted);
     match page {
         Page::Log([namespace, pod, container]) => super::log(source, namespace, pod, container, query),
         Page::Health(part) => {
@@ -83,7 +83,7 @@ pub(super) async fn reply(
         }
         Page::Pods => json(&pod_list(source.pods.list().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
         Page::Running => running(source).await,
-        Page::Summary => stats(source, asks("only_cpu_and_memory=true")).await,
+        Page::Summary => stats(source, has_parameter("only_cpu_and_memory=true")).await,
         Page::Own => Ok(prometheus(kubelet_metrics::page(source).await)),
         Page::Resource => {
             let samples = source.stats.samples().await.map_err(broken)?;

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_run_without_the_api_is_refused() {
+    fn references_to_api_objects_are_rejected() {
         let refused = [
             ("kind: Pod", "kind: Job", "not a v1 Pod"),
             ("name: web", "name: ../web", "RFC 1123"),

@@ -34,7 +34,7 @@ impl Projector {
         self.certificates.forget(uid);
     }
 
-    /// The files of a volume that is made of API objects; `None` for other kinds.
+    /// The files of a volume that is built from API objects; `None` for other kinds.
     pub(super) async fn gather(
         &self,
         pod: &Pod,

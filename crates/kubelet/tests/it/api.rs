@@ -298,24 +298,24 @@ impl FakeApi {
 
 fn token(request: &Value) -> Reply {
     let seconds = request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(3600);
-    let mut answered = request.clone();
+    let mut completed = request.clone();
     let text = |path: &str| request.pointer(path).and_then(Value::as_str).unwrap_or_default();
     // Tokens for other audiences contain the audience, the service account and the pod.
     let more = ["/spec/audiences/0", "/metadata/uid", "/spec/boundObjectRef/uid"].map(text).join("-");
     let more = if text("/spec/audiences/0").is_empty() { String::new() } else { format!("-{more}") };
     // Far in the future on every clock that tests use.
-    answered["status"] =
+    completed["status"] =
         json!({"token": format!("token-of-{seconds}{more}"), "expirationTimestamp": "2126-01-01T00:00:00Z"});
-    reply(201, &answered)
+    reply(201, &completed)
 }
 
 /// The token `of-NAME` authenticates as NAME; all others are invalid.
 fn owner(review: &Value) -> Reply {
     let name =
         review.pointer("/spec/token").and_then(Value::as_str).and_then(|token| token.strip_prefix("of-"));
-    let mut answered = review.clone();
-    answered["status"] = json!({"authenticated": name.is_some(), "user": {"username": name}});
-    reply(201, &answered)
+    let mut completed = review.clone();
+    completed["status"] = json!({"authenticated": name.is_some(), "user": {"username": name}});
+    reply(201, &completed)
 }
 
 /// The user `may-VERB-SUBRESOURCE` is allowed exactly that on node-1.
@@ -324,9 +324,9 @@ fn right(review: &Value) -> Reply {
     let attributes = |field: &str| text(&format!("/spec/resourceAttributes/{field}"));
     let wanted = format!("may-{}-{}", attributes("verb"), attributes("subresource"));
     let known = (attributes("resource"), attributes("name")) == ("nodes".to_owned(), "node-1".to_owned());
-    let mut answered = review.clone();
-    answered["status"] = json!({"allowed": known && text("/spec/user") == wanted});
-    reply(201, &answered)
+    let mut completed = review.clone();
+    completed["status"] = json!({"allowed": known && text("/spec/user") == wanted});
+    reply(201, &completed)
 }
 
 /// `pods`, `namespaces/NAME/pods`; but `nodes/NAME` and `namespaces/NAME/pods/NAME` are objects.

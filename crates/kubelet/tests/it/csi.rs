@@ -173,8 +173,8 @@ impl Driver {
             })
             .unary(
                 "/pluginregistration.Registration/NotifyRegistrationStatus",
-                move |said: RegistrationStatus| {
-                    reported.note(format!("registered {}{}", said.plugin_registered, said.error));
+                move |outcome: RegistrationStatus| {
+                    reported.note(format!("registered {}{}", outcome.plugin_registered, outcome.error));
                     ready(Ok(Empty {}))
                 },
             );
@@ -207,7 +207,7 @@ async fn begin(data: &Path, authority: &Authority) -> (Machine, Driver, JoinSet<
     machine.start();
     let driver = Driver { agent: data.join("agent"), store: data.join("store"), calls: Arc::default() };
     let registry = driver.agent.join("plugins_registry");
-    crate::machine::until("the folder of drivers", || registry.exists()).await;
+    crate::machine::until("the directory of drivers", || registry.exists()).await;
     let serving = driver.start();
     let known = |node: Option<&Value>| (node?["spec"]["drivers"][0]["nodeID"] == "folder-1").then_some(());
     within(machine.api.until("csinodes/node-1", "the driver", known), "the driver").await;

@@ -43,14 +43,15 @@ async fn reported(data: &Path) -> Vec<String> {
     let limit = Duration::from_secs(20);
     let all = kubelet.unary::<_, ListPodResourcesResponse>("/v1.PodResourcesLister/List", Empty {}, limit);
     let mut reported = Vec::new();
-    for pod in all.await.expect("an answer").pod_resources {
+    for pod in all.await.expect("a response").pod_resources {
         for container in pod.containers {
             let ids: Vec<_> = container.devices.iter().flat_map(|found| &found.device_ids).cloned().collect();
             reported.push(format!("{}/{} {}", pod.name, container.name, ids.join(" ")));
         }
     }
     let path = "/v1.PodResourcesLister/GetAllocatableResources";
-    let usable: AllocatableResourcesResponse = kubelet.unary(path, Empty {}, limit).await.expect("an answer");
+    let usable: AllocatableResourcesResponse =
+        kubelet.unary(path, Empty {}, limit).await.expect("a response");
     reported.push(format!("{} usable", usable.devices.len()));
     reported.sort();
     reported
@@ -129,7 +130,7 @@ fn containers_get_only_healthy_devices() {
             machine.status(&has, "with a device that is ill", is("Unhealthy")).await;
             drop(plugin);
             node_has(&machine, "2", "0").await;
-            machine.status(&has, "with a device that nobody knows", is("Unknown")).await;
+            machine.status(&has, "with an unknown device", is("Unknown")).await;
             end(machine, &[&has, &refused]).await;
         });
     });
@@ -164,7 +165,7 @@ fn allocations_are_restored_before_the_plugin_registers() {
             let plugin = FakePlugin::start(&data.join("device-plugins"), &seen, "a b");
             plugin.register().await;
             machine.status(&late, "over", |status| status["phase"] == "Succeeded").await;
-            assert_eq!(read(&seen, "late"), " 00\na\n", "the one that nobody has");
+            assert_eq!(read(&seen, "late"), " 00\na\n", "the unallocated one");
             assert_eq!(plugin.calls(), ["allocate a", "start a"]);
             end(machine, &[&has, &late]).await;
         });

@@ -80,7 +80,7 @@ fn prefer(request: PreferredAllocationRequest) -> PreferredAllocationResponse {
 }
 
 impl FakePlugin {
-    /// Starts in the kubelet's plugin directory; containers with its devices see `folder`.
+    /// Starts in the kubelet's plugin directory; containers with its devices see `directory`.
     pub fn start(directory: &Path, dir: &Path, devices: &'static str) -> Self {
         let socket = directory.join("thing.sock");
         if socket.exists() {

@@ -35,8 +35,8 @@ fn a_pod_is_run_configured_probed_healed_and_removed() {
             container["volumeMounts"] = json!([{"name": "page", "mountPath": "/page"}]);
             container["readinessProbe"] =
                 json!({"httpGet": {"port": 8080, "path": "/index.html"}, "periodSeconds": 1});
-            let room = json!({"memory": "64Mi", "cpu": "500m"});
-            container["resources"] = json!({"limits": room, "requests": room});
+            let amounts = json!({"memory": "64Mi", "cpu": "500m"});
+            container["resources"] = json!({"limits": amounts, "requests": amounts});
             let path = machine.pod(
                 "web",
                 json!({
@@ -115,14 +115,14 @@ fn a_restarted_kubelet_adopts_pods_and_removes_orphans() {
             let pid = pid_of(container_id(&before));
 
             machine.stop().await;
-            assert_eq!(pid_of(container_id(&before)), pid, "nobody noticed the end of the kubelet");
+            assert_eq!(pid_of(container_id(&before)), pid, "the kubelet's exit had no effect");
             machine.api.delete_pod(&lost, 0);
             machine.api.set_away(true);
             let writes = machine.api.history(&kept).len();
             machine.start();
             within(responds(machine.runtime()), "the runtime").await;
-            until("the kubelet saw that nobody is there", || machine.api.refused() > 5).await;
-            assert!(find_pid(container_id(&of_lost)).is_some(), "it runs while nobody says otherwise");
+            until("the kubelet saw that the API server is unreachable", || machine.api.refused() > 5).await;
+            assert!(find_pid(container_id(&of_lost)).is_some(), "it keeps running without the API server");
 
             machine.api.set_away(false);
             until("the forgotten pod ends", || find_pid(container_id(&of_lost)).is_none()).await;
@@ -170,7 +170,7 @@ fn containers_restart_without_the_control_plane() {
             assert_eq!(
                 restarts(&machine.api.get(&path).expect("it is there")["status"]),
                 0,
-                "nobody could be told"
+                "the status could not be reported"
             );
 
             // The node controller marks a silent node as lost. The kubelet corrects that at once.
@@ -198,8 +198,8 @@ fn containers_restart_without_the_control_plane() {
 }
 
 #[test]
-fn a_runtime_that_goes_away_and_comes_back_costs_no_pod() {
-    isolated("pods::a_runtime_that_goes_away_and_comes_back_costs_no_pod", || {
+fn a_runtime_restart_loses_no_pod() {
+    isolated("pods::a_runtime_restart_loses_no_pod", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);

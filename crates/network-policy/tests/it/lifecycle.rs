@@ -224,7 +224,7 @@ async fn no_packet_passes_while_rules_are_replaced() {
 }
 
 #[tokio::test]
-async fn a_node_that_may_not_read_policies_says_so_and_runs_pods() {
+async fn a_node_that_may_not_read_policies_reports_it_and_runs_pods() {
     let Some(mut site) = Site::new().await else { return };
     site.api.0.send_modify(|state| state.failure = Some(403));
     site.restart().await;
@@ -301,7 +301,7 @@ async fn without_bridge_filtering_isolated_pods_are_cut_off() {
 }
 
 #[tokio::test]
-async fn a_policy_over_the_limit_allows_nothing_and_says_so() {
+async fn a_policy_over_the_limit_allows_nothing_and_is_reported() {
     let Some(mut site) = Site::new().await else { return };
     site.restart().await;
     let mut policy = deny_all("server");

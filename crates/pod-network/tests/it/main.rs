@@ -150,7 +150,7 @@ fn the_monitor_reports_external_changes() {
         ] {
             line(program, damage).await;
             let reported = tokio::time::timeout(limit, monitor.changed()).await;
-            reported.unwrap_or_else(|_| panic!("not told: {damage}")).expect("readable");
+            reported.unwrap_or_else(|_| panic!("not reported: {damage}")).expect("readable");
         }
     });
 }

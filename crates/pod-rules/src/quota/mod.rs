@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_begins_with_nothing_of_each() {
+    fn usage_starts_at_zero_for_each_resource() {
         let quota = Quota::of(&json!({"spec": {"hard": {"pods": "5", "cpu": "1", "secrets": "3"}}}));
         let now = Timestamp::UNIX_EPOCH;
         let pod =

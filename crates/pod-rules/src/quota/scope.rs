@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn pods() {
         let plain = json!({"status": {"qosClass": "BestEffort"}});
-        let asks = json!({"status": {"qosClass": "Burstable"}});
+        let burstable = json!({"status": {"qosClass": "Burstable"}});
         let ends = json!({"spec": {"activeDeadlineSeconds": 5}});
         let ranked = json!({"spec": {"priorityClassName": "high"}});
         let term = |term: Value| {
@@ -117,8 +117,8 @@ mod tests {
             ("NotTerminating", &plain, true),
             ("NotTerminating", &ends, false),
             ("BestEffort", &plain, true),
-            ("BestEffort", &asks, false),
-            ("NotBestEffort", &asks, true),
+            ("BestEffort", &burstable, false),
+            ("NotBestEffort", &burstable, true),
             ("NotBestEffort", &plain, false),
             ("PriorityClass", &ranked, true),
             ("PriorityClass", &plain, false),

@@ -127,8 +127,8 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers = items(pod, "/spec/containers").chain(items(pod, "/spec/initContainers"));
     for container in containers {
-        let said = computed(&Side::Requests.of(container), &Side::Limits.of(container));
-        for name in required.iter().filter(|name| !said.contains_key(**name)) {
+        let computed_amounts = computed(&Side::Requests.of(container), &Side::Limits.of(container));
+        for name in required.iter().filter(|name| !computed_amounts.contains_key(**name)) {
             missing.entry(*name).or_default().insert(text(container, "/name"));
         }
     }
@@ -210,8 +210,8 @@ mod tests {
             "initContainers": [container("i", json!({"limits": {"cpu": "1"}}))],
         }});
         let required = ["requests.cpu", "limits.cpu", "pods", "requests.ephemeral-storage"];
-        let said = missing_requests(&pod, required.into_iter());
-        assert_eq!(said.as_deref(), Some("must specify limits.cpu for: a,b; requests.cpu for: b,i"));
+        let error = missing_requests(&pod, required.into_iter());
+        assert_eq!(error.as_deref(), Some("must specify limits.cpu for: a,b; requests.cpu for: b,i"));
         assert_eq!(missing_requests(&pod, ["pods"].into_iter()), None);
         let whole = json!({"spec": {"resources": {"limits": {"cpu": "1"}}, "containers": [{"name": "c"}]}});
         assert_eq!(missing_requests(&whole, ["cpu"].into_iter()), None);

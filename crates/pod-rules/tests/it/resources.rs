@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use crate::{node, pod};
 
-fn asks(cpu: &str, memory: &str) -> Value {
+fn requesting(cpu: &str, memory: &str) -> Value {
     json!({"name": "c", "resources": {"requests": {"cpu": cpu, "memory": memory}}})
 }
 
 fn sidecar(cpu: &str, memory: &str) -> Value {
-    let mut container = asks(cpu, memory);
+    let mut container = requesting(cpu, memory);
     container["restartPolicy"] = "Always".into();
     container
 }
@@ -20,19 +20,19 @@ fn sidecar(cpu: &str, memory: &str) -> Value {
 #[test]
 fn requests_are_the_peak_over_the_pods_life() {
     const MI: i64 = 1 << 20;
-    let two = json!([asks("100m", "100Mi"), asks("1", "1Mi")]);
+    let two = json!([requesting("100m", "100Mi"), requesting("1", "1Mi")]);
     let cases = [
         ("nothing", json!({"containers": [{"name": "c"}]}), 0, 0),
         ("sum of containers", json!({"containers": two}), 1100, 101 * MI),
         (
             "a larger init container",
-            json!({"containers": two, "initContainers": [asks("2", "1Mi")]}),
+            json!({"containers": two, "initContainers": [requesting("2", "1Mi")]}),
             2000,
             101 * MI,
         ),
         (
             "init containers run one by one",
-            json!({"containers": two, "initContainers": [asks("700m", "1Mi"), asks("700m", "1Mi")]}),
+            json!({"containers": two, "initContainers": [requesting("700m", "1Mi"), requesting("700m", "1Mi")]}),
             1100,
             101 * MI,
         ),
@@ -44,7 +44,7 @@ fn requests_are_the_peak_over_the_pods_life() {
         ),
         (
             "a sidecar adds to later init containers",
-            json!({"containers": two, "initContainers": [asks("1200m", "1Mi"), sidecar("500m", "1Mi"), asks("1500m", "1Mi")]}),
+            json!({"containers": two, "initContainers": [requesting("1200m", "1Mi"), sidecar("500m", "1Mi"), requesting("1500m", "1Mi")]}),
             2000,
             102 * MI,
         ),
@@ -110,7 +110,7 @@ fn subtraction_is_reversible() {
 }
 
 #[test]
-fn classes_of_service() {
+fn qos_classes() {
     let holder = |requests: Value, limits: Value| json!({"name": "c", "resources": {"requests": requests, "limits": limits}});
     let full = json!({"cpu": "1", "memory": "1Gi"});
     let cases = [

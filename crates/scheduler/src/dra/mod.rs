@@ -190,7 +190,7 @@ impl DynamicResources {
         std::mem::take(&mut self.changes)
     }
 
-    /// Why no node can run the pod, if its claims alone say so.
+    /// The reason why no node can run the pod, if its claims alone determine that.
     pub fn refusal(&self, pod: &Arc<PartialPod>) -> Option<String> {
         self.with_claims(pod, |_| ()).err()
     }

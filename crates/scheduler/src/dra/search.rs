@@ -15,12 +15,12 @@ use super::requests::{Alternative, Requests};
 const STEPS_PER_NODE: u64 = 100_000;
 /// The most that are tried in one attempt to schedule a pod, apart from [`MIN_STEPS_PER_NODE`].
 const STEPS_PER_POD: u64 = 1_000_000;
-/// What every node gets, so that hard nodes do not hide an easy one.
+/// The search budget of each node, so that hard nodes do not hide an easy one.
 const MIN_STEPS_PER_NODE: u64 = 500;
 /// The most devices for one pod. This bounds the depth of the recursion.
 const MAX_DEVICES_PER_POD: usize = 256;
 
-/// What the nodes share in one attempt to schedule a pod.
+/// The search budget that all nodes share in one attempt to schedule a pod.
 #[derive(Debug, Default)]
 pub(super) struct SearchState {
     selectors: SelectorCache,

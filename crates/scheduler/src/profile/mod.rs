@@ -22,7 +22,7 @@ pub const MAX_SCORE: i64 = 100;
 
 /// Upstream's in-tree plugins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[allow(missing_docs)] // The names say it.
+#[allow(missing_docs)] // The names are self-explanatory.
 pub enum Plugin {
     SchedulingGates,
     PrioritySort,

@@ -120,7 +120,7 @@ impl Api {
             ("PATCH", ["namespaces", "default", "events", _]) => {
                 whole(200, &json!({"involvedObject": {}, "metadata": {}}))
             }
-            other => panic!("the scheduler asked for {other:?}"),
+            other => panic!("the scheduler requested {other:?}"),
         }
     }
 

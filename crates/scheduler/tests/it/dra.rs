@@ -198,7 +198,7 @@ fn requests_select_count_and_constrain_devices() {
 }
 
 #[test]
-fn refusals_say_what_is_wrong() {
+fn rejections_name_their_cause() {
     let none = json!({"allocationMode": "All", "selectors": [cel("false")]});
     let cases = [
         (

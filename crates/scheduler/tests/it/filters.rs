@@ -1,4 +1,4 @@
-//! Each filter, and what a refusal says.
+//! Each filter, and its rejection message.
 
 use scheduler::decide::{Decision, decide};
 use scheduler::preempt::{self, Budgets};
@@ -130,7 +130,7 @@ fn a_refusal_counts_the_reasons_of_all_nodes() {
             "0/1 nodes are available: 1 Too many pods. {suffix} not eligible due to preemptionPolicy=Never."
         )
     );
-    // Room for none is not made by one that goes; where it is, nothing more is said.
+    // Preemption cannot help here, and the message gives no further detail.
     let one = json!({"status": {"allocatable": {"pods": "1"}}});
     assert_eq!(message(&[("low", one)], &json!({})), "0/1 nodes are available: 1 Too many pods.");
     assert_eq!(

@@ -54,7 +54,7 @@ fn condition<'a>(state: &'a State, pod: &str, field: &str) -> &'a str {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_are_bound_and_those_that_are_not_say_why() {
+async fn pods_are_bound_or_report_why_they_are_unschedulable() {
     let api = Api::default();
     let running = Running::start(&api);
     put_node(&api, "n", &json!({}));
@@ -82,7 +82,7 @@ async fn pods_are_bound_and_those_that_are_not_say_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_binding_that_fails_is_reported_and_made_again() {
+async fn a_failed_binding_is_reported_and_retried() {
     let api = Api::default();
     api.state().broken = 2;
     put_node(&api, "n", &json!({}));
@@ -124,7 +124,7 @@ async fn a_new_scheduler_takes_over_where_the_last_one_was_cut_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_pods_at_once_fill_nodes_to_the_brim_and_not_beyond() {
+async fn many_pods_at_once_fill_nodes_without_overcommitting() {
     let api = Api::default();
     for number in 0..20 {
         put_node(&api, &format!("n{number}"), &json!({}));

@@ -46,21 +46,21 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
         Preemption::Hopeless(_) => "hopeless".to_owned(),
         Preemption::Off => unreachable!("the usual profile preempts"),
     };
-    assert_eq!(state(&cache, &pending), before, "everybody is back, and so is what was known for the pod");
+    assert_eq!(state(&cache, &pending), before, "all victims and the pod's cached state are restored");
     found
 }
 
 #[test]
-fn the_fewest_and_the_least_important() {
+fn the_fewest_and_lowest_priority_victims_are_chosen() {
     let none = Budgets::new();
     let new = |cpu: &str| requesting(cpu, 10);
     for (there, cpu, expected) in [
         (&[("a1", "4", 10), ("b1", "4", 20)][..], "1", "hopeless"),
         (&[("a1", "4", 5), ("b1", "4", 3)], "1", "b1"),
-        // One that is enough, and of several the least important.
+        // One victim suffices, and the lowest priority is chosen.
         (&[("a1", "2", 1), ("a2", "2", 5), ("b1", "4", 20)], "2", "a1"),
         (&[("a1", "2", 1), ("a2", "2", 5), ("b1", "4", 20)], "3", "a2 a1"),
-        // Its highest priority counts before how many there are.
+        // The victims' highest priority counts before their number.
         (&[("a1", "2", 3), ("a2", "2", 3), ("b1", "4", 4)], "4", "a1 a2"),
         (&[("a1", "2", 3), ("a2", "2", 3), ("b1", "4", 3)], "4", "b1"),
         (&[("a1", "3", 20), ("a2", "1", 1), ("b1", "4", 20)], "2", "hopeless"),
@@ -90,7 +90,7 @@ fn budgets_are_broken_last() {
     assert_eq!(
         victims(&there, &requesting("4", 10), &budget(0)),
         "b1",
-        "everybody breaks it: one does less than two"
+        "every choice violates the budget, and one violation beats two"
     );
 }
 

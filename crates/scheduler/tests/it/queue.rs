@@ -56,7 +56,7 @@ async fn failures_back_off_from_one_second_to_ten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_pod_waits_for_what_helps_it_or_five_minutes() {
+async fn an_unschedulable_pod_waits_for_a_relevant_event_or_five_minutes() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
@@ -74,7 +74,7 @@ async fn a_refused_pod_waits_for_what_helps_it_or_five_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_helps_soon_after_a_refusal_still_lets_it_back_off() {
+async fn an_event_soon_after_a_rejection_does_not_skip_backoff() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
@@ -106,7 +106,7 @@ async fn a_pod_that_fits_leaves_backoff_if_none_is_active() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_the_pod_is_worth_a_try_but_its_status_is_not() {
+async fn a_pod_update_requeues_it_but_a_status_update_does_not() {
     let mut queue = Queue::default();
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);

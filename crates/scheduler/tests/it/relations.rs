@@ -190,7 +190,7 @@ impl Random {
     }
 }
 
-/// What the documentation says of a node, pod by pod.
+/// Evaluates the documented rules for a node, pod by pod.
 fn read(nodes: &[Option<usize>], there: &[Random], new: &Random, node: usize) -> &'static str {
     let domain = |topology: &str, node: usize| match topology {
         "zone" => nodes[node],

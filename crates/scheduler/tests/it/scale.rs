@@ -97,7 +97,7 @@ fn a_cycle_reads_only_the_groups_and_terms_of_its_application() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_that_waits_for_another_is_not_retried_for_strangers() {
+async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
     let (mut scheduler, now) = (Scheduler::default(), Instant::now());
     scheduler.node_changed("n", Some(node("n", &json!({}))));
     for name in ["web", "stranger"] {

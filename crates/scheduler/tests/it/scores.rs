@@ -47,7 +47,7 @@ fn the_best_nodes() {
         ("equal nodes are equal", best(plain(), &[], &json!({})), vec!["a", "b", "c"]),
         ("the emptiest", best(plain(), &[("a", even.clone()), ("b", even.clone())], &even), vec!["c"]),
         (
-            "pods that ask for nothing count too",
+            "pods without requests count too",
             best(plain(), &[("a", json!({})), ("c", json!({}))], &json!({})),
             vec!["b"],
         ),
@@ -85,7 +85,7 @@ fn the_best_nodes() {
 
 /// Memoized node results must also be valid for the next pod.
 #[test]
-fn nodes_are_looked_at_again_when_they_or_the_question_change() {
+fn nodes_are_rescored_when_they_or_the_pod_change() {
     let profile = Arc::new(Profile::new("default-scheduler"));
     let tolerating = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
     let of = |name: &str, over: &Value| PendingPod::of(pod(name, over), profile.clone());

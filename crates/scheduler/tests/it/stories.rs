@@ -72,7 +72,7 @@ fn pair(pod: &str, node: &str) -> (String, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_assumed_pod_takes_its_place_before_the_api_says_so() {
+async fn an_assumed_pod_counts_before_its_binding_is_observed() {
     let mut world = World::default();
     let three = requesting(json!({"cpu": "3"}));
     world.node("n", &json!({}));
@@ -148,7 +148,7 @@ async fn only_events_that_help_wake_a_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_that_still_does_not_fit_says_the_new_reason() {
+async fn a_pod_that_still_does_not_fit_reports_the_new_reason() {
     let mut world = World::default();
     world.pod("large", &requesting(json!({"cpu": "5"})));
     assert_eq!(world.refuse().message, "no nodes available to schedule pods");
@@ -199,7 +199,7 @@ async fn a_condition_is_written_once_and_over_what_it_was_decided_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_report_that_failed_is_made_again() {
+async fn a_failed_condition_write_is_retried() {
     let mut world = World::default();
     world.pod("a", &json!({}));
     let Some(Action::Report(report)) = world.next() else { panic!("no report") };
@@ -209,7 +209,7 @@ async fn a_report_that_failed_is_made_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_that_are_not_ours_to_place_are_left_alone() {
+async fn pods_that_this_scheduler_must_not_schedule_are_ignored() {
     let mut world = World::default();
     world.node("n", &json!({}));
     world.pod("gated", &json!({"spec": {"schedulingGates": [{"name": "wait"}]}}));
@@ -222,7 +222,7 @@ async fn pods_that_are_not_ours_to_place_are_left_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_learns_everything_from_what_it_sees() {
+async fn a_restart_rebuilds_its_state_from_the_api() {
     let mut world = World::default();
     let mut there = requesting(json!({"cpu": "3"}));
     there["spec"]["nodeName"] = "n".into();

@@ -139,7 +139,7 @@ fn an_assumed_pv_is_reserved_until_forgotten() {
 }
 
 #[test]
-fn a_claim_of_one_pod_is_no_other_pods() {
+fn a_read_write_once_pod_claim_is_exclusive() {
     let mut cache = cluster();
     set_claim(&mut cache, "mine", "made", &json!({}), &json!({"accessModes": ["ReadWriteOncePod"]}));
     assert_eq!(decided(&cache, &using(&["mine"])), "a b");

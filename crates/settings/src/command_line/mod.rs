@@ -65,7 +65,7 @@ impl Origin {
 /// A command line in three parts, all with absolute paths.
 #[derive(Debug, Default)]
 pub struct CommandLine {
-    /// What was typed, from the program's name on.
+    /// The original command line, starting with the program's name.
     pub typed: Vec<OsString>,
     /// The flags that environment variables set.
     pub from_environment: Vec<OsString>,

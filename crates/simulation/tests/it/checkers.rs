@@ -51,7 +51,7 @@ fn planted_bugs_are_found() {
 
 /// `always` conditions are also evaluated during other steps, not only after them.
 #[test]
-fn what_holds_in_the_end_must_have_held_before() {
+fn a_transient_violation_is_detected() {
     let faulty = STORY.replace("SABOTAGE", "always count pods app=web is <= 1");
     let reported = run(&faulty.parse().expect("a scenario"), 1).expect_err("there were two pods for a while");
     assert!(reported.to_string().contains("must always hold"), "{reported}");

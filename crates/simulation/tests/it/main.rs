@@ -125,7 +125,7 @@ fn enough_seeds_are_run() {
 #[test]
 fn every_scenario_is_run() {
     let mut files: Vec<String> = std::fs::read_dir(directory())
-        .expect("the folder of scenarios")
+        .expect("the directory of scenarios")
         .map(|entry| entry.expect("an entry").file_name().into_string().expect("a plain name"))
         .filter_map(|name| Some(name.strip_suffix(".txt")?.replace('-', "_")))
         .collect();

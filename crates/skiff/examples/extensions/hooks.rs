@@ -1,5 +1,5 @@
-//! The operator's webhooks: posters in the other version, who made a poster, and that no two in a namespace say the same, which
-//! takes a look at the others. What can be said of a poster alone is a rule of its schema.
+//! The operator's webhooks: version conversion, a mutation that records the author, and a validation that rejects duplicate
+//! text within a namespace. Rules about a single poster are in its schema.
 
 use anyhow::{Context, Result, bail};
 use base64::Engine;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::kinds::{self, text};
 use crate::serve::{Reply, respond};
 
-/// Answers the API server, and the kubelet's question whether anybody does.
+/// Handles the API server's reviews and the kubelet's probes.
 pub async fn reply(posters: Store<DynamicObject>, request: Request<Bytes>) -> Reply {
     match review(&posters, &request).await {
         Ok(reply) => reply,
@@ -29,11 +29,11 @@ async fn review(posters: &Store<DynamicObject>, request: &Request<Bytes>) -> Res
         "/convert" => respond(200, &convert(serde_json::from_slice(request.body())?)?),
         "/sign" => admit(request, sign),
         "/compare" => {
-            // Those that are not known yet could say the same.
+            // A poster that is not cached yet could have the same text.
             posters.wait_until_ready().await?;
             admit(request, |_, poster| Ok(compare(posters, poster)))
         }
-        other => bail!("nobody answers at {other}"),
+        other => bail!("no handler for {other}"),
     }
 }
 
@@ -45,7 +45,7 @@ fn convert(review: ConversionReview) -> Result<ConversionReview> {
     Ok(ConversionResponse::for_request(request).success(converted).into_review())
 }
 
-/// Answers an admission review with what `judge` says of the request and its poster.
+/// Responds to an AdmissionReview with the result of `evaluate` for the request and its poster.
 fn admit(
     request: &Request<Bytes>,
     evaluate: impl Fn(&Value, &DynamicObject) -> Result<Value>,

@@ -1,5 +1,5 @@
-//! The operator's own kind, a poster, in two versions: the older one, which is stored, has a text where the newer one has
-//! lines. Rules that are about one poster are in its schema; what is true of it together with others is for the webhooks.
+//! The Poster CRD, in two versions: `v1`, the storage version, has `text` where `v2` has
+//! `lines`. Rules about one poster are in the schema; rules across posters are in the webhooks.
 
 use kube::core::{ApiResource, DynamicObject};
 use serde_json::{Value, json};
@@ -19,21 +19,21 @@ pub fn poster() -> ApiResource {
     }
 }
 
-/// What a poster says.
+/// A poster's text.
 pub fn text(poster: &DynamicObject) -> String {
     let lines = poster.data["spec"]["lines"].as_array().into_iter().flatten();
     lines.filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
 }
 
-/// The name of the kind's definition.
+/// The CRD's name.
 pub fn definition_name() -> String {
     format!("{PLURAL}.{GROUP}")
 }
 
-/// The kind's definition; `webhook` is who converts.
+/// The CRD; `webhook` is the client configuration of its conversion webhook.
 pub fn definition(webhook: &Value) -> Value {
     let version = |name: &str, words: &str, schema: Value| {
-        // Rules look at a default before those of its fields are there: it has to be whole.
+        // Rules validate a default before its fields are defaulted, so it must be complete.
         let usual = json!({"copies": 1, "paper": "A4"});
         let scarce =
             json!({"rule": "self.paper != 'A0' || self.copies < 3", "message": "large paper is scarce"});
@@ -59,7 +59,7 @@ pub fn definition(webhook: &Value) -> Value {
         "conversion": {"strategy": "Webhook", "webhook": {"clientConfig": webhook, "conversionReviewVersions": ["v1"]}}}})
 }
 
-/// A poster in the version that is wanted.
+/// Converts a poster to `version`.
 pub fn convert(mut poster: Value, version: &str) -> Value {
     let spec = &mut poster["spec"];
     let (from, to) = if version.ends_with("v2") { ("text", "lines") } else { ("lines", "text") };

@@ -1,7 +1,7 @@
-//! What others add to a cluster, as the end-to-end tests run it in pods: an operator on kube-rs with its webhooks
-//! (`extensions operator`), and an API server of its own behind an APIService (`extensions notes`). Both are written as their
-//! authors write them: they know the API, and nothing of Skiff but how to connect. Not for use: what they keep is small, and
-//! the API server forgets it when it ends.
+//! Cluster extensions that the end-to-end tests run in pods: an operator on kube-rs with its webhooks
+//! (`extensions operator`), and an aggregated API server behind an APIService (`extensions notes`). Both use only the
+//! Kubernetes API, and Skiff's code only to connect. They are not for production: the API server keeps its
+//! objects in memory only.
 
 mod hooks;
 mod kinds;
@@ -29,7 +29,7 @@ async fn main() -> Result<()> {
             _ => bail!("{what:?} is neither operator nor notes"),
         }
     };
-    // The first process of a container is not ended by a signal that it does not wait for.
+    // PID 1 of a container ignores signals for which it has no handler.
     let mut end = signal(SignalKind::terminate())?;
     tokio::select! {
         done = work => done,

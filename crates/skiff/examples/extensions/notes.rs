@@ -1,6 +1,6 @@
-//! An API server of its own: notes in memory, with a watch, behind an APIService that it registers itself. Believes only the
-//! front proxy about who asks, and asks the cluster whether he may. Its state is the list of everything that has happened;
-//! versions are places in it.
+//! An aggregated API server: notes in memory, with a watch, behind an APIService that it registers itself. It takes the user
+//! from the front proxy, and delegates authorization to the cluster. Its state is a log of events, and a
+//! resourceVersion is a position in that log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::serve::{Certificate, Peer, Reply, respond, serve};
 const GROUP: &str = "notes.example.com";
 const ROOT: &str = "/apis/notes.example.com/v1";
 
-/// Something that has happened to a note.
+/// A watch event for a note.
 struct Event {
     what: &'static str,
     note: Value,
@@ -40,18 +40,18 @@ struct Event {
 #[derive(Clone)]
 struct Notes {
     client: Client,
-    /// Who may say who asks.
+    /// The allowed names of front proxies.
     proxies: Arc<Vec<String>>,
     log: Arc<watch::Sender<Vec<Event>>>,
 }
 
-/// What is asked of notes: the parts of a path below the version.
+/// The namespace and name in a request's path.
 struct Place<'a> {
     namespace: Option<&'a str>,
     name: Option<&'a str>,
 }
 
-/// Serves notes until something fails for good.
+/// Serves notes until a fatal error.
 pub async fn run(client: Client, namespace: &str) -> Result<()> {
     let settings: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-system");
     let settings = settings.get("extension-apiserver-authentication").await?.data.unwrap_or_default();
@@ -62,7 +62,7 @@ pub async fn run(client: Client, namespace: &str) -> Result<()> {
     }
     let provider = Arc::new(ring::default_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-    // Who shows no certificate is told that he is nobody, and the kubelet that somebody is there.
+    // Clients without a certificate may connect, so that the kubelet's probes work. They are not authenticated.
     let clients = clients.allow_unauthenticated().build()?;
     let certificate = Certificate::new(SERVICE, namespace)?;
     let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "spec": {
@@ -90,7 +90,7 @@ fn failure(code: u16, reason: &str, message: &str) -> Result<Reply> {
     )
 }
 
-/// What it tells of itself.
+/// The discovery and OpenAPI documents.
 fn document(path: &str) -> Option<Value> {
     let kind = json!({"group": GROUP, "version": "v1", "kind": "Note"});
     Some(match path.strip_prefix(ROOT).unwrap_or(path) {
@@ -136,7 +136,7 @@ impl Notes {
         if let Some(document) = document(path) {
             return respond(200, &document);
         }
-        let Some(place) = place(path) else { return failure(404, "NotFound", "there are only notes") };
+        let Some(place) = place(path) else { return failure(404, "NotFound", "only notes are served") };
         let watching = request.uri().query().is_some_and(|query| query.contains("watch="));
         let verb = match (request.method().as_str(), place.name) {
             ("GET", Some(_)) => "get",
@@ -144,7 +144,7 @@ impl Notes {
             ("GET", None) => "list",
             ("POST", None) => "create",
             ("DELETE", Some(_)) => "delete",
-            _ => return failure(405, "MethodNotAllowed", "notes are made, read and deleted"),
+            _ => return failure(405, "MethodNotAllowed", "notes can only be created, read and deleted"),
         };
         let attributes = json!({"group": GROUP, "version": "v1", "resource": "notes", "verb": verb,
             "namespace": place.namespace, "name": place.name});
@@ -162,7 +162,7 @@ impl Notes {
         }
     }
 
-    /// Who asks, and his groups, if a front proxy says so.
+    /// The user and groups, if the request comes from a front proxy.
     fn caller(&self, request: &Request<Bytes>) -> Option<(String, Vec<String>)> {
         let Peer(certificate) = request.extensions().get()?;
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
@@ -198,7 +198,7 @@ impl Notes {
         response
     }
 
-    /// One or all, as they are or for the last time.
+    /// Handles get, list and delete.
     fn look(&self, place: &Place<'_>, verb: &str) -> Result<Reply> {
         let Some(name) = place.name else {
             let log = self.log.borrow();
@@ -227,7 +227,7 @@ impl Notes {
         response
     }
 
-    /// What has happened since a version, and what will. Who names none learns everything.
+    /// Streams the events after a resourceVersion, or all events without one.
     fn watch(&self, place: &Place<'_>, request: &Request<Bytes>) -> Result<Reply> {
         let mut query = request.uri().query().unwrap_or_default().split('&');
         let since = query.find_map(|pair| pair.strip_prefix("resourceVersion=")).unwrap_or_default();
@@ -252,7 +252,7 @@ fn is_in(note: &Value, namespace: Option<&str>) -> bool {
     namespace.is_none_or(|namespace| note["metadata"]["namespace"] == namespace)
 }
 
-/// The notes that there are, of a namespace or a name if one is given.
+/// The existing notes, optionally filtered by namespace and name.
 fn found<'a>(
     log: &'a [Event],
     namespace: Option<&str>,

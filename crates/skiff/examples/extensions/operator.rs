@@ -1,6 +1,6 @@
-//! The operator: each poster gets a ConfigMap with its words and a Deployment that shows them, which it owns, and an entry in
-//! the archive, which is in the operator's namespace, where nothing can be owned from outside: a finalizer takes it away.
-//! Installs its kind and its webhooks itself, with a certificate that ends with the process.
+//! The operator: each poster owns a ConfigMap with its text and a Deployment that serves it, and has an entry in an archive
+//! in the operator's namespace. Owner references cannot cross namespaces, so a finalizer removes that entry.
+//! It installs its own CRD and webhooks, with a certificate that lasts as long as the process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +25,10 @@ use crate::kinds::{GROUP, definition, definition_name, poster, text};
 use crate::serve::{Certificate, serve};
 use crate::{SERVICE, hooks, kinds};
 
-/// What the operator works with.
+/// The operator's state.
 struct Printer {
     client: Client,
-    /// Its own namespace.
+    /// The operator's namespace.
     namespace: String,
 }
 
@@ -36,7 +36,7 @@ fn apply() -> PatchParams {
     PatchParams::apply("printer").force()
 }
 
-/// Serves the webhooks and looks after posters until something fails for good.
+/// Serves the webhooks and reconciles posters until a fatal error.
 pub async fn run(client: Client, namespace: String) -> Result<()> {
     let certificate = Certificate::new(SERVICE, &namespace)?;
     let bundle = certificate.bundle.clone();
@@ -60,7 +60,7 @@ pub async fn run(client: Client, namespace: String) -> Result<()> {
     }
 }
 
-/// Stores the kind with its conversion, and the other webhooks.
+/// Applies the CRD with its conversion webhook, and the admission webhooks.
 async fn install(client: &Client, namespace: &str, bundle: &str) -> Result<()> {
     let to = |path: &str| {
         let service = json!({"name": SERVICE, "namespace": namespace, "path": path});

@@ -1,5 +1,5 @@
-//! HTTPS as a pod serves it to the API server: a certificate made at the start, which whoever registers the Service vouches
-//! for, and HTTP/1.1. Does not know what is asked.
+//! An HTTPS server (HTTP/1.1) for requests from the API server. Its certificate is generated at start, and is registered
+//! as the `caBundle`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-/// Where pods listen.
+/// The port that the pods listen on.
 const PORT: u16 = 8443;
 
-/// An answer, whole or without end.
+/// A complete or streaming response.
 pub type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// The certificate that a client has shown, among a request's extensions.
@@ -43,7 +43,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// A new one, which nobody else has signed.
+    /// Generates a self-signed certificate.
     pub fn new(service: &str, namespace: &str) -> Result<Certificate> {
         let made = rcgen::generate_simple_self_signed([format!("{service}.{namespace}.svc")])?;
         Ok(Certificate {
@@ -53,7 +53,7 @@ impl Certificate {
         })
     }
 
-    /// TLS with it; `clients` says whose certificates count, if anybody's do.
+    /// The TLS configuration; `clients` verifies client certificates, if any are accepted.
     pub fn config(self, clients: Option<Arc<dyn ClientCertVerifier>>) -> Result<ServerConfig> {
         let provider = Arc::new(ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -65,7 +65,7 @@ impl Certificate {
     }
 }
 
-/// Answers whoever comes.
+/// Accepts connections and serves their requests.
 pub async fn serve<F, A>(config: ServerConfig, response: F) -> Result<()>
 where
     F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
@@ -80,7 +80,7 @@ where
                 let (stream, client) = accepted?;
                 let served = connection(acceptor.clone(), stream, response.clone());
                 connections.spawn(async move {
-                    // A client that hangs up has its reasons; the log is for whoever wonders.
+                    // A failed connection is only logged.
                     if let Err(error) = served.await {
                         eprintln!("{client}: {error:#}");
                     }
@@ -112,7 +112,7 @@ where
     Ok(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await?)
 }
 
-/// A whole answer.
+/// A JSON response.
 pub fn respond(code: u16, value: &impl Serialize) -> Result<Reply> {
     let response = Response::builder().status(code).header("content-type", "application/json");
     Ok(response.body(Full::new(serde_json::to_vec(value)?.into()).boxed_unsync())?)

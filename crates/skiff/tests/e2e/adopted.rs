@@ -63,12 +63,12 @@ fn a_stock_api_servers_etcd_is_adopted() {
         seen += was.len();
     }
     assert!(seen > 100, "{seen}");
-    both_go_on(&cluster, &stock, &ours);
+    both_servers_keep_working(&cluster, &stock, &ours);
     nothing_is_allocated_twice(&cluster, &stock, &ours);
 }
 
 /// Each server reads what the other writes, in any encoding.
-fn both_go_on(cluster: &Cluster, stock: &Path, ours: &Path) {
+fn both_servers_keep_working(cluster: &Cluster, stock: &Path, ours: &Path) {
     let colour = "get configmap settings --output=jsonpath='{.data.COLOUR}'";
     for (writer, reader, value) in [(stock, ours, "red"), (ours, stock, "green"), (stock, ours, "black")] {
         let patch = format!("patch configmap settings --patch '{{\"data\": {{\"COLOUR\": \"{value}\"}}}}'");

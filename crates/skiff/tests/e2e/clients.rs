@@ -12,10 +12,11 @@ pub fn official_clients_do_their_work(cluster: &Cluster) {
     }
     let kubeconfig = cluster.kubeconfig();
     let kubeconfig = kubeconfig.display();
-    let said = cluster.inside(&format!("out/clients/bin/python {DIRECTORY}/sites.py {kubeconfig}"));
-    assert!(said.starts_with("converged"), "{said}");
-    let said = cluster.inside(&format!("out/clients/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
-    assert!(said.ends_with("events seen"), "{said}");
+    let output = cluster.inside(&format!("out/clients/bin/python {DIRECTORY}/sites.py {kubeconfig}"));
+    assert!(output.starts_with("converged"), "{output}");
+    let output =
+        cluster.inside(&format!("out/clients/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
+    assert!(output.ends_with("events seen"), "{output}");
     helm(cluster);
 }
 

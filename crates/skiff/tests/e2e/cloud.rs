@@ -39,7 +39,7 @@ impl<'a> Moto<'a> {
             log.display()
         ));
         let mut moto = Moto { cluster, vpc: String::new(), subnet: String::new() };
-        until(60, "the cloud answers", || moto.try_request("ec2", "Action=DescribeVpcs").is_ok());
+        until(60, "the cloud responds", || moto.try_request("ec2", "Action=DescribeVpcs").is_ok());
         moto.vpc = moto.value("Action=CreateVpc&CidrBlock=172.30.0.0/16", "vpcId");
         let subnet = |range: &str, zone: &str| {
             let action =
@@ -198,13 +198,13 @@ fn a_cloud_manages_nodes_load_balancers_and_volumes() {
     cluster.kubectl("delete service web --timeout=60s");
     assert_eq!(moto.balancers(), (0, 0, 0), "nothing is left");
     let denied = "grep -h -i forbidden";
-    let said =
+    let output =
         cluster.try_inside(&format!("{denied} {}/cloud-controller-manager-*.log", cluster.state().display()));
-    assert!(said.is_err(), "its role is too small: {said:?}");
+    assert!(output.is_err(), "its role is too small: {output:?}");
     let process = cluster.process("skiff cloud-controller-manager").expect("it leads");
     cluster.inside(&format!("kill {process}"));
     cluster.wait_for_end(&process);
-    assert_eq!(holder(&cluster), "", "whoever waited would lead at once");
+    assert_eq!(holder(&cluster), "", "a waiting candidate would lead at once");
 }
 
 fn holder(cluster: &Cluster) -> String {

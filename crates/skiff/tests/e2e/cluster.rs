@@ -421,7 +421,8 @@ fn nothing_is_left_of_a_cluster_that_was_not_finished() {
     }
     let refused = cluster.skiff("create --nodes 2 --image /no/such.tar").expect_err("no such file");
     assert!(refused.contains("/no/such.tar is not an image archive"), "{refused}");
-    let late = cluster.skiff("create --nodes 2 --timeout 0").expect_err("nobody is that fast");
+    let late =
+        cluster.skiff("create --nodes 2 --timeout 0").expect_err("the timeout is too short to succeed");
     assert!(late.contains("not ready within 0ns: node-1 has not joined"), "{late}");
     assert_eq!(traces(&cluster), before);
 }

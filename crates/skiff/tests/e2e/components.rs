@@ -314,8 +314,8 @@ fn refused(cluster: &Cluster) {
 
 fn is_refused(cluster: &Cluster, arguments: &str, words: &str) {
     let line = format!("timeout 10 {} {arguments}", crate::machine::binary().display());
-    let said = cluster.try_inside(&line).expect_err(arguments);
-    assert!(said.contains(words), "{arguments}: {said}");
+    let output = cluster.try_inside(&line).expect_err(arguments);
+    assert!(output.contains(words), "{arguments}: {output}");
 }
 
 const PAIR: &str = r#"

@@ -46,7 +46,7 @@ spec:
 "#;
 
 /// Tests the lifecycle of a CRD and its objects.
-pub fn resources_are_there_a_moment_later(cluster: &Cluster) {
+pub fn resources_are_served_promptly(cluster: &Cluster) {
     cluster.kubectl(&format!("apply -f - <<'END'\n{BOATS}\nEND"));
     cluster.kubectl("wait --for=condition=established crd/boats.harbour.example.com --timeout=60s");
     assert!(cluster.kubectl("get crds").contains("boats.harbour.example.com"));

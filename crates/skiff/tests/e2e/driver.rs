@@ -48,8 +48,8 @@ fn registrar(name: &'static str) -> Service {
     };
     Service::default()
         .unary("/pluginregistration.Registration/GetInfo", move |Empty {}| ready(Ok(info.clone())))
-        .unary("/pluginregistration.Registration/NotifyRegistrationStatus", |said: RegistrationStatus| {
-            ready(if said.plugin_registered { Ok(Empty {}) } else { Err(Status::internal(said.error)) })
+        .unary("/pluginregistration.Registration/NotifyRegistrationStatus", |outcome: RegistrationStatus| {
+            ready(if outcome.plugin_registered { Ok(Empty {}) } else { Err(Status::internal(outcome.error)) })
         })
 }
 

@@ -24,7 +24,7 @@ fn kill_member(cluster: &Cluster, node: &str) {
     cluster.on(node, "exec pkill -9 -x etcd").expect("killed");
 }
 
-fn member_is_well(cluster: &Cluster, node: &str) -> bool {
+fn member_is_healthy(cluster: &Cluster, node: &str) -> bool {
     cluster.on(node, &format!("{ETCD} endpoint health")).is_ok()
 }
 
@@ -84,7 +84,7 @@ fn members_of_the_etcd_die_and_come_back() {
     let Some(cluster) = place("members") else { return };
     let api = Api { cluster: &cluster, node: None };
     let mut writer = Writer::default();
-    strangers_are_refused(&cluster);
+    foreign_servers_are_refused(&cluster);
     let admin = "/var/lib/skiff/server/tls/admin.pem";
     let clients = |node| cluster.command(&["exec", node, "--", "python3", "-c", CLIENTS, admin, "2", "10"]);
     let recorder = Recorder::start(NODES.map(clients));
@@ -101,7 +101,7 @@ fn members_of_the_etcd_die_and_come_back() {
         start(&cluster, [first, second]);
         writer.write(&api, "after the quorum came back");
         for node in [first, second] {
-            until(60, "the member is back", || member_is_well(&cluster, node));
+            until(60, "the member is back", || member_is_healthy(&cluster, node));
         }
     }
     writer.check(&api);
@@ -138,14 +138,14 @@ fn no_write_is_acknowledged(api: &Api, number: usize) {
 
 /// The status code, headers and body of a response.
 fn reply(api: &Api, path: &str) -> String {
-    text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("an answer")
+    text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("a response")
 }
 
 /// The server is not ready, and etcd is the only failing check.
 fn is_not_ready(api: &Api) -> bool {
-    let (code, said) = api.send(20, "GET", "/readyz?verbose", &Value::Null);
-    let mut failed = said.lines().filter(|line| line.starts_with("[-]"));
-    code == 500 && said.contains("[-]etcd failed") && failed.all(|line| line.starts_with("[-]etcd"))
+    let (code, printed) = api.send(20, "GET", "/readyz?verbose", &Value::Null);
+    let mut failed = printed.lines().filter(|line| line.starts_with("[-]"));
+    code == 500 && printed.contains("[-]etcd failed") && failed.all(|line| line.starts_with("[-]etcd"))
 }
 
 fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
@@ -164,27 +164,27 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     let one = format!("{MAPS}/{first}");
     for path in [format!("{one}?resourceVersion=0"), format!("{MAPS}?resourceVersion=0")] {
         for node in NODES {
-            let said = reply(&Api { cluster, node: Some(node) }, &path);
-            assert!(said.contains(" 200") && said.contains(&first), "{node}: {said}");
+            let printed = reply(&Api { cluster, node: Some(node) }, &path);
+            assert!(printed.contains(" 200") && printed.contains(&first), "{node}: {printed}");
             assert!(
-                !said.to_lowercase().contains("\nwarning:"),
-                "who asks for the past gets what he asks for: {said}"
+                !printed.to_lowercase().contains("\nwarning:"),
+                "a stale read is served on request: {printed}"
             );
         }
     }
     for path in [&one, MAPS] {
-        let said = reply(&Api { cluster, node: Some(STRICT) }, path);
-        assert!(said.contains(" 500"), "who asks for the newest state hears the truth: {said}");
-        let said = reply(&api, path);
-        let warned = said
+        let printed = reply(&Api { cluster, node: Some(STRICT) }, path);
+        assert!(printed.contains(" 500"), "a consistent read gets an error: {printed}");
+        let printed = reply(&api, path);
+        let warned = printed
             .to_lowercase()
             .contains("\nwarning: 299 - \"the store has no quorum: this is the last known");
-        assert!(said.contains(" 200") && said.contains(&first) && warned, "{said}");
+        assert!(printed.contains(" 200") && printed.contains(&first) && warned, "{printed}");
     }
     let node = "exec curl -s --max-time 20 --cacert /var/lib/skiff/server/tls/ca.pem \
                 --cert /var/lib/skiff/server/tls/kubelet.pem https://127.0.0.1:6443/api/v1/nodes/node-1";
-    let said = cluster.on("node-1", node).expect("a response");
-    assert!(said.contains("etcdserver: request timed out"), "a node gets no stale state: {said}");
+    let printed = cluster.on("node-1", node).expect("a response");
+    assert!(printed.contains("etcdserver: request timed out"), "a node gets no stale state: {printed}");
     for node in NODES {
         until(30, "it says which check failed", || is_not_ready(&Api { cluster, node: Some(node) }));
     }
@@ -216,8 +216,8 @@ fn the_leader_is_cut_off(cluster: &Cluster, writer: &mut Writer) {
     writer.write(&api, &format!("after {leader}, whose member led, was cut off"));
     let alone = Api { cluster, node: Some(leader) };
     no_write_is_acknowledged(&alone, 200);
-    let said = reply(&alone, &format!("{MAPS}/w1?resourceVersion=0"));
-    assert!(said.contains(" 200"), "{said}");
+    let printed = reply(&alone, &format!("{MAPS}/w1?resourceVersion=0"));
+    assert!(printed.contains(" 200"), "{printed}");
     until(30, "it says which check failed", || is_not_ready(&alone));
     cluster.skiff("heal").expect("healed");
     until(60, "the server that was cut off serves again", || alone.get(&format!("{MAPS}/w1")).0 == 200);
@@ -243,14 +243,17 @@ fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
 }
 
 /// A server with another cluster's CA is refused.
-fn strangers_are_refused(cluster: &Cluster) {
+fn foreign_servers_are_refused(cluster: &Cluster) {
     let all = "get / --prefix --keys-only --limit 100000 | grep \"^/skiff\" | grep -v /fence/";
     let before = cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys of our mark");
     let line = "cd /var/lib/skiff/etcd && timeout 60 /run/skiff/skiff --log-level error server --data-dir /tmp/other \
          --https-listen-port 7443 --disable-agent --node-ip 172.30.0.2 --datastore-endpoint https://127.0.0.1:2379 \
          --datastore-cafile ca.crt --datastore-certfile client.pem --datastore-keyfile client.pem";
-    let said = cluster.on("node-1", line).expect_err("it must not start");
-    assert!(said.contains("this etcd belongs to cluster") && !said.contains("status: 124"), "{said}");
+    let printed = cluster.on("node-1", line).expect_err("it must not start");
+    assert!(
+        printed.contains("this etcd belongs to cluster") && !printed.contains("status: 124"),
+        "{printed}"
+    );
     assert_eq!(cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys"), before);
 }
 

@@ -2,7 +2,7 @@
 
 use crate::machine::{Cluster, Form, in_each_form, until};
 
-in_each_form!(containers_outlive_every_process_of_ours);
+in_each_form!(containers_outlive_every_skiff_process);
 
 const STEADY: &str = r#"
 apiVersion: v1
@@ -20,7 +20,7 @@ spec:
   containers: [{name: main, image: "skiff.local/busybox:1.35", command: [sh, -c, "while :; do sleep 1; done"]}]
 "#;
 
-fn containers_outlive_every_process_of_ours(form: Form) {
+fn containers_outlive_every_skiff_process(form: Form) {
     let Some(cluster) = Cluster::start("failures", form) else { return };
     cluster.apply(STEADY);
     cluster.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
@@ -49,7 +49,7 @@ fn containers_outlive_every_process_of_ours(form: Form) {
 
     // The runtime is killed and restarted.
     cluster.kill_nine("containerd --config");
-    until(60, "containerd answers again", || cluster.try_inside(&running).is_ok_and(|count| count == "4"));
+    until(60, "containerd responds again", || cluster.try_inside(&running).is_ok_and(|count| count == "4"));
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 
     assert_eq!(cluster.container_process("steady"), process, "the same process through all of it");

@@ -51,8 +51,8 @@ fn start_registry(cluster: &Cluster, directory: &Path) {
         }
         std::fs::write(directory.join(format!("{number}.yml")), config).expect("a file");
         cluster.inside(&format!("setsid docker-registry serve {at}/{number}.yml >{at}/{number}.log 2>&1 &"));
-        let responses = format!("curl -s -o /dev/null http://{address}/v2/");
-        until(60, "the registry answers", || cluster.try_inside(&responses).is_ok());
+        let ping = format!("curl -s -o /dev/null http://{address}/v2/");
+        until(60, "the registry responds", || cluster.try_inside(&ping).is_ok());
     }
     cluster.inside(&format!("{SCRIPT} push {OPEN} {at}/store out/images/busybox.tar"));
     cluster.inside(&format!("setsid {SCRIPT} hold {SLOW} {OPEN} {at}/go >{at}/hold.log 2>&1 &"));
@@ -123,9 +123,9 @@ fn images_come_from_a_registry() {
     // The other pulls run while this one is stalled: pulls are parallel.
     pod(&cluster, "large", &format!("{SLOW}/good/large:1"), "", "exit 0");
     credentials_depend_on_the_caller(&cluster, &directory);
-    for_whom_it_is_matters(&cluster, &directory);
+    access_depends_on_credentials(&cluster, &directory);
     broken_ones_are_reported(&cluster);
-    none_leads_out(&cluster);
+    no_image_escapes_its_root(&cluster);
     a_long_pull_is_reported(&cluster, &directory);
     cluster.kubectl("delete pod --all --now");
 }
@@ -157,13 +157,13 @@ fn credentials_depend_on_the_caller(cluster: &Cluster, directory: &Path) {
     let why = cluster.kubectl("get why pod.stranger -o yaml");
     assert!(why.contains("imagePullSecret"), "{why}");
     let notes =
-        std::fs::read_to_string(directory.join("knower.notes")).expect("the node's program was asked");
+        std::fs::read_to_string(directory.join("knower.notes")).expect("the node's program was called");
     assert!(notes.contains("CredentialProviderRequest") && notes.contains(&format!("{OF_NODE}/good/app")));
     assert!(!notes.contains(OF_PODS), "{notes}");
 }
 
 /// An annotated service account pulls with its own token; other accounts cannot use the pulled image.
-fn for_whom_it_is_matters(cluster: &Cluster, directory: &Path) {
+fn access_depends_on_credentials(cluster: &Cluster, directory: &Path) {
     cluster.apply(GRANT);
     for account in ["member", "guest"] {
         cluster.kubectl(&format!("create serviceaccount {account}"));
@@ -181,7 +181,7 @@ fn for_whom_it_is_matters(cluster: &Cluster, directory: &Path) {
     hears(cluster, "second", "already present on machine and can be accessed by the pod");
     let waiting = ".status.containerStatuses[0].state.waiting.reason";
     cluster.wait_for(60, "pod guest", waiting, |reason| reason == "ImagePullBackOff");
-    let notes = std::fs::read_to_string(directory.join("asker.notes")).expect("the program was asked");
+    let notes = std::fs::read_to_string(directory.join("asker.notes")).expect("the program was called");
     assert_eq!(notes.lines().count(), 1, "{notes}");
     let requested: serde_json::Value = serde_json::from_str(&notes).expect("JSON");
     assert_eq!(requested["serviceAccountAnnotations"], serde_json::json!({"example.com/robot": "yes"}));
@@ -216,7 +216,7 @@ fn broken_ones_are_reported(cluster: &Cluster) {
 }
 
 /// Paths that escape the image stay inside its directory, or the image is rejected.
-fn none_leads_out(cluster: &Cluster) {
+fn no_image_escapes_its_root(cluster: &Cluster) {
     let files = ["climbed", "rooted", "linked", "led"];
     let all = files.map(|file| format!("/etc/{file}")).join(" ");
     let hostname = cluster.inside("cat /etc/hostname");
@@ -233,10 +233,10 @@ fn none_leads_out(cluster: &Cluster) {
 
 fn a_long_pull_is_reported(cluster: &Cluster, directory: &Path) {
     hears(cluster, "large", "good/large:1\": ");
-    let said = reported(cluster, "large");
-    let share = said.split("good/large:1\": ").nth(1).and_then(|rest| rest.split('%').next());
-    let share: u32 = share.and_then(|share| share.parse().ok()).unwrap_or_else(|| panic!("{said}"));
-    assert!((20..80).contains(&share), "{said}");
+    let output = reported(cluster, "large");
+    let share = output.split("good/large:1\": ").nth(1).and_then(|rest| rest.split('%').next());
+    let share: u32 = share.and_then(|share| share.parse().ok()).unwrap_or_else(|| panic!("{output}"));
+    assert!((20..80).contains(&share), "{output}");
     let why = cluster.kubectl("get why pod.large -o yaml");
     assert!(why.contains("its image is being pulled") && why.contains('%'), "{why}");
     std::fs::write(directory.join("go"), "").expect("a file");

@@ -39,7 +39,7 @@ fn laptop(name: &str) -> Option<Cluster> {
         let script = script.display();
         laptop.inside(&format!("setsid {place} python3 {script} {what} </dev/null >/dev/null 2>&1 &"));
     }
-    until(30, "the world answers", || laptop.try_inside(&fetch(WORLD)).is_ok());
+    until(30, "the external server responds", || laptop.try_inside(&fetch(WORLD)).is_ok());
     until(30, "home answers", || laptop.try_inside(&fetch(HOME)).is_ok());
     Some(laptop)
 }

@@ -35,9 +35,9 @@ fn refused_as(cluster: &Cluster, program: &Path, port: u16, arguments: &str) -> 
         program.display(),
         data.display()
     );
-    let said = cluster.try_inside(&line).expect_err("it must not join");
-    assert!(!data.exists(), "{said}");
-    said
+    let output = cluster.try_inside(&line).expect_err("it must not join");
+    assert!(!data.exists(), "{output}");
+    output
 }
 
 fn token(cluster: &Cluster, arguments: &str) -> String {
@@ -62,7 +62,7 @@ fn a_machine_joins_with_a_token_and_needs_it_once() {
     let list = token(&cluster, "list");
     assert!(list.contains(&id) && !list.contains(full.rsplit_once('.').expect("a secret").1), "{list}");
 
-    what_is_said_when_it_cannot(&cluster, &full);
+    join_errors_are_explained(&cluster, &full);
     versions_too_far_apart_are_refused(&cluster, &full);
 
     // The node is one minor version behind its control plane, as in the middle of an upgrade.
@@ -107,11 +107,11 @@ fn a_machine_joins_with_a_token_and_needs_it_once() {
     assert_eq!(before, after);
     until(60, "the node says its new version", || kubelets(&cluster) == format!("{newer} {VERSION}"));
     cluster.kubectl("wait --for=condition=Ready pod/there --timeout=60s");
-    until(30, "the node answers", || cluster.try_kubectl("logs there").is_ok_and(|words| words == "hello"));
-    assert_eq!(cluster.kubectl(requests).lines().count(), 3, "it asked for nothing again");
+    until(30, "the node responds", || cluster.try_kubectl("logs there").is_ok_and(|words| words == "hello"));
+    assert_eq!(cluster.kubectl(requests).lines().count(), 3, "it requested nothing again");
 }
 
-fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
+fn join_errors_are_explained(cluster: &Cluster, full: &str) {
     let (pin, short) = full.rsplit_once("::").expect("a full token");
     let zeros = "0".repeat(64);
     let short_lived = token(cluster, "create --ttl 1s");
@@ -131,13 +131,13 @@ fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
         (String::new(), "pass --token"),
     ];
     for (arguments, why) in table {
-        let said = refused(cluster, 6443, &arguments);
-        assert!(said.contains(why), "{arguments}: {said}");
+        let output = refused(cluster, 6443, &arguments);
+        assert!(output.contains(why), "{arguments}: {output}");
     }
     clocks_differ(cluster, full);
     let nodes = cluster.kubectl("get nodes -o name");
     assert_eq!(nodes, "node/skiff-node", "nobody joined");
-    assert_eq!(cluster.kubectl("get csr -o name"), "", "nobody asked for a certificate");
+    assert_eq!(cluster.kubectl("get csr -o name"), "", "no certificate was requested");
 }
 
 /// A server with a different `Date`. Namespaces share the wall clock, so the responses are canned.
@@ -159,9 +159,9 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
              printf 'HTTP/1.0 200 OK\\r\\nDate: %s\\r\\nContent-Length: 2\\r\\n\\r\\n{{}}' \"$date\" \
              >{directory}/{path}/cluster-info"
         ));
-        let said = refused(cluster, port, &format!("--token {full}"));
+        let output = refused(cluster, port, &format!("--token {full}"));
         for words in ["the clocks differ: this node has", words, "is NTP running?"] {
-            assert!(said.contains(words), "{said}");
+            assert!(output.contains(words), "{output}");
         }
     }
 }
@@ -169,12 +169,12 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
 /// As upstream, a token is valid for any number of nodes until it expires or is deleted. It cannot be used to take over
 /// a node that has joined.
 fn a_token_is_used_again(cluster: &Cluster, full: &str) {
-    let said = refused(cluster, 6443, &format!("--token {full} --node-name {NAME}"));
-    assert!(said.contains(&format!("the name \"{NAME}\" is taken by a Ready node")), "{said}");
+    let output = refused(cluster, 6443, &format!("--token {full} --node-name {NAME}"));
+    assert!(output.contains(&format!("the name \"{NAME}\" is taken by a Ready node")), "{output}");
     let (id, _) = full.rsplit_once("::").and_then(|(_, short)| short.split_once('.')).expect("a full token");
     assert!(token(cluster, &format!("delete {id}")).contains("deleted"));
-    let said = refused(cluster, 6443, &format!("--token {full} --node-name third"));
-    assert!(said.contains(&format!("token {id}: it has expired or does not exist")), "{said}");
+    let output = refused(cluster, 6443, &format!("--token {full} --node-name third"));
+    assert!(output.contains(&format!("token {id}: it has expired or does not exist")), "{output}");
     let nodes = cluster.kubectl("get nodes -o name");
     assert_eq!(
         nodes.lines().collect::<Vec<_>>(),
@@ -193,12 +193,12 @@ fn versions_too_far_apart_are_refused(cluster: &Cluster, full: &str) {
     let program = cluster.state().join("other");
     for (minors, why) in [(2, "at most 1 minor version ahead"), (-4, "at most 3 minor versions behind")] {
         let version = other_binary(cluster, &program, minors);
-        let said = refused_as(cluster, &program, 6443, &format!("--token {full} --node-name refused"));
+        let output = refused_as(cluster, &program, 6443, &format!("--token {full} --node-name refused"));
         let wanted = format!("this node has version {version} and its server has {VERSION}");
-        assert!(said.contains(&wanted) && said.contains(why), "{said}");
+        assert!(output.contains(&wanted) && output.contains(why), "{output}");
     }
     assert_eq!(cluster.kubectl("get nodes -o name"), "node/skiff-node", "nobody joined");
-    assert_eq!(cluster.kubectl("get csr -o name"), "", "nobody asked for a certificate");
+    assert_eq!(cluster.kubectl("get csr -o name"), "", "no certificate was requested");
 }
 
 #[test]

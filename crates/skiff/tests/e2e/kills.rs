@@ -91,7 +91,7 @@ fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
         ("cgroups", format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*' | sort", cluster.name())),
         ("packet rules", "nft --stateless list ruleset".to_owned()),
         ("addresses", format!("ls {agent}/cni/addresses/skiff")),
-        ("folders of pods", format!("ls {agent}/pods /var/log/pods /var/log/containers")),
+        ("pod directories", format!("ls {agent}/pods /var/log/pods /var/log/containers")),
     ];
     lines.into_iter().map(|(kind, line)| (kind, cluster.inside(&line))).collect()
 }
@@ -213,7 +213,7 @@ fn converges(cluster: &Cluster) {
             && pods.lines().all(|pod| pod.contains(" 1/1 ") && pod.contains(" Running "))
     });
     let address = cluster.kubectl("get service web -n unlucky -o jsonpath='{.spec.clusterIP}'");
-    until(60, "the Service answers", || {
+    until(60, "the Service responds", || {
         cluster
             .try_inside(&format!("curl -s --max-time 1 http://{address}/"))
             .is_ok_and(|page| page == "hello")

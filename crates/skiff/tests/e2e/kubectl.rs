@@ -5,7 +5,7 @@ use crate::machine::{Cluster, Form};
 const TOUR: &str = include_str!("kubectl.txt");
 
 #[test]
-fn every_command_does_what_it_says() {
+fn every_command_works() {
     let Some(cluster) = Cluster::start("kubectl", Form::Server) else { return };
     for program in ["kubectl", "kubectl-1.32"] {
         let namespace = program.replace('.', "-");

@@ -85,8 +85,8 @@ fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
     ] {
         let mut pod = pod();
         *pod.pointer_mut(field).expect(field) = value;
-        let said = create(&cluster, &pod).expect_err(field);
-        assert!(said.contains(why), "{field}: {}", said.chars().take(2000).collect::<String>());
+        let output = create(&cluster, &pod).expect_err(field);
+        assert!(output.contains(why), "{field}: {}", output.chars().take(2000).collect::<String>());
     }
 
     create(&cluster, &pod()).expect("accepted");

@@ -77,16 +77,16 @@ impl<'a> Load<'a> {
     pub fn end(self) {
         let seconds = self.began.elapsed().as_secs();
         (self.interrupt)("exec pkill --signal INT --exact wrk");
-        let (mut answered, mut reported) = (0, String::new());
+        let (mut succeeded, mut reported) = (0, String::new());
         for process in self.processes {
             let output = cluster::text(process.wait_with_output().expect("it ends")).expect("wrk");
             let line = output.lines().find_map(|line| line.strip_prefix("requests: "));
             let count = line.and_then(|line| line.strip_suffix(" answered, 0 failed"));
             let count = count.unwrap_or_else(|| panic!("some failed: {output}"));
-            answered += count.parse::<u64>().expect("a number");
+            succeeded += count.parse::<u64>().expect("a number");
             reported.push_str(&output);
         }
-        assert!(answered >= MIN_REQUESTS, "{answered} requests answered within {seconds} s:\n{reported}");
-        eprintln!("{answered} requests answered within {seconds} s");
+        assert!(succeeded >= MIN_REQUESTS, "{succeeded} requests succeeded within {seconds} s:\n{reported}");
+        eprintln!("{succeeded} requests succeeded within {seconds} s");
     }
 }

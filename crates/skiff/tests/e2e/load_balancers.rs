@@ -143,16 +143,14 @@ fn an_address_is_reachable_fails_over_and_is_withdrawn() {
 
     cluster.must("delete service web --timeout=60s");
     // The proxies may forget the address before it is given up.
-    until(60, "nobody answers", || {
-        client.request_again(&address).is_err() && client.knows(&address).is_none()
-    });
-    until(60, "nobody is elected any more", || cluster.must(&format!("{LEASES} {HOLDERS}")).is_empty());
+    until(60, "no response", || client.request_again(&address).is_err() && client.knows(&address).is_none());
+    until(60, "no node is elected any more", || cluster.must(&format!("{LEASES} {HOLDERS}")).is_empty());
 }
 
 /// No election is possible, and the current leader keeps announcing.
 fn control_plane_dies(cluster: &Cluster, client: &Client, address: &str) {
     cluster.on("node-1", "exec pkill -9 -f \"skiff serve[r]\"").expect("killed");
-    cluster.kubectl("get nodes --request-timeout=2s").expect_err("nobody answers");
+    cluster.kubectl("get nodes --request-timeout=2s").expect_err("no response");
     let until_then = Instant::now() + Duration::from_secs(6);
     while Instant::now() < until_then {
         client.request_again(address).expect("it is reached");
@@ -224,7 +222,7 @@ fn components_give_an_address_and_announce_it() {
     let other = if first == SECOND { "skiff-node" } else { SECOND };
     let began = Instant::now();
     cluster.kill_nine(&format!("skiff announcer .*{first}"));
-    until(60, "the other node answers", || {
+    until(60, "the other node responds", || {
         client.request_again(&address).is_ok() && client.knows(&address) == Some(hardware(other))
     });
     let took = began.elapsed();
@@ -232,10 +230,8 @@ fn components_give_an_address_and_announce_it() {
     its_role_is_small(&cluster);
 
     cluster.kubectl("delete service web --timeout=60s");
-    until(60, "nobody answers", || {
-        client.request_again(&address).is_err() && client.knows(&address).is_none()
-    });
-    until(60, "nobody is elected any more", || cluster.kubectl(&format!("{LEASES} {HOLDERS}")).is_empty());
+    until(60, "no response", || client.request_again(&address).is_err() && client.knows(&address).is_none());
+    until(60, "no node is elected any more", || cluster.kubectl(&format!("{LEASES} {HOLDERS}")).is_empty());
     let logs = "announcer.log second-announcer.log cloud-controller-manager.log";
     let denied = cluster.try_inside(&format!("cd {} && grep -i forbidden {logs}", cluster.state().display()));
     assert!(denied.is_err(), "a role is too small: {denied:?}");

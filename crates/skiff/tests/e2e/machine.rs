@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::components;
 
-/// Where a cluster whose DNS is no Deployment has it; `skiff server` makes it itself.
+/// The DNS address of a cluster whose DNS is not a Deployment; `skiff server` creates its Service.
 const DNS_SERVICE: &str = r#"
 apiVersion: v1
 kind: Service
@@ -29,7 +29,7 @@ pub const NODE: &str = "172.30.0.2";
 pub enum Form {
     /// `skiff server`, which starts the node process.
     Server,
-    /// Every component in a process of its own, over TLS, with certificates that openssl made.
+    /// Every component in a process of its own, over TLS, with certificates from openssl.
     Components,
 }
 
@@ -145,7 +145,7 @@ impl Cluster {
     /// Installs the images and, for separate components, the certificates.
     pub fn prepare(&self) {
         let images = self.data().join("agent/images");
-        std::fs::create_dir_all(&images).expect("a folder for images");
+        std::fs::create_dir_all(&images).expect("a directory for images");
         for archive in ["busybox.tar", "nginx.tar"] {
             let from = repository().join("out/images").join(archive);
             std::fs::copy(from, images.join(archive)).expect("an image archive");
@@ -356,7 +356,7 @@ impl Cluster {
         serde_json::from_str(&self.kubectl(&format!("get {what} -o json"))).expect("kubectl prints JSON")
     }
 
-    /// Waits until a field of an object, as `jsonpath` prints it, is what `wanted` says.
+    /// Waits until a field of an object, as `jsonpath` prints it, satisfies `wanted`.
     pub fn wait_for(&self, seconds: u64, what: &str, path: &str, wanted: impl Fn(&str) -> bool) -> String {
         let mut last = String::new();
         let line = format!("get {what} -o jsonpath='{{{path}}}'");
@@ -424,7 +424,7 @@ pub fn binary() -> PathBuf {
     std::env::var_os("SKIFF_BINARY").map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_skiff")), PathBuf::from)
 }
 
-/// Runs lines of `scripts/machine.sh` and gives back what they print.
+/// Runs lines of `scripts/machine.sh` and returns their output.
 fn script(lines: &str) -> String {
     let all = format!("set -euo pipefail; . scripts/machine.sh; {lines}");
     let output = Command::new("bash")

@@ -28,7 +28,7 @@ impl<'a> Neighbour<'a> {
         ));
         let neighbour = Neighbour { cluster, name, address, program: binary() };
         let images = neighbour.data().join("agent/images");
-        std::fs::create_dir_all(&images).expect("a folder for images");
+        std::fs::create_dir_all(&images).expect("a directory for images");
         for archive in ["busybox.tar", "nginx.tar"] {
             let from = cluster.data().join("agent/images").join(archive);
             std::fs::copy(from, images.join(archive)).expect("an image archive");

@@ -75,9 +75,9 @@ fn an_operator_on_kube_rs_converges() {
     install(&cluster, "operator", &rules);
     cluster.kubectl("wait --for=condition=Available -n operator deployment/operator --timeout=60s");
     cluster.kubectl("wait --for=create validatingwebhookconfiguration/print.example.com --timeout=60s");
-    makes_what_posters_ask_for(&cluster);
-    refuses_what_breaks_rules(&cluster);
-    goes_on_where_it_was_killed(&cluster);
+    reconciles_posters(&cluster);
+    rejects_invalid_posters(&cluster);
+    resumes_after_a_kill(&cluster);
 }
 
 /// Waits until so many copies of a poster hang.
@@ -86,7 +86,7 @@ fn hang(cluster: &Cluster, name: &str, copies: u8) {
         .wait_for(60, &format!("poster {name}"), ".status.hanging", |hanging| hanging == copies.to_string());
 }
 
-fn makes_what_posters_ask_for(cluster: &Cluster) {
+fn reconciles_posters(cluster: &Cluster) {
     let fair = poster("v2", "fair", "lines: [Fair, on Sunday], print: {copies: 2}");
     let sale = poster("v1", "sale", "text: Sale, print: {}");
     cluster.kubectl(&format!("create {}", manifest(&[fair, sale])));
@@ -113,7 +113,7 @@ fn makes_what_posters_ask_for(cluster: &Cluster) {
     hang(cluster, "fair", 2);
 }
 
-fn refuses_what_breaks_rules(cluster: &Cluster) {
+fn rejects_invalid_posters(cluster: &Cluster) {
     let create = |spec: &str| format!("create {}", manifest(&[poster("v2", "other", spec)]));
     refused(
         cluster,
@@ -129,7 +129,7 @@ fn refuses_what_breaks_rules(cluster: &Cluster) {
     refused(cluster, grown, "spec.print.paper: Invalid value: \"string\": paper does not grow");
 }
 
-fn goes_on_where_it_was_killed(cluster: &Cluster) {
+fn resumes_after_a_kill(cluster: &Cluster) {
     let names = ["a", "b", "c"];
     let posters = names.map(|name| poster("v2", name, &format!("lines: [{name}], print: {{}}")));
     let pod = cluster.kubectl("get pod -n operator -o name");
@@ -188,7 +188,7 @@ fn an_api_server_behind_an_apiservice_is_part_of_the_cluster() {
     knows_the_caller(&cluster);
     reports_what_happens(&cluster);
     is_cleaned_up(&cluster);
-    goes_and_comes_back(&cluster);
+    recovers_from_an_outage(&cluster);
 }
 
 fn note(name: &str, more: &str) -> String {
@@ -263,7 +263,7 @@ fn is_cleaned_up(cluster: &Cluster) {
     assert!(!cluster.kubectl("get notes --all-namespaces").contains("inside"));
 }
 
-fn goes_and_comes_back(cluster: &Cluster) {
+fn recovers_from_an_outage(cluster: &Cluster) {
     cluster.kubectl("scale deployment notes -n notes --replicas=0");
     available(cluster, false);
     refused(cluster, "get notes", "Error from server (ServiceUnavailable)");

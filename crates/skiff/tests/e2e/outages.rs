@@ -95,13 +95,13 @@ pub fn control_plane_is_away_for_a_minute(cluster: &Cluster) {
     let load = Load::start(cluster, "node-2");
     cluster.on("node-1", "exec pkill -9 -f \"skiff serve[r]\"").expect("killed");
     let away = Instant::now();
-    cluster.kubectl("get nodes --request-timeout=2s").expect_err("nobody answers");
+    cluster.kubectl("get nodes --request-timeout=2s").expect_err("no response");
     cluster.on(&mortal.node, &format!("kill -9 {doomed}")).expect("it crashes");
     until(40, "its kubelet restarts the crashed container", || {
         let tasks = running(cluster, &mortal.node);
         tasks.len() == whole && !tasks.iter().any(|task| task.split_whitespace().any(|word| word == doomed))
     });
-    cluster.kubectl("get nodes --request-timeout=2s").expect_err("still nobody answers");
+    cluster.kubectl("get nodes --request-timeout=2s").expect_err("still no response");
     std::thread::sleep(OUTAGE.saturating_sub(away.elapsed()));
 
     let back = Instant::now();
@@ -124,7 +124,7 @@ fn converges(cluster: &Cluster, back: Instant) {
         "curl -s --max-time 1 http://{}/",
         cluster.must("get service later -o jsonpath='{.spec.clusterIP}'")
     );
-    until(60, "the new Service answers", || cluster.on("node-4", &line).is_ok());
+    until(60, "the new Service responds", || cluster.on("node-4", &line).is_ok());
     eprintln!("converged {:?} after the start", back.elapsed());
 }
 
@@ -168,7 +168,7 @@ pub fn server_is_cut_off(cluster: &Cluster) {
     until(30, "all endpoints are back", || leads_to_all(cluster, "web", 4));
     assert_eq!(fates(cluster), before);
     let events = cluster.must("get events --field-selector reason=TaintManagerEviction -o name");
-    assert_eq!(events, "", "nobody was marked for deletion");
+    assert_eq!(events, "", "no pod was marked for deletion");
     assert_eq!(restarts(cluster, "web"), "0 0 0 0 0 0 0 0");
 }
 
@@ -296,7 +296,7 @@ fn two_nodes_die(cluster: &Cluster) {
     assert_eq!(nodes_of(&cluster.pods("web")), ["node-4"].into());
     let waits = "get pod db-0 -o jsonpath='{.spec.nodeName} {.metadata.deletionTimestamp}'";
     let waiting = cluster.must(waits);
-    assert!(waiting.starts_with(&format!("{with} 2")), "told to go, and not replaced: {waiting}");
+    assert!(waiting.starts_with(&format!("{with} 2")), "terminating, and not replaced: {waiting}");
 
     comes_back(cluster, without);
     assert_eq!(cluster.must(waits), waiting, "it waits");
@@ -317,10 +317,10 @@ fn two_nodes_die(cluster: &Cluster) {
 fn only_one_node_will_do(cluster: &Cluster) {
     cluster.must("label node node-2 node-3 disk=ssd");
     cluster.must("taint node node-2 reserved=others:NoSchedule");
-    let room = cluster.must("get node node-3 -o jsonpath='{.status.allocatable.cpu}'");
-    let room: u64 = match room.strip_suffix('m') {
-        Some(room) => room.parse().expect("a number"),
-        None => room.parse::<u64>().expect("a number") * 1000,
+    let allocatable = cluster.must("get node node-3 -o jsonpath='{.status.allocatable.cpu}'");
+    let allocatable: u64 = match allocatable.strip_suffix('m') {
+        Some(allocatable) => allocatable.parse().expect("a number"),
+        None => allocatable.parse::<u64>().expect("a number") * 1000,
     };
     cluster.apply(&format!(
         r#"
@@ -336,7 +336,7 @@ spec:
       command: [sh, -c, "while :; do sleep 1; done"]
       resources: {{requests: {{cpu: {}m}}}}
 "#,
-        room - 50
+        allocatable - 50
     ));
     cluster.must("wait --for=condition=Ready pod/filler --timeout=60s");
 }

@@ -7,7 +7,7 @@ in_each_form!(pods_start_are_probed_and_terminate);
 fn pods_start_are_probed_and_terminate(form: Form) {
     let Some(cluster) = Cluster::start("pods", form) else { return };
     a_pod_gets_its_environment_volumes_and_limits(&cluster);
-    probes_restarts_and_what_is_said_of_pods_that_cannot_run(&cluster);
+    probes_restarts_and_errors_of_pods_that_cannot_run(&cluster);
     a_pod_ends_gracefully_in_order(&cluster);
 }
 
@@ -166,7 +166,7 @@ spec:
     - {name: main, image: "skiff.local/not-here:1", imagePullPolicy: Never}
 "#;
 
-fn probes_restarts_and_what_is_said_of_pods_that_cannot_run(cluster: &Cluster) {
+fn probes_restarts_and_errors_of_pods_that_cannot_run(cluster: &Cluster) {
     cluster.apply(PROBED);
     let waiting = ".status.containerStatuses[0].state.waiting.reason";
     cluster.kubectl("wait --for=condition=Ready pod/tcp --timeout=60s");

@@ -43,21 +43,21 @@ fn a_node_reports_usage_and_evicts_pods_over_their_limits() {
     {
         assert!(reported.contains(words), "{words}: {reported}");
     }
-    who_may_know(&cluster);
+    access_is_authorized(&cluster);
     for (flags, words) in [
         ("--eviction-hard 'memory.free<1Gi'", "evictionHard: unsupported eviction signal memory.free"),
         ("--eviction-soft 'memory.available<1Gi'", "evictionSoftGracePeriod: grace period must be specified"),
     ] {
         let kubeconfig = cluster.kubeconfig();
         let line = format!("timeout 10 {} kubelet --kubeconfig {}", binary().display(), kubeconfig.display());
-        let said = cluster.try_inside(&format!("{line} {flags}")).expect_err(flags);
-        assert!(said.contains(words), "{flags}: {said}");
+        let output = cluster.try_inside(&format!("{line} {flags}")).expect_err(flags);
+        assert!(output.contains(words), "{flags}: {output}");
     }
     cluster.kubectl("delete pod busy greedy --now");
 }
 
 /// Scrapes the kubelet directly, as monitoring does: with a token and permission for a node subresource.
-fn who_may_know(cluster: &Cluster) {
+fn access_is_authorized(cluster: &Cluster) {
     let send_request = |path: &str, token: &str| {
         let header =
             if token.is_empty() { String::new() } else { format!("-H 'Authorization: Bearer {token}'") };

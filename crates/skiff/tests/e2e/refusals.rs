@@ -67,14 +67,14 @@ fn startup_errors_are_explained_and_leave_nothing() {
     ];
     let data = cluster.data();
     for (arguments, words) in table {
-        let said = cluster
+        let output = cluster
             .try_inside(&format!(
                 "timeout 60 {} --log-level error {arguments} --data-dir {} --node-ip {NODE}",
                 binary().display(),
                 data.display()
             ))
             .expect_err(&arguments);
-        assert!(said.contains(words), "{arguments}: {said}");
+        assert!(output.contains(words), "{arguments}: {output}");
         assert!(!data.exists(), "{arguments}: files are left");
         assert!(cluster.process(&data.display().to_string()).is_err(), "{arguments}: a process is left");
     }

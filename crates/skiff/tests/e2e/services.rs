@@ -76,7 +76,7 @@ fn services_lead_to_pods_by_address_port_and_name(form: Form) {
     }
     names_resolve(&cluster, &service);
     no_endpoint_responds(&cluster);
-    rules_come_back(&cluster, &service, &pods);
+    rules_are_restored(&cluster, &service, &pods);
 
     let counted = cluster.inside("nft list chain ip watch out");
     assert!(counted.contains("counter packets 0 "), "untranslated packets left the node:\n{counted}");
@@ -121,18 +121,18 @@ fn no_endpoint_responds(cluster: &Cluster) {
         // 7 is curl's code for a refused connection; 28 would be waiting for luck.
         let code = cluster.inside(&format!("curl -s --max-time 5 http://{address}/; echo $?"));
         assert_eq!(code, "7", "{address} from the node");
-        let refused = from_pod(cluster, &format!("timeout 5 wget -q -O - http://{address}/"))
-            .expect_err("nobody answers");
+        let refused =
+            from_pod(cluster, &format!("timeout 5 wget -q -O - http://{address}/")).expect_err("no response");
         assert!(refused.contains("Connection refused"), "{address} from a pod: {refused}");
     }
     assert!(
         from_pod(cluster, "timeout 2 wget -q -O - http://10.42.250.250/").is_err(),
-        "a pod address that nobody has"
+        "an unused pod address"
     );
 }
 
 /// Others delete the rules; they are put back.
-fn rules_come_back(cluster: &Cluster, service: &str, pods: &[String]) {
+fn rules_are_restored(cluster: &Cluster, service: &str, pods: &[String]) {
     let tables = cluster.inside("nft list tables | grep skiff");
     for table in tables.lines() {
         cluster.inside(&format!("nft delete {table}"));

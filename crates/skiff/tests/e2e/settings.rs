@@ -1,4 +1,4 @@
-//! Kubelet and Service settings take effect on a real node, and the user is told about those that do not.
+//! Kubelet and Service settings take effect on a real node, and those that do not are reported.
 
 use crate::machine::{Cluster, Form, binary, until};
 

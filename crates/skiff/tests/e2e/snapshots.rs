@@ -54,9 +54,9 @@ fn list_with_web_identity(cluster: &Cluster) -> Result<String, String> {
 }
 
 #[track_caller]
-fn assert_says(outcome: Result<String, String>, succeeds: bool, expected: &str) {
-    let (Ok(said) | Err(said)) = &outcome;
-    assert!(outcome.is_ok() == succeeds && said.contains(expected), "{expected}: {outcome:?}");
+fn assert_prints(outcome: Result<String, String>, succeeds: bool, expected: &str) {
+    let (Ok(output) | Err(output)) = &outcome;
+    assert!(outcome.is_ok() == succeeds && output.contains(expected), "{expected}: {outcome:?}");
 }
 
 fn start(cluster: &Cluster, flags: &str) {
@@ -137,14 +137,14 @@ fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
     let (process, before) = (cluster.container_process(&pod), objects(&cluster));
     let account = cluster.kubectl("create token default");
 
-    assert_says(skiff(&cluster, &format!("snapshot save {file} -d {data}")), true, "not encrypted");
+    assert_prints(skiff(&cluster, &format!("snapshot save {file} -d {data}")), true, "not encrypted");
     assert_eq!(cluster.inside(&format!("stat -c %a {file}")), "600");
     let seen = cluster.kubectl("create configmap later -o jsonpath='{.metadata.resourceVersion}'");
     old.switch_off();
     cluster.inside(&format!("ip link delete veth3; ip neighbour flush all; rm -r {data}/server"));
 
     let new = Neighbour::connect(&cluster, "new", SERVER);
-    assert_says(
+    assert_prints(
         skiff(&cluster, &format!("snapshot restore {file} -d {}", new.data().display())),
         true,
         "restored",
@@ -152,7 +152,7 @@ fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
     serve(&new);
     cluster.wait_for_server();
     assert_all_found(&cluster, &before);
-    assert_says(cluster.try_kubectl("get configmap later"), false, "NotFound");
+    assert_prints(cluster.try_kubectl("get configmap later"), false, "NotFound");
     let watch = format!("get --raw '/api/v1/configmaps?watch=1&timeoutSeconds=30&resourceVersion={seen}'");
     let (Ok(watched) | Err(watched)) = cluster.try_kubectl(&watch);
     assert!(watched.contains("Expired"), "clients must list again: {watched}");
@@ -199,23 +199,27 @@ fn a_snapshot_moves_through_s3_and_every_store() {
     });
     cluster.inside(&format!("echo 'a passphrase' > {state}/passphrase"));
     let secured = format!("{S3} --passphrase-file {state}/passphrase");
-    assert_says(on_data(&cluster, &format!("etcd-snapshot save {state}/first {secured}")), true, "uploaded");
-    assert_says(
+    assert_prints(
+        on_data(&cluster, &format!("etcd-snapshot save {state}/first {secured}")),
+        true,
+        "uploaded",
+    );
+    assert_prints(
         on_data(&cluster, &format!("snapshot restore {state}/first {secured} --force")),
         false,
         "stop the server",
     );
     stop(&cluster);
-    assert_says(on_data(&cluster, &format!("snapshot restore {state}/first {secured}")), false, "--force");
+    assert_prints(on_data(&cluster, &format!("snapshot restore {state}/first {secured}")), false, "--force");
 
     cluster.inside(&format!("rm -r {data}; head -c -1 {state}/first > {state}/cut"));
-    assert_says(on_data(&cluster, &format!("snapshot restore {state}/cut {secured}")), false, "truncated");
-    assert_says(on_data(&cluster, &format!("snapshot restore first {S3}")), false, "--passphrase-file");
+    assert_prints(on_data(&cluster, &format!("snapshot restore {state}/cut {secured}")), false, "truncated");
+    assert_prints(on_data(&cluster, &format!("snapshot restore first {S3}")), false, "--passphrase-file");
     assert!(!cluster.data().exists());
-    assert_says(on_data(&cluster, &format!("snapshot ls {S3}")), true, "s3://backups/a b/c/first");
-    assert_says(list_with_web_identity(&cluster), true, "s3://backups/a b/c/first");
-    assert_says(on_data(&cluster, &format!("snapshot restore first {secured} {ETCD}")), true, "restored");
-    assert_says(on_data(&cluster, &format!("snapshot delete first {S3}")), true, "deleted s3://");
+    assert_prints(on_data(&cluster, &format!("snapshot ls {S3}")), true, "s3://backups/a b/c/first");
+    assert_prints(list_with_web_identity(&cluster), true, "s3://backups/a b/c/first");
+    assert_prints(on_data(&cluster, &format!("snapshot restore first {secured} {ETCD}")), true, "restored");
+    assert_prints(on_data(&cluster, &format!("snapshot delete first {S3}")), true, "deleted s3://");
     start(&cluster, ETCD);
     assert_all_found(&cluster, &before);
     assert!(!cluster.inside("etcdctl get --prefix /registry/secrets/").contains("cGxhaW4tN2MxZS1wYXNzd29y"));
@@ -224,14 +228,14 @@ fn a_snapshot_moves_through_s3_and_every_store() {
 
 fn move_on_from_external_etcd(cluster: &Cluster, before: &BTreeMap<String, [Value; 3]>) {
     let state = cluster.state().display();
-    assert_says(on_data(cluster, &format!("snapshot save {state}/second")), true, "saved");
+    assert_prints(on_data(cluster, &format!("snapshot save {state}/second")), true, "saved");
     stop(cluster);
-    assert_says(
+    assert_prints(
         on_data(cluster, &format!("snapshot restore {state}/second --force {ETCD}")),
         false,
         "never overwritten",
     );
-    assert_says(
+    assert_prints(
         on_data(cluster, &format!("snapshot restore {state}/second --force")),
         true,
         "previous files",
@@ -241,14 +245,18 @@ fn move_on_from_external_etcd(cluster: &Cluster, before: &BTreeMap<String, [Valu
     stop(cluster);
 
     // The member outlives its server, and a restore replaces it.
-    assert_says(on_data(cluster, &format!("snapshot save {state}/third")), true, "from etcd");
-    assert_says(on_data(cluster, &format!("snapshot restore {state}/third --force")), true, "--cluster-init");
+    assert_prints(on_data(cluster, &format!("snapshot save {state}/third")), true, "from etcd");
+    assert_prints(
+        on_data(cluster, &format!("snapshot restore {state}/third --force")),
+        true,
+        "--cluster-init",
+    );
     assert!(
         cluster
             .try_inside(&format!("curl -sk https://{NODE}:2379"))
             .is_err_and(|error| error.contains(": 7"))
     );
-    assert_says(on_data(cluster, "store repair"), true, "not damaged");
+    assert_prints(on_data(cluster, "store repair"), true, "not damaged");
 }
 
 #[test]
@@ -258,13 +266,13 @@ fn a_full_or_damaged_store_is_brought_back() {
     cluster.inside(&format!("mkdir -p {data}/server/db; mount -t tmpfs -o size=24m none {data}/server/db"));
     start(&cluster, "--store-quota 4Mi");
     let outcomes: Vec<_> = (0..6).map(|number| create_large(&cluster, &format!("large-{number}"))).collect();
-    assert_says(outcomes[5].clone(), false, "store quota exceeded");
-    assert_says(cluster.try_kubectl("create configmap small 2>&1"), true, "created");
-    assert_says(cluster.try_kubectl("get --raw '/readyz?verbose'"), true, "warn: the store is");
-    assert_says(cluster.try_kubectl("get --raw /healthz/storage-space"), false, "--store-quota");
+    assert_prints(outcomes[5].clone(), false, "store quota exceeded");
+    assert_prints(cluster.try_kubectl("create configmap small 2>&1"), true, "created");
+    assert_prints(cluster.try_kubectl("get --raw '/readyz?verbose'"), true, "warn: the store is");
+    assert_prints(cluster.try_kubectl("get --raw /healthz/storage-space"), false, "--store-quota");
 
     cluster.inside(&format!("cat /dev/zero > {data}/server/db/filler || true"));
-    assert_says(cluster.try_kubectl("get --raw /readyz/etcd"), false, "no space left on device");
+    assert_prints(cluster.try_kubectl("get --raw /readyz/etcd"), false, "no space left on device");
     cluster.kubectl("delete configmap large-0 large-1 large-2 small");
     cluster.inside(&format!("rm {data}/server/db/filler"));
     until(30, "it is healthy again", || cluster.try_kubectl("get --raw /healthz").is_ok());
@@ -275,9 +283,9 @@ fn a_full_or_damaged_store_is_brought_back() {
     stop(&cluster);
     cluster.inside(&format!("sed -i s/marker-damaged/marker-dXmaged/ {data}/server/db/*.log"));
     let server = format!("{} --disable-agent", cluster.server_arguments());
-    assert_says(skiff(&cluster, &server), false, "skiff store repair");
+    assert_prints(skiff(&cluster, &server), false, "skiff store repair");
     for flags in ["--dry-run", ""] {
-        assert_says(
+        assert_prints(
             on_data(&cluster, &format!("store repair {flags}")),
             true,
             "lost: /registry/configmaps/default/damaged",

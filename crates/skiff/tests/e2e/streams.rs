@@ -25,8 +25,9 @@ metadata: {name: web}
 spec: {selector: {app: none}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
-/// Each way in which kubectl speaks.
-const WAYS: [&str; 2] = ["", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false"];
+/// The streaming protocols of kubectl.
+const PROTOCOLS: [&str; 2] =
+    ["", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false"];
 
 /// kubectl as it is called by hand, through a file for each of its outputs, and with its exit code.
 fn run(cluster: &Cluster, way: &str, before: &str, arguments: &str) -> (String, String, String) {
@@ -45,7 +46,7 @@ fn streams_reach_containers_and_back(form: Form) {
     let Some(cluster) = Cluster::start("streams", form) else { return };
     cluster.apply(POD);
     cluster.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
-    for way in WAYS {
+    for way in PROTOCOLS {
         commands(&cluster, way);
         forwards(&cluster, way);
     }
@@ -55,29 +56,29 @@ fn streams_reach_containers_and_back(form: Form) {
 }
 
 fn commands(cluster: &Cluster, way: &str) {
-    let (code, said, complained) =
+    let (code, stdout, stderr) =
         run(cluster, way, "", "exec web -c web -- sh -c 'echo out; echo err >&2; exit 7'");
-    assert_eq!((code.as_str(), said.as_str()), ("7", "out\n"), "{way}: {complained}");
-    assert!(complained.starts_with("err\n") && complained.contains("exit code 7"), "{complained}");
-    let (code, said, complained) =
+    assert_eq!((code.as_str(), stdout.as_str()), ("7", "out\n"), "{way}: {stderr}");
+    assert!(stderr.starts_with("err\n") && stderr.contains("exit code 7"), "{stderr}");
+    let (code, stdout, stderr) =
         run(cluster, way, "seq 1 20000 |", "exec -i web -c web -- sh -c 'wc -l; echo done'");
-    assert_eq!((code.as_str(), said.as_str()), ("0", "20000\ndone\n"), "its end is passed on: {complained}");
+    assert_eq!((code.as_str(), stdout.as_str()), ("0", "20000\ndone\n"), "its end is passed on: {stderr}");
     // Both directions at once, and more than any buffer on the way holds.
-    let (code, said, complained) =
+    let (code, stdout, stderr) =
         run(cluster, way, "head -c 9000000 /dev/zero | tr '\\0' x |", "exec -i web -c web -- cat");
-    assert_eq!((code.as_str(), said.len()), ("0", 9_000_000), "{way}: {complained}");
+    assert_eq!((code.as_str(), stdout.len()), ("0", 9_000_000), "{way}: {stderr}");
     // A command that exits before its input ends, whether that input is endless or just unread.
     for input in ["yes |", "yes | head -c 1000000 |"] {
         let command = "exec -i web -c web -- sh -c 'busybox head -n 1; exit 3'";
-        let (code, said, complained) = run(cluster, way, input, command);
-        assert_eq!((code.as_str(), said.as_str()), ("3", "y\n"), "{way}: {complained}");
+        let (code, stdout, stderr) = run(cluster, way, input, command);
+        assert_eq!((code.as_str(), stdout.as_str()), ("3", "y\n"), "{way}: {stderr}");
     }
     // With verbose logging kubectl reports the protocol that it used.
-    let (_, _, complained) = run(cluster, way, "", "exec -v=4 web -c web -- true");
-    let websocket = complained.contains("v5.channel.k8s.io");
-    assert_eq!((websocket, complained.contains("fallback")), (way.is_empty(), false), "{way}: {complained}");
-    let (code, _, complained) = run(cluster, way, "", "exec web -c web -- nothing-of-that-name");
-    assert!(code != "0" && complained.contains("nothing-of-that-name"), "{code}: {complained}");
+    let (_, _, stderr) = run(cluster, way, "", "exec -v=4 web -c web -- true");
+    let websocket = stderr.contains("v5.channel.k8s.io");
+    assert_eq!((websocket, stderr.contains("fallback")), (way.is_empty(), false), "{way}: {stderr}");
+    let (code, _, stderr) = run(cluster, way, "", "exec web -c web -- nothing-of-that-name");
+    assert!(code != "0" && stderr.contains("nothing-of-that-name"), "{code}: {stderr}");
     // The terminal size arrives after the command has started.
     let kubectl = format!("env {way} out/bin/kubectl --kubeconfig {}", cluster.kubeconfig().display());
     let script = cluster.state().join("terminal.sh");
@@ -85,17 +86,17 @@ fn commands(cluster: &Cluster, way: &str) {
         "stty rows 33 cols 77; {kubectl} exec -it web -c web -- sh -c 'tty; until stty size 2>/dev/null | grep 33; do usleep 20000; done'\n"
     );
     std::fs::write(&script, line).expect("a file");
-    let said = cluster
+    let stdout = cluster
         .inside(&format!("timeout 60 script --quiet --return --command 'sh {}' /dev/null", script.display()));
-    assert!(said.contains("/dev/pts/") && said.contains("33 77"), "{way}: {said}");
+    assert!(stdout.contains("/dev/pts/") && stdout.contains("33 77"), "{way}: {stdout}");
     // Attach continues until the client stops, since the container's stdin has other writers.
     let attach = "attach --quiet -i web -c reader";
     let output = cluster.state().join("attached").display().to_string();
     let wait = format!("for i in $(seq 600); do grep -q heard {output} && break; sleep 0.1; done");
-    let said = cluster.inside(&format!(
+    let stdout = cluster.inside(&format!(
         ": >{output}; (echo something; {wait}) | {kubectl} {attach} >{output} & {wait}; kill $!; wait; cat {output}"
     ));
-    assert!(said.contains("heard something"), "{way}: {said}");
+    assert!(stdout.contains("heard something"), "{way}: {stdout}");
 }
 
 fn forwards(cluster: &Cluster, way: &str) {
@@ -109,8 +110,8 @@ fn forwards(cluster: &Cluster, way: &str) {
          for i in $(seq 20); do curl --silent --fail --max-time 5 http://127.0.0.1:$port/ || exit 1; done; kill $forward; wait $forward; true",
         log = log.display()
     );
-    let said = cluster.inside(&line);
-    assert_eq!(said.lines().filter(|line| *line == "served").count(), 20, "{way}: {said}");
+    let stdout = cluster.inside(&line);
+    assert_eq!(stdout.lines().filter(|line| *line == "served").count(), 20, "{way}: {stdout}");
     let log = std::fs::read_to_string(log).expect("a file");
     let websocket = log.contains("Before WebSocket Upgrade Connection");
     assert_eq!((websocket, log.contains("fallback")), (way.is_empty(), false), "{way}: {log}");
@@ -128,12 +129,12 @@ fn files(cluster: &Cluster) {
     assert_eq!(cluster.inside(&format!("cat {directory}/back")), "from inside");
 }
 
-/// Pods that are there for one command.
+/// Pods that run a single command.
 fn passing(cluster: &Cluster) {
     let line =
         "run once --rm -i --quiet --restart=Never --image=skiff.local/busybox:1.35 -- sh -c 'wc -l; exit 3'";
-    let (code, said, complained) = run(cluster, "", "seq 1 500 |", line);
-    assert_eq!((code.as_str(), said.as_str()), ("3", "500\n"), "{complained}");
+    let (code, stdout, stderr) = run(cluster, "", "seq 1 500 |", line);
+    assert_eq!((code.as_str(), stdout.as_str()), ("3", "500\n"), "{stderr}");
     assert!(cluster.try_kubectl("get pod once").is_err(), "it is gone with its command");
 }
 
@@ -149,10 +150,10 @@ fn many(cluster: &Cluster) {
     let (files_before, processes_before) = (files(), processes());
     let kubectl = format!("out/bin/kubectl --kubeconfig {}", cluster.kubeconfig().display());
     let many = times(MANY, SOAK);
-    let said = cluster.inside(&format!(
+    let stdout = cluster.inside(&format!(
         "seq 1 {many} | timeout 300 xargs -P 4 -I N {kubectl} exec web -c web -- echo N | sort -n | uniq | wc -l"
     ));
-    assert_eq!(said.trim(), many.to_string());
+    assert_eq!(stdout.trim(), many.to_string());
     until(30, "as many open files as before", || files() <= files_before + 8);
     until(30, "as many processes as before", || processes() <= processes_before + 2);
 }

@@ -34,7 +34,7 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
-/// Deploys, and gives back the pods' processes.
+/// Deploys, and returns the pods' processes.
 fn deploy(cluster: &Cluster, replicas: u32, host_port: bool) -> String {
     let port = if host_port { "{containerPort: 8080, hostPort: 8099}" } else { "{containerPort: 8080}" };
     let manifest = APPLICATION.replace("{containerPort: 8080, hostPort: 8099}", port);
@@ -117,27 +117,27 @@ fn what_cannot_take_over_is_refused(cluster: &Cluster, older: &str) {
         std::fs::write(&file, text).expect("a file");
         cluster.inside(&format!("chmod {mode} {}", file.display()));
     };
-    let says = |version: &str| format!("#!/bin/sh\n[ \"$1\" = --version ] && echo skiff {version}");
+    let script = |version: &str| format!("#!/bin/sh\n[ \"$1\" = --version ] && echo skiff {version}");
     let oldest = version(-2);
     let cases = [
-        (says(&oldest), "755", "is older than"),
-        (says(&version(1)), "755", "one minor version at a time; upgrade to"),
-        (says(VERSION), "644", "is not executable"),
+        (script(&oldest), "755", "is older than"),
+        (script(&version(1)), "755", "one minor version at a time; upgrade to"),
+        (script(VERSION), "644", "is not executable"),
         ("#!/bin/sh\necho something else".to_owned(), "755", "is not Skiff"),
     ];
     let server = cluster.process("skiff server").expect("a server");
     for (text, mode, words) in cases {
         write(&text, mode);
-        let said = upgrade(cluster, &file, "").expect_err(words);
-        assert!(said.contains(words), "{said}");
+        let output = upgrade(cluster, &file, "").expect_err(words);
+        assert!(output.contains(words), "{output}");
     }
-    assert_eq!(cluster.process("skiff server").expect("a server"), server, "nobody touched it");
+    assert_eq!(cluster.process("skiff server").expect("a server"), server, "it is unchanged");
 
-    write(&says(VERSION), "755");
-    let said = upgrade(cluster, &file, "--timeout 3").expect_err("it ends at once");
+    write(&script(VERSION), "755");
+    let output = upgrade(cluster, &file, "--timeout 3").expect_err("it ends at once");
     assert!(
-        said.contains(&format!("upgrade to {VERSION} failed; rolled back to {older}, which is ready")),
-        "{said}"
+        output.contains(&format!("upgrade to {VERSION} failed; rolled back to {older}, which is ready")),
+        "{output}"
     );
     assert_eq!(versions(cluster), [older, older]);
     assert_eq!(cluster.inside("ls /usr/local/bin"), "skiff\nsystemctl");
@@ -165,7 +165,7 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     let before = deploy(&cluster, 2, false);
     assert_eq!(versions(&cluster), [older.as_str(), older.as_str()]);
     let url = format!("http://{}/", cluster.kubectl("get service web -o jsonpath='{.spec.clusterIP}'"));
-    until(30, "the Service answers", || cluster.try_inside(&format!("curl -s --max-time 1 {url}")).is_ok());
+    until(30, "the Service responds", || cluster.try_inside(&format!("curl -s --max-time 1 {url}")).is_ok());
     let states = "get pods -o jsonpath='{.items[*].metadata.uid} {.items[*].status.containerStatuses[*].state} \
                   {.items[*].status.containerStatuses[*].restartCount}'";
     let containers = cluster.kubectl(states);
@@ -174,8 +174,8 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     let not_ready_before = not_ready();
     let load = Load::begin(&cluster, &url);
     what_cannot_take_over_is_refused(&cluster, &older);
-    let said = upgrade(&cluster, &binary(), "").expect("upgraded");
-    assert!(said.contains(&format!("upgraded skiff-server.service from {older} to {VERSION}")), "{said}");
+    let output = upgrade(&cluster, &binary(), "").expect("upgraded");
+    assert!(output.contains(&format!("upgraded skiff-server.service from {older} to {VERSION}")), "{output}");
     assert_eq!(versions(&cluster), [VERSION, VERSION]);
     assert_eq!(cluster.kubectl(states), containers, "the same pods, started then, restarted never");
     // The new ones do their work.
@@ -189,7 +189,7 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     }
 }
 
-/// All of a machine that an uninstallation must give back.
+/// The machine's state that uninstalling must restore.
 fn machine(cluster: &Cluster) -> String {
     cluster.inside(
         "ps -e -o args= | grep -v -e 'ps -e' -e grep -e 'sh -c' -e 'sleep 3600' -e '^sort' | sort; ip -br link; ip -4 address; ip route; ip rule; \
@@ -202,12 +202,12 @@ fn an_uninstalled_skiff_leaves_nothing() {
     let Some(mut cluster) = Cluster::machine("uninstall", Form::Server) else { return };
     use_private_directories(&cluster);
     let before = machine(&cluster);
-    let said = cluster.inside(&format!(
+    let output = cluster.inside(&format!(
         "{} install server --data-dir {} --node-ip {NODE}",
         binary().display(),
         cluster.data().display()
     ));
-    assert!(said.contains("systemctl enable --now skiff-server.service"), "{said}");
+    assert!(output.contains("systemctl enable --now skiff-server.service"), "{output}");
     let unit = cluster.inside("cat /etc/systemd/system/skiff-server.service");
     assert!(unit.contains("KillMode=process") && unit.contains("Delegate=yes"), "{unit}");
     cluster.set_program(Path::new("/usr/local/bin/skiff"));

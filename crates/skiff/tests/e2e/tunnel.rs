@@ -109,7 +109,7 @@ fn an_unreachable_node_is_reached_through_its_tunnel() {
     machine.switch_off();
 }
 
-/// `proxy` of pods, Services and nodes, as kubectl asks for it.
+/// `proxy` of pods, Services and nodes, as kubectl requests it.
 fn what_runs_on_the_node_is_called_through_the_server(cluster: &Cluster) {
     cluster.apply(SERVED);
     cluster.kubectl("wait --for=condition=Ready pod/web pod/host --timeout=60s");
@@ -130,7 +130,7 @@ fn what_runs_on_the_node_is_called_through_the_server(cluster: &Cluster) {
     // The pod listens here too, without declaring the port.
     let path = "namespaces/default/pods/host:9101/proxy/";
     until(60, path, || raw(path).is_ok_and(|response| response == "on the host"));
-    // The same for programs that speak to `kubectl proxy`.
+    // The same for clients of `kubectl proxy`.
     let line = format!("out/bin/kubectl --kubeconfig {} proxy --port 8001", cluster.kubeconfig().display());
     cluster.inside(&format!("{line} </dev/null >/dev/null 2>&1 &"));
     let url = "http://127.0.0.1:8001/api/v1/namespaces/default/services/http:web:80/proxy/";

@@ -1,6 +1,6 @@
 //! Failover between etcd members: which one is tried next, and when.
 //!
-//! A slow member cannot be told from a frozen one. So an overdue request is not cancelled: another is sent beside it,
+//! A slow member cannot be distinguished from a frozen one. So an overdue request is not cancelled: another is sent beside it,
 //! and the first response counts.
 
 use std::collections::BTreeMap;
@@ -99,14 +99,14 @@ impl Cluster {
         &self.members[self.preferred.load(Ordering::Relaxed)]
     }
 
-    /// Makes the next call start at another member, preferably a responsive one. `heard` says whether this one
+    /// Makes the next call start at another member, preferably a responsive one. `responded` is whether this one
     /// responded.
-    pub(crate) fn avoid(&self, member: &Member, heard: bool) {
+    pub(crate) fn avoid(&self, member: &Member, responded: bool) {
         let Some(at) = self.position(member) else { return };
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        silent[at] = (!heard).then_some(now);
-        if !heard {
+        silent[at] = (!responded).then_some(now);
+        if !responded {
             self.became_silent.notify_waiters();
         }
         // Otherwise another call has already switched.
@@ -225,7 +225,7 @@ impl Cluster {
             let (mut until, mut has_failed) = (attempts.overdue_at(large), false);
             while let Ok(Some((from, response))) = timeout_at(until, pending.next()).await {
                 let Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) = response else {
-                    if !attempts.said.is_empty() {
+                    if !attempts.errors.is_empty() {
                         self.prefer(from);
                     }
                     return response;
@@ -242,7 +242,7 @@ impl Cluster {
                 sleep_until(until).await;
             }
         }
-        if (pending.is_empty() && !attempts.said.is_empty()) || limit >= DOWN_AFTER {
+        if (pending.is_empty() && !attempts.errors.is_empty()) || limit >= DOWN_AFTER {
             self.down.store(true, Ordering::Release);
         }
         Err(Failure::Final(StoreError::Unavailable(attempts.message())))
@@ -258,13 +258,13 @@ pub(crate) struct Attempts<'a> {
     failures: usize,
     backoff: Backoff,
     /// The last failure of each member.
-    said: BTreeMap<Arc<str>, String>,
+    errors: BTreeMap<Arc<str>, String>,
 }
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(cluster: &'a Cluster, limit: Duration) -> Attempts<'a> {
-        let (began, said) = (Instant::now(), BTreeMap::new());
-        Attempts { cluster, began, deadline: began + limit, failures: 0, backoff: RETRY_BACKOFF, said }
+        let (began, errors) = (Instant::now(), BTreeMap::new());
+        Attempts { cluster, began, deadline: began + limit, failures: 0, backoff: RETRY_BACKOFF, errors }
     }
 
     /// The member for the next attempt, after any pause; `None` when the call has timed out.
@@ -305,9 +305,9 @@ impl<'a> Attempts<'a> {
     pub(crate) fn overdue(&mut self, member: &Member) {
         tracing::debug!(member = %member.address, "an etcd response is overdue");
         self.cluster.avoid(member, false);
-        // The reason of an earlier failure says more than that the call ran out of time.
-        if self.said.get(&member.address).is_none_or(|why| why.starts_with("no response")) {
-            self.said
+        // An earlier failure's reason is more useful than a timeout.
+        if self.errors.get(&member.address).is_none_or(|why| why.starts_with("no response")) {
+            self.errors
                 .insert(member.address.clone(), format!("no response within {:.1?}", self.began.elapsed()));
         }
     }
@@ -316,16 +316,17 @@ impl<'a> Attempts<'a> {
         tracing::debug!(member = %member.address, failure = failure.message(), "etcd request failed");
         self.failures += 1;
         self.cluster.avoid(member, matches!(failure, Failure::Refused(_)));
-        self.said.insert(member.address.clone(), failure.message());
+        self.errors.insert(member.address.clone(), failure.message());
     }
 
     /// Why the call failed, by member.
     pub(crate) fn message(&self) -> String {
-        if self.said.is_empty() {
+        if self.errors.is_empty() {
             return format!("no result within {:.1?}", self.began.elapsed());
         }
-        let said: Vec<String> = self.said.iter().map(|(member, why)| format!("{member}: {why}")).collect();
-        said.join("; ")
+        let errors: Vec<String> =
+            self.errors.iter().map(|(member, why)| format!("{member}: {why}")).collect();
+        errors.join("; ")
     }
 }
 
@@ -338,9 +339,9 @@ mod tests {
         let endpoints = ["http://a", "http://b", "http://c"].map(str::to_owned);
         let cluster = Cluster::new(&EtcdOptions::new(endpoints.into(), "test"), RangeRequest::default())
             .expect("members");
-        let next = |heard: bool| {
+        let next = |responded: bool| {
             let requested = cluster.preferred().clone();
-            cluster.avoid(&requested, heard);
+            cluster.avoid(&requested, responded);
             requested.address.trim_start_matches("http://").to_owned()
         };
         assert_eq!([false, true, true, true, true].map(next).concat(), "abcbc");

@@ -4,7 +4,7 @@ use tonic::{Code, Status};
 
 use crate::error::StoreError;
 
-/// What ends a NOSPACE alarm.
+/// The remedy for a NOSPACE alarm.
 pub(crate) const NOSPACE_ADVICE: &str =
     "delete objects, wait for a compaction, then defragment etcd and disarm its alarm";
 
@@ -37,23 +37,23 @@ impl Failure {
 /// Classifies a gRPC status from etcd or the transport.
 pub(crate) fn classify(status: &Status) -> Failure {
     let words = words(status);
-    let says = |text: &str| status.message().contains(text);
+    let contains_text = |text: &str| status.message().contains(text);
     match status.code() {
-        Code::OutOfRange if says("has been compacted") => Failure::Compacted,
-        Code::OutOfRange if says("future revision") => Failure::Future,
-        _ if says("user name is empty") => Failure::Final(StoreError::Unsuitable(format!(
+        Code::OutOfRange if contains_text("has been compacted") => Failure::Compacted,
+        Code::OutOfRange if contains_text("future revision") => Failure::Future,
+        _ if contains_text("user name is empty") => Failure::Final(StoreError::Unsuitable(format!(
             "etcd requires a user name and a password, or a client certificate for a user: {words}"
         ))),
         // etcd 3.4 passes some errors of its authentication store on without a code.
-        _ if says("permission denied") && std::error::Error::source(status).is_none() => {
+        _ if contains_text("permission denied") && std::error::Error::source(status).is_none() => {
             Failure::Denied(words)
         }
         Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(words)),
         // etcd rejects a slightly oversized request; gRPC rejects a much larger one first.
-        Code::ResourceExhausted if says("received message larger than max") => {
+        Code::ResourceExhausted if contains_text("received message larger than max") => {
             Failure::Final(StoreError::BadTransaction(words))
         }
-        Code::ResourceExhausted if says("database space exceeded") => {
+        Code::ResourceExhausted if contains_text("database space exceeded") => {
             Failure::Final(StoreError::DiskFull(format!("{words}; {NOSPACE_ADVICE}")))
         }
         Code::DataLoss => Failure::Final(StoreError::Unsuitable(format!(
@@ -65,8 +65,8 @@ pub(crate) fn classify(status: &Status) -> Failure {
         Code::Unimplemented => Failure::Final(StoreError::Unsuitable(format!(
             "the endpoint does not implement the etcd v3 API: {words}"
         ))),
-        Code::Unavailable if says("no leader") => Failure::Refused(words),
-        Code::ResourceExhausted if says("too many requests") => Failure::Refused(words),
+        Code::Unavailable if contains_text("no leader") => Failure::Refused(words),
+        Code::ResourceExhausted if contains_text("too many requests") => Failure::Refused(words),
         _ if never_connected(status) => Failure::Refused(words),
         _ => Failure::Unknown(words),
     }

@@ -177,7 +177,7 @@ impl Inner {
         ))
     }
 
-    /// Converts a failed read of revision `asked` to a store error.
+    /// Converts a failed read of the requested revision to a store error.
     async fn failed(&self, failure: Failure, requested: Revision) -> StoreError {
         match failure {
             Failure::Compacted => {

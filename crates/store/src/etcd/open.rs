@@ -271,18 +271,18 @@ mod tests {
 
     #[test]
     fn old_or_damaged_members_are_rejected() {
-        let said = |version: &str, errors: &[&str]| {
+        let check_status = |version: &str, errors: &[&str]| {
             suitable("https://a:2379", &status(version, errors)).map_err(|error| error.to_string())
         };
         for good in ["3.4.23", "3.5.0", "3.6.0-rc.1", "4.0.0", "3.4.0+git"] {
-            assert_eq!(said(good, &[]), Ok(()), "{good}");
+            assert_eq!(check_status(good, &[]), Ok(()), "{good}");
         }
         for old in ["3.3.27", "2.3.8", "3", "", "nonsense"] {
-            let words = said(old, &[]).expect_err(old);
+            let words = check_status(old, &[]).expect_err(old);
             assert!(words.contains("too old") && words.contains("https://a:2379"), "{words}");
         }
-        let words = said("3.4.23", &["memberID:81 alarm:CORRUPT "]).expect_err("damaged");
+        let words = check_status("3.4.23", &["memberID:81 alarm:CORRUPT "]).expect_err("damaged");
         assert!(words.contains("damaged") && words.contains("memberID:81"), "{words}");
-        assert_eq!(said("3.4.23", &["memberID:81 alarm:NOSPACE "]), Ok(()), "reads still work");
+        assert_eq!(check_status("3.4.23", &["memberID:81 alarm:NOSPACE "]), Ok(()), "reads still work");
     }
 }

@@ -138,7 +138,7 @@ pub(crate) fn item(found: KeyValue, form: &ValueCodec) -> Option<Item> {
     Some(Item { key, value, mod_revision })
 }
 
-/// A key as text: ours always are. Any other key names no object and is logged.
+/// A key as text, which Skiff's keys always are. Any other key names no object and is logged.
 pub(crate) fn text(key: Vec<u8>) -> Option<Arc<str>> {
     let key = String::from_utf8(key).inspect_err(|error| {
         tracing::error!(key = %error.as_bytes().escape_ascii(), "ignoring an etcd key that is not UTF-8");

@@ -105,8 +105,8 @@ impl ResumingWatch {
         let member = self.inner.cluster.preferred().clone();
         let create = everything_after(&self.inner, self.after);
         let begun = tokio::time::timeout(self.start_timeout, member.watch(create)).await;
-        let heard = begun.is_ok();
-        self.start_timeout = if heard { WATCH_START_TIMEOUT } else { CALL_TIMEOUT };
+        let responded = begun.is_ok();
+        self.start_timeout = if responded { WATCH_START_TIMEOUT } else { CALL_TIMEOUT };
         match begun {
             Ok(Ok(stream)) => {
                 tracing::debug!(member = %member.address, after = self.after, "watching etcd");
@@ -118,7 +118,7 @@ impl ResumingWatch {
             }
             Err(_) => tracing::debug!(member = %member.address, "timed out starting an etcd watch"),
         }
-        self.inner.cluster.avoid(&member, heard);
+        self.inner.cluster.avoid(&member, responded);
         self.backoff.wait().await;
     }
 

@@ -40,8 +40,8 @@ macro_rules! contract {
 contract!(
     only_what_matches_is_changed_and_every_change_has_its_revision,
     pages_of_a_list_are_of_one_revision,
-    compaction_ends_what_reaches_further_back_and_nothing_else,
-    a_watch_reports_kinds_and_what_was_before_and_progress_of_others
+    compaction_fails_only_reads_of_older_revisions,
+    a_watch_reports_event_types_previous_values_and_progress
 );
 
 mod check {
@@ -97,7 +97,7 @@ mod check {
         assert_eq!(store.list("/", future).await, Err(StoreError::Future { requested: 99, current }));
     }
 
-    pub async fn compaction_ends_what_reaches_further_back_and_nothing_else(store: &dyn Store) {
+    pub async fn compaction_fails_only_reads_of_older_revisions(store: &dyn Store) {
         let mut at = Vec::new();
         for value in ["1", "2", "3", "4"] {
             at.push(put(store, "/a", value).await.expect("put"));
@@ -118,7 +118,7 @@ mod check {
         assert_eq!(ahead.next().await.expect("an event").expect("not compacted").revision, at[3]);
     }
 
-    pub async fn a_watch_reports_kinds_and_what_was_before_and_progress_of_others(store: &dyn Store) {
+    pub async fn a_watch_reports_event_types_previous_values_and_progress(store: &dyn Store) {
         let begin = store.current_revision();
         let mut watch = store.watch("/a/", begin).await.expect("watched");
         assert!(watch.next_batch().now_or_never().is_none(), "nothing happened yet");

@@ -30,7 +30,7 @@ fn open(directory: &Path) -> EmbeddedStore {
     EmbeddedStore::open(disk, options).expect("opened")
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     std::io::stdout().lock().write_all(format!("{line}\n").as_bytes()).expect("somebody listens");
 }
 
@@ -42,7 +42,7 @@ fn child() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let store = Arc::new(open(Path::new(&directory)));
-        say("\nready");
+        print_line("\nready");
         let mut writers = tokio::task::JoinSet::new();
         for writer in 0..WRITERS {
             writers.spawn(write(store.clone(), writer, chance.fork()));
@@ -54,10 +54,10 @@ fn child() {
 async fn write(store: Arc<EmbeddedStore>, writer: usize, mut chance: Chance) {
     loop {
         let decided = chance.next();
-        say(&format!("T {writer} {decided}"));
+        print_line(&format!("T {writer} {decided}"));
         let attempt = Ledger::default().attempt(writer, decided);
         match store.commit(txn(&attempt)).await.expect("a disk that works") {
-            Outcome::Committed { revision } => say(&format!("A {writer} {revision}")),
+            Outcome::Committed { revision } => print_line(&format!("A {writer} {revision}")),
             conflict @ Outcome::Conflict { .. } => panic!("{conflict:?} without a condition"),
         }
     }
@@ -81,7 +81,7 @@ fn start(directory: &Path, seed: u64) -> Child {
 /// Records the process's output, kills it after this many acknowledgements, and records the rest.
 fn listen_and_kill(mut child: Child, responses: u64, ledger: &mut Ledger) -> u64 {
     let output = BufReader::new(child.stdout.take().expect("piped"));
-    let mut answered = 0;
+    let mut acknowledged = 0;
     let lines = output.lines().map(|line| line.expect("text")).skip_while(|line| line != "ready").skip(1);
     for line in lines {
         let mut words = line.split(' ');
@@ -92,16 +92,16 @@ fn listen_and_kill(mut child: Child, responses: u64, ledger: &mut Ledger) -> u64
             }
             (Some('A'), None, Some(writer), Some(revision)) => {
                 ledger.acknowledged_last(usize::try_from(writer).expect("small"), revision);
-                answered += 1;
+                acknowledged += 1;
             }
             _ => panic!("the writing process said {line:?}"),
         }
-        if answered == responses {
+        if acknowledged == responses {
             child.kill().expect("killed");
         }
     }
     child.wait().expect("gone");
-    answered
+    acknowledged
 }
 
 #[test]
@@ -118,6 +118,6 @@ fn a_hundred_kills_under_eight_writers() {
         torn += u64::from(store.recovery().torn.is_some());
         run(async { ledger.check(store.current_revision(), &all(&store).await) });
     }
-    println!("{responses} answers, {torn} unfinished writes");
+    println!("{responses} responses, {torn} unfinished writes");
     assert!(responses > 50 * kills, "hardly anything was written: {responses}");
 }

@@ -64,7 +64,7 @@ impl Ledger {
 
     /// Records the result of this writer's last attempt.
     pub fn acknowledged_last(&mut self, writer: usize, revision: Revision) {
-        let attempt = self.writers[writer].outstanding.clone().expect("an answer follows an attempt");
+        let attempt = self.writers[writer].outstanding.clone().expect("a response follows an attempt");
         self.acknowledged(&attempt, revision);
     }
 

@@ -66,8 +66,8 @@ fn stories() {
     let mut reported = 0;
     for part in text.split("\n---\n") {
         let story: Story = serde_saphyr::from_str(part).unwrap_or_else(|error| panic!("{error}\n{part}"));
-        let said = explain(&snapshot(&story.objects), &story.objects[0]).to_string();
-        assert_eq!(said, story.says, "\n{said}\n--- instead of\n{}", story.says);
+        let actual = explain(&snapshot(&story.objects), &story.objects[0]).to_string();
+        assert_eq!(actual, story.says, "\n{actual}\n--- instead of\n{}", story.says);
         reported += 1;
     }
     assert!(reported > 20, "{reported} stories");

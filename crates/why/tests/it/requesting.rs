@@ -37,11 +37,11 @@ async fn all_namespaces_cost_as_many_requests_as_one() {
     let mut costs = Vec::new();
     for namespaces in [1, 300] {
         let (client, requested) = api(namespaces);
-        let found = troubled(&client, None).await.expect("an answer");
+        let found = troubled(&client, None).await.expect("a response");
         assert_eq!(found.len(), namespaces);
         for (namespace, explanation) in &found {
-            let said = explanation.to_string();
-            assert!(said.contains(&format!("{namespace}/p")) && said.contains("full"), "{said}");
+            let text = explanation.to_string();
+            assert!(text.contains(&format!("{namespace}/p")) && text.contains("full"), "{text}");
         }
         costs.push(requested.load(Ordering::Relaxed));
     }

@@ -83,17 +83,22 @@ impl Policy {
         let mut read = |mode: &str, mut standard: Standard, otherwise: Level| {
             let level = format!("pod-security.kubernetes.io/{mode}");
             let version = format!("{level}-version");
-            if let Some(said) = meta::label(namespace, &level) {
-                let known = LEVELS.iter().find(|(name, _)| *name == said).map(|(_, level)| *level);
+            if let Some(label_value) = meta::label(namespace, &level) {
+                let known = LEVELS.iter().find(|(name, _)| *name == label_value).map(|(_, level)| *level);
                 if known.is_none() {
-                    invalid(&mut errors, &level, said, "must be one of privileged, baseline, restricted");
+                    invalid(
+                        &mut errors,
+                        &level,
+                        label_value,
+                        "must be one of privileged, baseline, restricted",
+                    );
                 }
                 standard.level = known.unwrap_or(otherwise);
             }
-            if let Some(said) = meta::label(namespace, &version) {
-                let known = minor(said);
+            if let Some(label_value) = meta::label(namespace, &version) {
+                let known = minor(label_value);
                 if known.is_none() {
-                    invalid(&mut errors, &version, said, "must be \"latest\" or \"v1.x\"");
+                    invalid(&mut errors, &version, label_value, "must be \"latest\" or \"v1.x\"");
                 }
                 standard.minor = known.unwrap_or(LATEST);
             }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::super::testing::{Objects, Write, resource};
 use super::*;
 
-/// What a pod with this spec breaks, each in the words of upstream.
+/// The checks that a pod with this spec violates, with upstream's messages.
 fn broken(level: Level, minor: u32, pod: &Value) -> String {
     violation::details(&violations(&Standard { level, minor }, pod))
 }
@@ -41,7 +41,7 @@ fn all_of(level: Level, table: &[(u32, Value, &str)]) {
 }
 
 #[test]
-fn baseline_checks_of_what_is_the_hosts() {
+fn baseline_checks_of_host_access() {
     all_of(
         Level::Baseline,
         &[
@@ -167,7 +167,7 @@ fn baseline_checks_of_kernels() {
 }
 
 #[test]
-fn annotations_of_old() {
+fn legacy_annotations() {
     let pod = |key: &str, value: &str| json!({"metadata": {"annotations": {key: value}}, "spec": {"containers": [{"name": "c"}]}});
     let armor = "container.apparmor.security.beta.kubernetes.io/c";
     let seccomp = "container.seccomp.security.alpha.kubernetes.io/c";
@@ -228,7 +228,7 @@ fn remapped(mut spec: Value) -> Value {
 }
 
 #[test]
-fn restricted_checks_of_rights() {
+fn restricted_checks_of_privileges() {
     let bare = json!({"containers": [{"name": "x"}]});
     let everything = "allowPrivilegeEscalation != false (container \"x\" must set securityContext.allowPrivilegeEscalation=false), \
         unrestricted capabilities (container \"x\" must set securityContext.capabilities.drop=[\"ALL\"]), \

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_hold_their_parts() {
+    fn aggregated_roles_include_their_parts() {
         let objects = objects();
         let allows = |role: &str, verb: &str, group: &str, resource: &str| {
             let info = RequestInfo {

@@ -240,7 +240,7 @@ mod tests {
         CrdSummary { accepted: names.clone(), ..wants(names) }
     }
 
-    fn said(verdict: &CrdStatus, kind: &str) -> String {
+    fn condition_text(verdict: &CrdStatus, kind: &str) -> String {
         let all = verdict.conditions.as_array().expect("conditions");
         let one = all.iter().find(|one| one["type"] == kind).unwrap_or(&Value::Null);
         format!("{} {}: {}", one["status"], one["reason"], one["message"])
@@ -249,15 +249,15 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_free_are_accepted_and_then_nothing_is_left_to_say() {
+    fn free_names_are_accepted_and_the_status_settles() {
         let names =
             json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"});
         let new = wants(names.clone());
         let verdict = desired_status(&new, std::iter::empty(), NOW).expect("something to say");
         assert_eq!(verdict.accepted, names);
-        assert_eq!(said(&verdict, "NamesAccepted"), "True NoConflicts: no conflicts found");
+        assert_eq!(condition_text(&verdict, "NamesAccepted"), "True NoConflicts: no conflicts found");
         let established = "True InitialNamesAccepted: the initial names have been accepted";
-        assert_eq!(said(&verdict, "Established"), established);
+        assert_eq!(condition_text(&verdict, "Established"), established);
         let settled = CrdSummary { accepted: verdict.accepted, conditions: verdict.conditions, ..new };
         assert_eq!(desired_status(&settled, std::iter::empty(), "2027-01-01T00:00:00Z"), None);
     }
@@ -267,7 +267,7 @@ mod tests {
         let crd = json!({"spec": {"group": "example.com", "names": {"plural": "widgets"},
             "conversion": {"webhook": {"clientConfig": {"caBundle": "Cg=="}}}}});
         let status = desired_status(&CrdSummary::of(&crd), std::iter::empty(), NOW).expect("a new status");
-        assert!(said(&status, "Established").starts_with("False InvalidCABundle"));
+        assert!(condition_text(&status, "Established").starts_with("False InvalidCABundle"));
     }
 
     #[test]
@@ -298,8 +298,11 @@ mod tests {
         ] {
             let verdict =
                 desired_status(&wants(names), std::iter::once(&other), NOW).expect("something to say");
-            assert_eq!(said(&verdict, "NamesAccepted"), expected);
-            assert_eq!(said(&verdict, "Established"), "False NotAccepted: not all names are accepted");
+            assert_eq!(condition_text(&verdict, "NamesAccepted"), expected);
+            assert_eq!(
+                condition_text(&verdict, "Established"),
+                "False NotAccepted: not all names are accepted"
+            );
         }
     }
 
@@ -317,18 +320,18 @@ mod tests {
         };
         let verdict = desired_status(&renamed, std::iter::once(&other), NOW).expect("something");
         assert_eq!(verdict.accepted["kind"], "Widget");
-        assert!(said(&verdict, "NamesAccepted").starts_with("False KindConflict"));
-        assert!(said(&verdict, "Established").starts_with("True"));
+        assert!(condition_text(&verdict, "NamesAccepted").starts_with("False KindConflict"));
+        assert!(condition_text(&verdict, "Established").starts_with("True"));
     }
 
     #[test]
-    fn groups_of_the_community_say_whether_they_were_approved() {
+    fn protected_groups_report_their_approval() {
         let of = |annotations: Value| {
             let definition = json!({"metadata": {"annotations": annotations},
                 "spec": {"group": "x.k8s.io", "names": {"plural": "a"}}});
             let verdict =
                 desired_status(&CrdSummary::of(&definition), std::iter::empty(), NOW).expect("something");
-            said(&verdict, "KubernetesAPIApprovalPolicyConformant")
+            condition_text(&verdict, "KubernetesAPIApprovalPolicyConformant")
         };
         assert!(of(json!({})).starts_with("False MissingAnnotation"));
         assert_eq!(

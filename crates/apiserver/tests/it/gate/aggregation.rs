@@ -112,10 +112,7 @@ impl Toys {
             parts.headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect()
         };
         let who = format!("{}/{}", value("x-remote-user").join("+"), value("x-remote-group").join(","));
-        assert!(
-            !parts.headers.contains_key("authorization"),
-            "what proves who asks stays with the API server"
-        );
+        assert!(!parts.headers.contains_key("authorization"), "the client's credentials are not forwarded");
         if who != "system:kube-aggregator/system:masters" {
             let extra = value("x-remote-extra-team").join(",");
             self.requested
@@ -201,7 +198,7 @@ fn document(path: &str) -> Option<Value> {
 fn respond(code: u16, value: &Value) -> Reply {
     let body = if value.is_null() { Bytes::new() } else { Bytes::from(value.to_string()) };
     let response = Response::builder().status(code).header("content-type", "application/json");
-    response.body(Full::new(body).boxed_unsync()).expect("an answer")
+    response.body(Full::new(body).boxed_unsync()).expect("a response")
 }
 
 fn registration(authority: &Authority) -> Value {
@@ -212,7 +209,7 @@ fn registration(authority: &Authority) -> Value {
         "caBundle": bundle, "service": {"namespace": "default", "name": "web", "port": 80}}})
 }
 
-/// Waits until the condition `Available` of an APIService has this reason; gives back its status and message.
+/// Waits until the `Available` condition of an APIService has this reason, and returns its status and message.
 async fn reason(machine: &Machine, name: &str, wanted: &str) -> (String, String) {
     let found = async {
         loop {
@@ -449,9 +446,12 @@ async fn connections_are_upgraded_or_closed_and_redirects_end_here() {
     assert_eq!((response.status().as_u16(), response.headers()["upgrade"].as_bytes()), (101, &b"echo"[..]));
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
     stream.write_all(b"hello").await.expect("written");
-    let mut heard = [0; 5];
-    tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut heard)).await.expect("in time").expect("bytes");
-    assert_eq!(&heard, b"hello");
+    let mut received = [0; 5];
+    tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut received))
+        .await
+        .expect("in time")
+        .expect("bytes");
+    assert_eq!(&received, b"hello");
     drop(stream);
 
     toys.requested();
@@ -461,7 +461,7 @@ async fn connections_are_upgraded_or_closed_and_redirects_end_here() {
         (404, &b"close"[..])
     );
     let requested = toys.requested();
-    assert_eq!(requested.len(), 1, "what follows a failed upgrade reaches nobody: {requested:?}");
+    assert_eq!(requested.len(), 1, "bytes after a failed upgrade are not forwarded: {requested:?}");
     machine.stop().await;
 }
 
@@ -500,7 +500,7 @@ async fn only_front_proxies_assert_users() {
     let wanted =
         json!({"username": "ann", "groups": ["kids", "system:authenticated"], "extra": {"team": ["red"]}});
     assert_eq!((code, &ann), (201, &wanted));
-    assert_eq!(whoami(&proxy, &[]).await.0, 401, "it is nobody itself");
+    assert_eq!(whoami(&proxy, &[]).await.0, 401, "the proxy has no identity of its own");
     assert_eq!(whoami(&front_proxy(&machine, "somebody"), &vouched).await.0, 401, "it has another name");
     let bob = machine.identity("bob", "grown-ups", SignedDuration::from_hours(1));
     let (code, who) = whoami(&bob, &vouched).await;
@@ -510,7 +510,7 @@ async fn only_front_proxies_assert_users() {
     let key = pem::encode(&pem::Pem::new("PRIVATE KEY", key.secret_der().to_vec()));
     let chain = pem::encode(&pem::Pem::new("CERTIFICATE", chain[0].to_vec()));
     stranger.replace(chain.as_bytes(), key.as_bytes()).expect("an identity");
-    assert_eq!(whoami(&stranger, &vouched).await.0, 401, "somebody else has signed it");
+    assert_eq!(whoami(&stranger, &vouched).await.0, 401, "another CA signed it");
     let (code, _) = machine.cluster.outside(None, &vouched, "POST", path, Some(&json!({}))).await;
     assert_eq!(code, 401, "it shows no certificate");
     machine.stop().await;

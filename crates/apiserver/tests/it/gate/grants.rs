@@ -106,17 +106,18 @@ async fn reviews_respond_for_others_and_oneself() {
     cluster.grant("ann", "view").await;
     let authorization = "/apis/authorization.k8s.io/v1";
     let review = |kind: &str, spec: Value| json!({"apiVersion": "authorization.k8s.io/v1", "kind": kind, "spec": spec});
-    let asks =
+    let attributes =
         |verb: &str, resource: &str| json!({"namespace": "default", "verb": verb, "resource": resource});
     let ann = user("ann");
     for (verb, resource, allowed) in
         [("get", "pods", true), ("delete", "pods", false), ("get", "secrets", false)]
     {
-        let own = review("SelfSubjectAccessReview", json!({"resourceAttributes": asks(verb, resource)}));
+        let own =
+            review("SelfSubjectAccessReview", json!({"resourceAttributes": attributes(verb, resource)}));
         let path = format!("{authorization}/selfsubjectaccessreviews");
         let response = cluster.must(&ann, "POST", &path, Some(&own)).await;
         assert_eq!(response["status"]["allowed"], allowed, "{verb} {resource}");
-        let spec = json!({"user": "ann", "resourceAttributes": asks(verb, resource)});
+        let spec = json!({"user": "ann", "resourceAttributes": attributes(verb, resource)});
         let other = review("SubjectAccessReview", spec);
         let path = format!("{authorization}/subjectaccessreviews");
         let response = cluster.must(&admin(), "POST", &path, Some(&other)).await;

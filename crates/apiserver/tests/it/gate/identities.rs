@@ -277,7 +277,7 @@ fn held_token(cluster: &Cluster, uid: &Value) -> String {
 }
 
 #[tokio::test]
-async fn a_token_that_upstreams_controller_signed_is_good_while_its_secret_holds_it() {
+async fn an_upstream_legacy_token_is_valid_while_its_secret_holds_it() {
     let cluster = Cluster::new().await;
     cluster.account("default").await;
     let path = "/api/v1/namespaces/default/serviceaccounts/default";

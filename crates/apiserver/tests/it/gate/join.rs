@@ -59,7 +59,7 @@ async fn tokens_are_users_until_they_expire() {
 }
 
 #[tokio::test]
-async fn tokens_are_nothing_where_they_are_not_accepted() {
+async fn bootstrap_tokens_are_rejected_when_disabled() {
     let methods = Methods { bootstrap_tokens: false, ..Methods::default() };
     let cluster = Cluster::with(Config::default(), Arc::new(NoKubelets), methods).await;
     token(&cluster, "abcdef", 600).await;
@@ -111,13 +111,13 @@ fn bootstrapper() -> UserInfo {
 }
 
 #[tokio::test]
-async fn a_request_is_made_approved_and_signed_by_those_who_may() {
+async fn a_csr_is_created_approved_and_signed_with_permission() {
     let cluster = Cluster::new().await;
     let kubelet = "kubernetes.io/kube-apiserver-client-kubelet";
     let wanted = request("r", ("system:node:n", "system:nodes"), kubelet);
     cluster.refused(&user("ann"), 403, "POST", REQUESTS, Some(&wanted)).await;
     let mut made = cluster.must(&bootstrapper(), "POST", REQUESTS, Some(&wanted)).await;
-    assert_eq!(made["spec"]["username"], "system:bootstrap:abcdef", "who asks is written down");
+    assert_eq!(made["spec"]["username"], "system:bootstrap:abcdef", "the requester is recorded");
     assert_eq!(made["spec"]["groups"], json!(["system:bootstrappers", "system:authenticated"]));
 
     // The spec of a request is immutable.
@@ -171,7 +171,7 @@ async fn a_request_is_made_approved_and_signed_by_those_who_may() {
 }
 
 #[tokio::test]
-async fn what_nobody_is_issued() {
+async fn forbidden_certificates_are_not_issued() {
     let cluster = Cluster::new().await;
     let client = "kubernetes.io/kube-apiserver-client";
     let masters = request("r", ("ann", "system:masters"), client);

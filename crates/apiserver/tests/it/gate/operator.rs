@@ -1,5 +1,5 @@
 //! An operator as others build them, on kube-rs: its own resource in two versions with rules and a conversion webhook, an
-//! admission webhook, a controller with a finalizer that owns what it makes, over TLS and with no more rights than it needs.
+//! admission webhook, and a controller with a finalizer and owner references, over TLS and with minimal permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const FINALIZER: &str = "example.org/astronomer";
 #[error(transparent)]
 struct Failed(#[from] kube::Error);
 
-/// What the operator works with.
+/// The operator's state.
 struct Astronomer {
     moons: Api<DynamicObject>,
     charts: Api<ConfigMap>,
@@ -221,8 +221,8 @@ async fn an_operator_on_kube_rs_converges() {
     }
     v2.delete("luna", &DeleteParams::default()).await.expect("going");
     let gone = async {
-        while v2.get_opt("luna").await.expect("an answer").is_some()
-            || maps.get_opt("record-luna").await.expect("an answer").is_some()
+        while v2.get_opt("luna").await.expect("a response").is_some()
+            || maps.get_opt("record-luna").await.expect("a response").is_some()
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

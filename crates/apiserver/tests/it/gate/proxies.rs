@@ -110,7 +110,7 @@ async fn reply(
         for (name, value) in headers {
             response = response.header(*name, *value);
         }
-        response.body(Full::new(Bytes::from(text)).boxed_unsync()).expect("an answer")
+        response.body(Full::new(Bytes::from(text)).boxed_unsync()).expect("a response")
     };
     match parts.uri.path() {
         "/login" => respond(302, &[("location", "/welcome?a=b")], String::new()),
@@ -172,7 +172,7 @@ impl NodeEnd {
         let request = Request::get(format!("{PATH}/a")).header("host", "a");
         let request = request.header("connection", "Upgrade").header("upgrade", PROTOCOL);
         let request = request.body(Full::<Bytes>::default()).expect("a request");
-        let response = sender.send_request(request).await.expect("an answer");
+        let response = sender.send_request(request).await.expect("a response");
         assert_eq!(response.status(), 101);
         let upgraded = hyper::upgrade::on(response).await.expect("a tunnel");
         let (notes, tasks, shutdown) = (dialed.clone(), machine.tasks.clone(), machine.shutdown.clone());
@@ -248,7 +248,7 @@ pub(super) async fn send_request(
     let request = request.body(Full::new(Bytes::from(body))).expect("a request");
     let response = sender(machine, identity).await.send_request(request);
     // Dropping the sender closes the connection after the response.
-    tokio::time::timeout(WAIT_TIMEOUT, response).await.expect("in time").expect("an answer")
+    tokio::time::timeout(WAIT_TIMEOUT, response).await.expect("in time").expect("a response")
 }
 
 pub(super) async fn read(response: Response<Incoming>) -> (u16, HeaderMap, String) {
@@ -386,7 +386,7 @@ async fn requests_reach_the_pod_unchanged() {
             (301, format!("{path}/{query}").as_str())
         );
     }
-    assert!(backend.requested().is_empty(), "the root of a page is below a slash, which the client is told");
+    assert!(backend.requested().is_empty(), "the client is redirected to the trailing slash");
     for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
         let response =
             send_request(&machine, &root, &format!("{method} {PODS}/web/proxy?a=b"), &[], "").await;
@@ -487,9 +487,7 @@ async fn a_response_is_streamed_until_the_client_leaves() {
         assert_eq!(frame.expect("a good one").into_data().expect("data"), line);
     }
     drop(body);
-    tokio::time::timeout(WAIT_TIMEOUT, backend.lines.closed())
-        .await
-        .expect("the pod hears that nobody reads");
+    tokio::time::timeout(WAIT_TIMEOUT, backend.lines.closed()).await.expect("the pod sees the disconnect");
     machine.stop().await;
 }
 
@@ -536,7 +534,7 @@ async fn services_are_proxied_only_to_their_ready_pods() {
     assert_eq!(
         (get("https:web:80").await, secured.requested().len()),
         (served, 1),
-        "whoever signed its certificate"
+        "regardless of its certificate's issuer"
     );
     assert!(get("web:80").await.1.starts_with("error trying to reach service: "), "it speaks TLS only");
 
@@ -727,6 +725,6 @@ async fn nothing_behind_a_failed_upgrade_is_forwarded() {
     );
     assert_eq!(response.matches("HTTP/1.1").count(), 1, "{response}");
     let unread = tokio::time::timeout(std::time::Duration::from_millis(100), listener.accept()).await;
-    assert!(unread.is_err(), "nobody asks again");
+    assert!(unread.is_err(), "no second request is sent");
     machine.stop().await;
 }

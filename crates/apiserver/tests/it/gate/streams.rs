@@ -44,10 +44,10 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
         let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
         stream.write_all(b"hello").await.expect("written");
         stream.shutdown().await.expect("half closed");
-        let mut heard = String::new();
-        let reading = stream.read_to_string(&mut heard);
+        let mut received = String::new();
+        let reading = stream.read_to_string(&mut received);
         tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("it ends").expect("text");
-        assert_eq!(heard, "hello");
+        assert_eq!(received, "hello");
         drop(stream);
         let notes = std::mem::take(&mut *machine.kubelet.requested.lock().expect("notes"));
         assert_eq!(notes, [requested]);
@@ -56,7 +56,7 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
 }
 
 #[tokio::test]
-async fn what_is_no_stream_says_why() {
+async fn invalid_stream_requests_get_errors() {
     let machine = Machine::start(local()).await;
     let root = root(&machine);
     let refused = async |path: &str, headers: &[(&str, &str)]| {
@@ -77,7 +77,7 @@ async fn what_is_no_stream_says_why() {
     assert_eq!(refused("attach?stdout=1", &SPDY).await, no(400, several, true));
     let port = "ports: strconv.ParseInt: parsing \"0x50\": invalid syntax";
     assert_eq!(refused("portforward?ports=80&ports=0x50", &SPDY).await, no(400, port, true));
-    assert!(machine.kubelet.requested.lock().expect("notes").is_empty(), "the kubelet was asked nothing");
+    assert!(machine.kubelet.requested.lock().expect("notes").is_empty(), "the kubelet got no request");
     // The kubelet's error is returned, and nothing sent after the request is read.
     let response = refused("exec?container=broken&command=a&stdout=1", &SPDY).await;
     assert_eq!(response, no(500, "it broke", true));
@@ -121,7 +121,7 @@ async fn read_permission_opens_no_stream() {
 }
 
 #[tokio::test]
-async fn policies_see_what_is_to_be_run() {
+async fn policies_see_the_exec_command() {
     let machine = Machine::start(local()).await;
     let group = "/apis/admissionregistration.k8s.io/v1";
     let rules = json!([{"operations": ["CONNECT"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods/exec"]}]);
@@ -146,7 +146,7 @@ async fn policies_see_what_is_to_be_run() {
     machine.stop().await;
 }
 
-/// How kubectl begins a WebSocket.
+/// The headers with which kubectl opens a WebSocket.
 const WEBSOCKET: [(&str, &str); 4] = [
     ("connection", "Upgrade"),
     ("upgrade", "websocket"),
@@ -182,10 +182,14 @@ async fn websockets_that_no_runtime_understands_are_translated() {
         assert_eq!(header("sec-websocket-accept"), accepted);
         let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
         stream.write_all(b"\x82\x85\0\0\0\0hello").await.expect("written");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let hearing = async {
-            while !String::from_utf8_lossy(&heard).contains(wanted) {
-                assert_ne!(stream.read_buf(&mut heard).await.expect("an answer"), 0, "{path} {heard:?}");
+            while !String::from_utf8_lossy(&received).contains(wanted) {
+                assert_ne!(
+                    stream.read_buf(&mut received).await.expect("a response"),
+                    0,
+                    "{path} {received:?}"
+                );
             }
         };
         tokio::time::timeout(WAIT_TIMEOUT, hearing).await.expect("it is said");
@@ -212,11 +216,11 @@ async fn what_follows_a_refused_upgrade_is_never_read() {
         request.push_str(&format!("\r\nPOST {POD}/attach?container=plain&stdout=1 HTTP/1.1\r\nhost: a\r\n"));
         request.push_str("connection: Upgrade\r\nupgrade: SPDY/3.1\r\n\r\n");
         stream.write_all(request.as_bytes()).await.expect("written");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         // The connection may be reset, since unread data remains.
-        drop(tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut heard)).await.expect("it ends"));
-        let heard = String::from_utf8_lossy(&heard);
-        assert!(heard.starts_with("HTTP/1.1 500") && heard.ends_with("it broke"), "{heard}");
+        drop(tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut received)).await.expect("it ends"));
+        let received = String::from_utf8_lossy(&received);
+        assert!(received.starts_with("HTTP/1.1 500") && received.ends_with("it broke"), "{received}");
         let requested = std::mem::take(&mut *machine.kubelet.requested.lock().expect("notes"));
         assert_eq!(requested, ["/exec/default/p/broken?output=1&command=a"]);
     }

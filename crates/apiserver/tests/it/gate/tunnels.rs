@@ -157,7 +157,7 @@ impl Machine {
         }
         let driver = self.tasks.spawn(async { drop(connection.with_upgrades().await) });
         let request = request.body(Empty::<Bytes>::new()).expect("a request");
-        let response = sender.send_request(request).await.expect("an answer");
+        let response = sender.send_request(request).await.expect("a response");
         let code = response.status().as_u16();
         let body = if code == 101 {
             Bytes::new()
@@ -176,7 +176,7 @@ impl Machine {
             format!("GET {PATH}/a HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n");
         stream.write_all(head.as_bytes()).await.expect("written");
         let mut response = [0; 12];
-        stream.read_exact(&mut response).await.expect("an answer");
+        stream.read_exact(&mut response).await.expect("a response");
         assert_eq!(&response, b"HTTP/1.1 101");
         stream
     }
@@ -320,7 +320,7 @@ async fn a_node_that_is_deleted_loses_its_tunnel_and_what_goes_through_it() {
         .await
         .expect("the kubelet hears of it");
 
-    // It comes back by itself when the node does.
+    // The tunnel reconnects when the node returns.
     let node = json!({"metadata": {"name": "a"}, "status": node["status"]});
     machine.cluster.must(&admin(), "POST", "/api/v1/nodes", Some(&node)).await;
     machine.tunnels(1).await;
@@ -360,7 +360,7 @@ async fn a_stream_outlives_the_certificate_of_a_node_that_has_renewed() {
 }
 
 #[tokio::test]
-async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_make_room() {
+async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_are_evicted() {
     let machine = Machine::start(local()).await;
     let node = machine.node();
     let mut first = machine.mute(&node).await;

@@ -83,7 +83,7 @@ async fn webhooks_admit_connect_operations() {
 }
 
 #[tokio::test]
-async fn the_servers_own_plugins_see_what_webhooks_made() {
+async fn built_in_plugins_see_webhook_mutations() {
     let machine = Machine::start(local()).await;
     let receiver = Receiver::named("web.default.svc").await;
     let _node = NodeEnd::open(&machine, &[("10.42.0.7:8443", receiver.address)]).await;

@@ -46,7 +46,7 @@ async fn patch(fixture: &Fixture, kind: &str, path: &str, body: &Value) -> (u16,
 }
 
 #[tokio::test]
-async fn what_is_written_in_one_version_is_read_in_the_other() {
+async fn objects_are_converted_between_versions() {
     let (fixture, receiver) = place().await;
     let requested = receiver.requested();
     let review = &requested[0].1;

@@ -146,7 +146,7 @@ async fn other_forms_of_the_same_object() {
     assert_eq!(made["apiVersion"], "autoscaling/v2");
     assert_eq!(made["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
     let requested = receiver.requested();
-    assert_eq!(requested.len(), 1, "the other one is asked about its own version only");
+    assert_eq!(requested.len(), 1, "the other one is called for its own version only");
     let seen = &requested[0].1;
     assert_eq!((&seen["kind"]["version"], &seen["requestKind"]["version"]), (&json!("v1"), &json!("v2")));
     assert_eq!(

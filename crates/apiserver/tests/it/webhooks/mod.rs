@@ -53,7 +53,7 @@ async fn send(fixture: &Fixture, method: &str, path: &str, body: &Value) -> (u16
 }
 
 #[tokio::test]
-async fn webhooks_change_what_is_stored_and_nothing_that_is_the_servers() {
+async fn webhooks_mutate_objects_but_not_system_fields() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     configure(&fixture, "Mutating", "b", &[receiver.hook("label", "label", creation("pods"))]).await;
     configure(&fixture, "Mutating", "a", &[receiver.hook("sidecar", "sidecar", creation("pods"))]).await;
@@ -84,7 +84,7 @@ async fn webhooks_change_what_is_stored_and_nothing_that_is_the_servers() {
 }
 
 #[tokio::test]
-async fn updates_patches_and_deletions_are_shown_with_what_was_before() {
+async fn updates_patches_and_deletions_include_the_old_object() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     fixture.must("POST", MAPS, Some(&map("m"))).await;
     let all = rule(&["*"], "configmaps");
@@ -236,7 +236,7 @@ async fn a_validating_webhook_that_does_not_respond_fails_the_request() {
 }
 
 #[tokio::test]
-async fn whose_failure_is_ignored_is_not_missed() {
+async fn failure_policy_ignore_admits_the_request() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let closed = closed_port().await;
     let hooks: Vec<Value> = FAILURES
@@ -250,11 +250,11 @@ async fn whose_failure_is_ignored_is_not_missed() {
     configure(&fixture, "Mutating", "m", &hooks).await;
     configure(&fixture, "Validating", "v", &hooks).await;
     fixture.must("POST", MAPS, Some(&map("m"))).await;
-    assert_eq!(receiver.paths().len(), 2 * (FAILURES.len() - 2), "the others were asked");
+    assert_eq!(receiver.paths().len(), 2 * (FAILURES.len() - 2), "the others were called");
 }
 
 #[tokio::test]
-async fn patches_that_make_no_sense_fail_the_request_whatever_the_policy() {
+async fn invalid_patches_fail_the_request_under_any_failure_policy() {
     let receiver = Receiver::start().await;
     for (way, want) in [
         ("no-patch", "Internal error occurred: error decoding patch: a JSON patch is a list of operations"),
@@ -305,7 +305,7 @@ async fn webhooks_are_reinvoked_if_needed() {
 }
 
 #[tokio::test]
-async fn a_dry_run_is_one_for_webhooks_too() {
+async fn webhooks_see_dry_run() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let mut hook = receiver.hook("label", "label", creation("configmaps"));
     hook["sideEffects"] = "NoneOnDryRun".into();

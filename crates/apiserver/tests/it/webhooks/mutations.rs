@@ -33,7 +33,7 @@ fn label(key: &str, value: &str) -> Value {
 }
 
 #[tokio::test]
-async fn objects_get_what_policies_say() {
+async fn policies_mutate_objects() {
     let fixture = Fixture::new().await;
     let sidecar = merge(
         "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'sidecar', image: 'i:2'}], ?nodeName: optional.none()}}",
@@ -55,7 +55,7 @@ async fn objects_get_what_policies_say() {
     assert_eq!(names, [(&json!("c"), &always), (&json!("sidecar"), &always)]);
     assert_eq!(made["metadata"]["labels"], json!({"seen": "2"}));
     let owned = made["metadata"]["managedFields"].to_string();
-    assert!(owned.contains("f:containers") && !owned.contains("sidecar"), "nobody owns it: {owned}");
+    assert!(owned.contains("f:containers") && !owned.contains("sidecar"), "no manager owns it: {owned}");
     let mut plain = pod("q");
     plain["metadata"]["labels"] = json!({"plain": "yes"});
     let made = fixture.must("POST", PODS, Some(&plain)).await;
@@ -63,7 +63,7 @@ async fn objects_get_what_policies_say() {
 }
 
 #[tokio::test]
-async fn patches_are_steps_that_are_taken_together_or_not_at_all() {
+async fn patches_apply_atomically() {
     let fixture = Fixture::new().await;
     let annotate = steps(
         "[JSONPatch{op: 'add', path: '/metadata/annotations', value: {'first': 'x'}},
@@ -183,7 +183,7 @@ async fn parameters_are_found_one_by_one() {
 }
 
 #[tokio::test]
-async fn policies_come_before_webhooks_and_again_when_they_want_to() {
+async fn policies_run_before_webhooks_and_are_reinvoked() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     configure(&fixture, "Mutating", "m", &[receiver.hook("count", "count", creation("configmaps"))]).await;
     let count = |key: &str| {

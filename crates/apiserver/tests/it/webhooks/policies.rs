@@ -36,7 +36,7 @@ async fn create(fixture: &Fixture, name: &str) -> (u16, HeaderMap, Value) {
 }
 
 #[tokio::test]
-async fn refusals_have_upstreams_words_codes_and_reasons() {
+async fn denials_have_upstreams_messages_codes_and_reasons() {
     let fixture = Fixture::new().await;
     let not = |name: &str, more: Value| {
         let mut validation = json!({"expression": format!("object.metadata.name != '{name}'")});
@@ -144,7 +144,7 @@ async fn bindings_choose_validation_actions() {
 }
 
 #[tokio::test]
-async fn parameters_come_from_where_the_binding_says() {
+async fn parameters_follow_the_bindings_param_ref() {
     let fixture = Fixture::new().await;
     let limit = |name: &str, most: u32, labels: Value| json!({"metadata": {"name": name, "labels": labels}, "data": {"most": most.to_string()}});
     let secrets = "/api/v1/namespaces/default/secrets";

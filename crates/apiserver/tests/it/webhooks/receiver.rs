@@ -92,7 +92,7 @@ pub fn bundle(authority: &Authority) -> String {
 
 fn whole(code: u16, media: &str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let builder = Response::builder().status(code).header("content-type", media);
-    builder.body(Full::new(body.into())).expect("an answer")
+    builder.body(Full::new(body.into())).expect("a response")
 }
 
 async fn reply(

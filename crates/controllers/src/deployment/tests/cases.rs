@@ -62,7 +62,7 @@ fn a_new_deployment_gets_a_set_with_all_its_pods() {
 
 /// Cut off after each write of each plan: the end is the same, with one set per version.
 #[test]
-fn a_plan_that_is_cut_off_is_taken_up_again() {
+fn an_interrupted_plan_is_resumed() {
     for cut in 0..4 {
         let mut cluster = Cluster::settled(deployment(json!({})));
         cluster.change(version("2"));
@@ -109,7 +109,7 @@ fn an_old_version_is_found_and_used_again() {
 }
 
 #[test]
-fn only_so_many_old_versions_are_remembered() {
+fn the_revision_history_limit_applies() {
     let mut cluster = Cluster::settled(deployment(json!({})));
     for number in 2..6 {
         cluster.change(version(&number.to_string()));
@@ -194,13 +194,13 @@ fn an_update_that_is_paused_keeps_what_it_has() {
 }
 
 #[test]
-fn replaced_at_once_the_old_end_before_the_new_begin() {
+fn recreate_terminates_old_pods_before_creating_new_ones() {
     let strategy = json!({"type": "Recreate", "rollingUpdate": null});
     let mut cluster = Cluster::settled(deployment(json!({"spec": {"strategy": strategy}})));
     assert_eq!(cluster.sizes(), [3]);
     cluster.change(version("2"));
     cluster.step(now());
-    assert_eq!(cluster.sizes(), [0], "the old ones are told to end");
+    assert_eq!(cluster.sizes(), [0], "the old pods are being terminated");
     assert!(cluster.plan(now()).create.is_none(), "the set still counts pods");
     cluster.follow(|_| 0);
     let uid = BTreeSet::from([cluster.sets[0].metadata.uid.clone().expect("a uid")]);
@@ -241,7 +241,7 @@ fn the_progress_deadline_is_reported() {
 }
 
 #[test]
-fn trouble_of_the_newest_set_is_passed_on() {
+fn a_failure_of_the_newest_replica_set_is_reported() {
     let mut cluster = Cluster::settled(deployment(json!({})));
     let status = cluster.sets[0].status.as_mut().expect("a status");
     let condition =
@@ -281,7 +281,7 @@ fn a_deployment_that_is_deleted_moves_nothing() {
 }
 
 #[test]
-fn templates_are_the_same_whatever_stands_for_nothing() {
+fn empty_and_absent_template_fields_are_equal() {
     let base = deployment(json!({})).spec.template;
     let changed =
         |changes: serde_json::Value| deployment(json!({"spec": {"template": changes}})).spec.template;

@@ -97,7 +97,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_the_api_server_is_away_no_node_is_lost_and_afterwards_each_has_its_grace() {
+async fn an_api_outage_loses_no_node_and_restarts_grace_periods() {
     let api = Api::default();
     let context = start(&api);
     sleep(seconds(20)).await;
@@ -115,7 +115,7 @@ async fn while_the_api_server_is_away_no_node_is_lost_and_afterwards_each_has_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_renewed_behind_the_caches_back_counts() {
+async fn a_renewal_that_the_cache_missed_counts() {
     let api = Api::default();
     let context = start(&api);
     sleep(seconds(40)).await;

@@ -20,7 +20,7 @@ async fn an_evicted_pod_fails_within_the_eviction_grace_period() {
     node.status(&path, "ready", is_ready).await;
     let begun = node.seconds();
     let reported = ["other", "u", "u"].map(|uid| node.workers.evict(uid, eviction(5)));
-    assert_eq!(reported, [false, true, false], "once, and nobody else");
+    assert_eq!(reported, [false, true, false], "once, and no other pod");
     let ended = |status: &Value| status.pointer("/containerStatuses/0/state/terminated").is_some();
     let status = node.status(&path, "ended", ended).await;
     let took = node.seconds() - begun;

@@ -12,7 +12,7 @@ use crate::node_shutdown::ShutdownManager;
 
 /// A fake logind that the test controls, and that records when the inhibitor lock is released.
 struct Machine {
-    says: mpsc::UnboundedReceiver<bool>,
+    signals: mpsc::UnboundedReceiver<bool>,
     held: watch::Sender<bool>,
 }
 
@@ -28,30 +28,30 @@ impl Inhibitor for Machine {
     }
 
     async fn next(&mut self) -> io::Result<bool> {
-        self.says.recv().await.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        self.signals.recv().await.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 /// Starts the shutdown manager. Returns the channels that announce a shutdown and observe the inhibitor lock.
 fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
-    let (say, says) = mpsc::unbounded_channel();
+    let (signal, signals) = mpsc::unbounded_channel();
     let (held, is_held) = watch::channel(false);
     let reported =
         Fields { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Fields::default() };
-    let keeper = ShutdownManager {
+    let manager = ShutdownManager {
         settings: Settings::new(&reported).expect("sound"),
         events: EventRecorder::new(&node.context, "node-1", None),
         workers: node.workers.clone(),
         ending: node.ending.clone(),
     };
-    node.context.tasks.spawn(async move { keeper.follow(&mut Machine { says, held }).await });
-    (say, is_held)
+    node.context.tasks.spawn(async move { manager.follow(&mut Machine { signals, held }).await });
+    (signal, is_held)
 }
 
 #[tokio::test(start_paused = true)]
 async fn pods_terminate_in_order_before_shutdown() {
     let node = Node::new();
-    let (say, mut held) = follow(&node);
+    let (signal, mut held) = follow(&node);
     node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
     let path = node.pod(json!({}), json!({"terminationGracePeriodSeconds": 600}));
     let critical = "namespaces/default/pods/critical";
@@ -62,7 +62,7 @@ async fn pods_terminate_in_order_before_shutdown() {
     node.status(&path, "ready", is_ready).await;
     node.status(critical, "ready", is_ready).await;
     let begun = node.seconds();
-    say.send(true).expect("it is heard");
+    signal.send(true).expect("the manager is listening");
     let ended = |status: &Value| status.pointer("/containerStatuses/0/state/terminated").is_some();
     let status = node.status(&path, "ended", ended).await;
     assert!((20..=21).contains(&(node.seconds() - begun)), "the critical ones' 10 s are not its own");
@@ -84,8 +84,8 @@ async fn pods_terminate_in_order_before_shutdown() {
 #[tokio::test(start_paused = true)]
 async fn new_pods_are_rejected_during_shutdown() {
     let node = Node::new();
-    let (say, mut held) = follow(&node);
-    say.send(true).expect("it is heard");
+    let (signal, mut held) = follow(&node);
+    signal.send(true).expect("the manager is listening");
     node.ending.subscribe().wait_for(|ending| *ending).await.expect("it lives");
     let path = node.pod(json!({}), json!({}));
     let status = node.status(&path, "refused", |status| status["phase"] == "Failed").await;
@@ -96,7 +96,7 @@ async fn new_pods_are_rejected_during_shutdown() {
     assert!(
         node.events("NodeShutdown").contains(&"Pod was rejected as the node is shutting down.".to_owned())
     );
-    say.send(false).expect("it is heard");
+    signal.send(false).expect("the manager is listening");
     node.ending.subscribe().wait_for(|ending| !*ending).await.expect("it lives");
     held.wait_for(|held| *held).await.expect("the next shutdown waits again");
     node.api.delete_pod(&path, 0);

@@ -42,7 +42,7 @@ async fn count(store: Arc<EtcdStore>, key: String, ledger: Ledger, stop: Cancell
                     ledger.insert(key.clone(), (number, revision));
                 });
             }
-            Ok(Outcome::Conflict { current, .. }) => panic!("{key}: nobody else writes it, but {current:?}"),
+            Ok(Outcome::Conflict { current, .. }) => panic!("{key}: it has no other writer, but {current:?}"),
             Err(StoreError::Unavailable(_)) => {}
             Err(StoreError::OutcomeUnknown(_)) => {
                 // A read settles whether the write committed.
@@ -170,7 +170,7 @@ async fn without_quorum(store: &EtcdStore) {
     store.check().await.expect_err("health says so");
 }
 
-/// Everything that was acknowledged is there, and the watch saw all of it.
+/// Every acknowledged write is stored, and the watch saw all of them.
 async fn finish(
     store: &EtcdStore,
     ledger: &Ledger,

@@ -18,7 +18,7 @@ async fn refused(options: EtcdOptions) -> String {
 }
 
 #[tokio::test]
-async fn secrets_are_sealed_and_strangers_are_refused() {
+async fn secrets_are_encrypted_and_foreign_servers_are_refused() {
     let etcd = Etcd::start(1).await;
     let options = |identity: &str, id| EtcdOptions { encryption: encryption(id), ..etcd.options(identity) };
     let store = EtcdStore::open(options("ours", 1)).await.expect("opened");
@@ -115,7 +115,7 @@ async fn what_is_too_large_is_refused_and_nothing_else_suffers() {
 }
 
 #[tokio::test]
-async fn an_etcd_that_is_not_there_is_named() {
+async fn an_unreachable_etcd_is_named() {
     let mut options = EtcdOptions::new(vec!["http://127.0.0.1:1".to_owned()], "ours");
     options.timeout = Duration::from_millis(300);
     let words = refused(options).await;

@@ -66,7 +66,7 @@ async fn one_compacts_and_the_others_wait_for_the_next_time() {
     a.compact(revisions[1]).await.expect("compacted");
     let gone = StoreError::Compacted { requested: revisions[0], oldest: revisions[1] };
     assert_eq!(b.list("/k", at(revisions[0])).await, Err(gone));
-    b.compact(revisions[3]).await.expect("somebody else had done it this time");
+    b.compact(revisions[3]).await.expect("another server had done it this time");
     assert_eq!(b.list("/k", at(revisions[2])).await.expect("still there").items[0].value, "2");
     b.compact(revisions[3]).await.expect("compacted");
     assert!(matches!(a.list("/k", at(revisions[2])).await, Err(StoreError::Compacted { .. })));

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, with_status};
-use crate::fill::{Fill, at, fill, object_at, text};
+use crate::fill::{Fill, at, fill, object_at};
 use crate::print::NONE;
 
 /// The maximum `matchingPrecedence`, which is that of the FlowSchema `catch-all`.
@@ -20,6 +20,8 @@ const MAX_PRECEDENCE: i64 = 10_000;
 const MAX_QUEUES: i64 = 10_000_000;
 /// The hash bits available for shuffle sharding.
 const HASH_BITS: f64 = 60.0;
+/// An annotation that only upstream's conversion to `v1beta3` may set.
+const PRESERVE_ZERO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
@@ -125,9 +127,7 @@ fn level_defaults(level: &mut Value) {
             );
         }
     }
-    if text(spec, "type") == "Exempt"
-        && let Some(exempt) = object_at(spec, &["exempt"])
-    {
+    if let Some(exempt) = spec.get_mut("exempt") {
         fill(exempt, &[("nominalConcurrencyShares", Fill::Int(0)), ("lendablePercent", Fill::Int(0))]);
     }
 }
@@ -332,6 +332,10 @@ fn priority_level(level: &Value, e: &mut Errors) {
     let root = At::root(level);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let name = metadata.get("name").text();
+    let annotations = metadata.get("annotations");
+    if annotations.key(PRESERVE_ZERO_SHARES).is_set() {
+        annotations.forbidden(e, &format!("annotation '{PRESERVE_ZERO_SHARES}' is forbidden"));
+    }
     let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
     if (name == "exempt") != (kind.text() == "Exempt") {
         kind.invalid_text(e, "must be 'Exempt' if and only if `name` is 'exempt'");
@@ -341,10 +345,7 @@ fn priority_level(level: &Value, e: &mut Errors) {
             if limited.is_set() {
                 limited.forbidden(e, "must be nil if the type is not Limited");
             }
-            match exempt.is_set() {
-                false => exempt.required(e, "must not be empty when type is Exempt"),
-                true => shares_and_loans(&exempt, e),
-            }
+            shares_and_loans(&exempt, e);
         }
         "Limited" => {
             if exempt.is_set() {

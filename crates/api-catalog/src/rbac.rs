@@ -27,7 +27,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             default: binding_defaults,
             validate: if scope == Scope::Cluster { validate_cluster_binding } else { validate_binding },
             validate_update: validate_binding_update,
-            name: names::path_segment_name,
+            name: rbac_name,
             allow_create_on_update: true,
             ..Rules::default()
         },
@@ -38,7 +38,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             validate: if scope == Scope::Cluster { validate_cluster_role } else { validate_role },
-            name: names::path_segment_name,
+            name: rbac_name,
             allow_create_on_update: true,
             ..Rules::default()
         },
@@ -50,6 +50,11 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         binding("RoleBinding", "rolebindings", Scope::Namespaced),
         role("Role", "roles", Scope::Namespaced),
     ]
+}
+
+/// Unlike in other kinds, a `generateName` must be a valid name by itself.
+fn rbac_name(name: &str, _is_prefix: bool) -> Vec<String> {
+    names::is_path_segment(name)
 }
 
 fn binding_table() -> Vec<Column> {

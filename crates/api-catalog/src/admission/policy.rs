@@ -238,7 +238,7 @@ fn audit_annotations(policy: &str, list: &At, e: &mut Errors) {
         for wrong in names::is_qualified_name(&full) {
             key.invalid_as(e, full.as_str(), wrong);
         }
-        if value.text().len() > MAX_BYTES {
+        if value.text().trim().len() > MAX_BYTES {
             value.required(e, &format!("must not exceed {MAX_BYTES} bytes in length"));
         }
         said(&value, "valueExpression", e);

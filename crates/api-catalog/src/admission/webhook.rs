@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::{Errors, Path, go_quote};
 use api_machinery::names;
 use cel::Environment;
 use cel::conditions::{self, Conditions};
@@ -149,39 +149,65 @@ struct UrlParts<'a> {
 
 impl<'a> UrlParts<'a> {
     fn of(url: &'a str) -> Result<UrlParts<'a>, String> {
-        let bad = |why: &str| Err(format!("parse {}: {why}", api_machinery::field::go_quote(url)));
-        if url.chars().any(|letter| letter.is_ascii_control()) {
-            return bad("net/url: invalid control character in URL");
-        }
         let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let parts = UrlParts::without_fragment(rest).map_err(|why| format!("parse {}: {why}", go_quote(rest)))?;
+        validate_escapes(fragment).map_err(|why| format!("parse {}: {why}", go_quote(url)))?;
+        Ok(UrlParts { fragment, ..parts })
+    }
+
+    fn without_fragment(url: &'a str) -> Result<UrlParts<'a>, String> {
+        if url.chars().any(|letter| letter.is_ascii_control()) {
+            return Err("net/url: invalid control character in URL".to_owned());
+        }
+        let (rest, query) = url.split_once('?').unwrap_or((url, ""));
         let (scheme, rest) = match rest.split_once(':') {
-            Some(("", _)) => return bad("missing protocol scheme"),
+            Some(("", _)) => return Err("missing protocol scheme".to_owned()),
             Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
             Some((scheme, _)) if !scheme.contains('/') => {
-                return bad("first path segment in URL cannot contain colon");
+                return Err("first path segment in URL cannot contain colon".to_owned());
             }
             _ => ("", rest),
         };
         let Some(rest) = rest.strip_prefix("//") else {
-            return Ok(UrlParts { scheme, query, fragment, ..UrlParts::default() });
+            return Ok(UrlParts { scheme, query, ..UrlParts::default() });
         };
-        let authority = rest.split('/').next().unwrap_or_default();
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (user, host) = match authority.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
             None => (None, authority),
         };
-        let port = host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':');
-        if let Some((_, port)) = port
-            && !port.bytes().all(|digit| digit.is_ascii_digit())
-        {
-            return bad(&format!("invalid port \":{port}\" after host"));
-        }
-        if host.contains([' ', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
-            return bad("invalid character in host name");
-        }
-        Ok(UrlParts { scheme, host, user, query, fragment })
+        validate_host(host)?;
+        validate_escapes(path)?;
+        Ok(UrlParts { scheme, host, user, query, fragment: "" })
     }
+}
+
+/// A host with an optional port.
+fn validate_host(host: &str) -> Result<(), String> {
+    let port = if host.starts_with('[') {
+        host.rsplit_once(']').ok_or("missing ']' in host")?.1
+    } else {
+        host.rfind(':').map_or("", |colon| &host[colon..])
+    };
+    let is_port = port.strip_prefix(':').is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_digit()));
+    if !port.is_empty() && !is_port {
+        return Err(format!("invalid port {} after host", go_quote(port)));
+    }
+    if let Some(character) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
+        return Err(format!("invalid character {} in host name", go_quote(character)));
+    }
+    validate_escapes(host)
+}
+
+/// Each `%` is followed by two hexadecimal digits.
+fn validate_escapes(text: &str) -> Result<(), String> {
+    for (start, _) in text.match_indices('%') {
+        let escape: String = text[start..].chars().take(3).collect();
+        if escape.len() != 3 || !escape.bytes().skip(1).all(|b| b.is_ascii_hexdigit()) {
+            return Err(format!("invalid URL escape {}", go_quote(&escape)));
+        }
+    }
+    Ok(())
 }
 
 fn is_scheme(text: &str) -> bool {
@@ -195,7 +221,8 @@ fn validate_url(url: &At, e: &mut Errors) {
         Err(why) => return url.required(e, &format!("url must be a valid URL: {why}{URL_FORMAT}")),
     };
     if !parts.scheme.eq_ignore_ascii_case("https") {
-        url.invalid_as(e, parts.scheme, format!("'https' is the only allowed URL scheme{URL_FORMAT}"));
+        let detail = format!("'https' is the only allowed URL scheme{URL_FORMAT}");
+        url.invalid_as(e, parts.scheme.to_lowercase(), detail);
     }
     if parts.host.is_empty() {
         url.invalid_as(e, "", format!("host must be specified{URL_FORMAT}"));
@@ -212,13 +239,9 @@ fn validate_url(url: &At, e: &mut Errors) {
 }
 
 fn validate_service(service: &At, e: &mut Errors) {
-    for (field, detail) in
-        [("name", "service name is required"), ("namespace", "service namespace is required")]
-    {
-        let part = service.get(field);
-        if part.is_empty() {
-            part.required(e, detail);
-        }
+    // Upstream's errors name the other field of the two.
+    for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
+        service.at(shown, service.get(field).value()).must_be_set(e);
     }
     let port = service.get("port");
     let number = port.int().unwrap_or(443);

@@ -98,7 +98,7 @@ pub(crate) const DERIVED: DerivedFields =
 
 fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     let stored = meta::annotation(old, TEMPLATE_GENERATION);
-    if !check::unchanged(new.pointer("/spec/template"), old.pointer("/spec/template")) {
+    if !check::equivalent(new.pointer("/spec/template"), old.pointer("/spec/template")) {
         let generation: i64 = stored.and_then(|value| value.parse().ok()).unwrap_or(1);
         meta::set_annotation(new, TEMPLATE_GENERATION, &generation.saturating_add(1).to_string());
     } else if let Some(stored) = stored {

@@ -86,12 +86,22 @@ pub(crate) fn validate(deployment: &Value, e: &mut Errors) {
     strategy(&spec.get("strategy"), e);
     check::not_negative(&spec.get("minReadySeconds"), e);
     check::not_negative(&spec.get("revisionHistoryLimit"), e);
+    rollback(&root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"), &spec, e);
     let (deadline, ready) = (spec.get("progressDeadlineSeconds"), spec.get("minReadySeconds"));
     check::not_negative(&deadline, e);
     if let Some(seconds) = deadline.int()
         && seconds <= ready.int().unwrap_or(0)
     {
         deadline.invalid(e, "must be greater than minReadySeconds");
+    }
+}
+
+/// The annotation stands for a field of earlier API versions, which upstream's error names.
+fn rollback(annotation: &At, spec: &At, e: &mut Errors) {
+    match annotation.text().parse::<i64>() {
+        Ok(revision @ ..0) => spec.get("rollback").get("version").invalid_as(e, revision, check::NEGATIVE),
+        Err(_) if !annotation.is_empty() => annotation.invalid(e, "must be an integer"),
+        _ => {}
     }
 }
 

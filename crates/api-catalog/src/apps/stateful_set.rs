@@ -155,7 +155,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
         each_mut(&mut spec, "volumeClaimTemplates").for_each(|claim| mirror_data_source(claim, &Value::Null));
         spec
     };
-    if !check::unchanged(Some(&rest(new)), Some(&rest(old))) {
+    if !check::equivalent(Some(&rest(new)), Some(&rest(old))) {
         spec.forbidden(e, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
     }
 }

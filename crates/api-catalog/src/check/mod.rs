@@ -2,6 +2,7 @@
 //!
 //! Each takes a cursor and reports errors at its path.
 
+pub(crate) mod embedded_json;
 mod ip;
 pub(crate) mod resources;
 pub(crate) mod table;
@@ -130,6 +131,16 @@ pub(crate) fn immutable(new: &At, old: &At, e: &mut Errors) {
 /// Equality of values in their normal form, where an empty object is a struct that is set, such as `emptyDir: {}`.
 pub(crate) fn unchanged(new: Option<&Value>, old: Option<&Value>) -> bool {
     equal(new, old, false)
+}
+
+/// As [`unchanged`] for specs of pods and PVCs, whose quantities are compared by value: `1Ki` equals `1024`.
+pub(crate) fn equivalent(new: Option<&Value>, old: Option<&Value>) -> bool {
+    unchanged(new, old)
+        || new.zip(old).is_some_and(|(new, old)| {
+            let mut new = new.clone();
+            resources::keep_notation(&mut new, old, "");
+            unchanged(Some(&new), Some(old))
+        })
 }
 
 /// Equality of values that were derived from objects: absent, null and empty are equal.

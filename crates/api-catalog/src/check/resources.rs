@@ -3,6 +3,7 @@
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
 use api_machinery::quantity::Quantity;
+use serde_json::Value;
 
 use crate::at::At;
 
@@ -209,4 +210,32 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
 /// As upstream prints it: canonical.
 pub(crate) fn shown(at: &At) -> String {
     parse(at).map(|quantity| quantity.to_string()).unwrap_or_default()
+}
+
+/// Replaces each quantity in `new`, the value of `field`, with the one in `old` if both are the same amount.
+pub(super) fn keep_notation(new: &mut Value, old: &Value, field: &str) {
+    match new {
+        Value::Array(items) => {
+            for (index, item) in items.iter_mut().enumerate() {
+                keep_notation(item, &old[index], field);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, value) in fields.iter_mut() {
+                let before = &old[name.as_str()];
+                let is_quantity = matches!(
+                    (field, name.as_str()),
+                    ("limits" | "requests" | "overhead" | "capacity", _)
+                        | ("emptyDir", "sizeLimit")
+                        | ("resourceFieldRef", "divisor")
+                );
+                if !is_quantity {
+                    keep_notation(value, before, name);
+                } else if Quantity::from_json(value).is_some_and(|now| Quantity::from_json(before) == Some(now)) {
+                    value.clone_from(before);
+                }
+            }
+        }
+        _ => {}
+    }
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::at::At;
-use crate::check::{immutable, same};
+use crate::check::{embedded_json, immutable, same};
 use crate::fill::{Fill, fill, get, remove, set};
 use crate::print;
 
@@ -148,10 +148,8 @@ fn docker_config(data: &At, key: &str, e: &mut Errors) {
         return;
     }
     let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();
-    // The content is secret and is never shown.
-    if let Err(problem) = serde_json::from_slice::<Option<Map<String, Value>>>(&bytes) {
-        let detail = if problem.is_eof() { "unexpected end of JSON input" } else { "invalid JSON" };
-        at.invalid_as(e, "<secret contents redacted>", detail);
+    if let Err(why) = embedded_json::object(&bytes, "map[string]interface {}") {
+        at.invalid_as(e, "<secret contents redacted>", why);
     }
 }
 

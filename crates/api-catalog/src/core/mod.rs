@@ -102,6 +102,7 @@ fn limit_range(v1: &GroupVersion) -> Resource {
         rules: Rules {
             default: quota::limit_range_defaults,
             validate: quota::validate_limit_range,
+            derive: &quota::LIMIT_RANGE_NAME,
             allow_create_on_update: true,
             ..Rules::default()
         },

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::at::At;
-use crate::check::{self, resources};
+use crate::check::{self, embedded_json, resources};
 use crate::entry::{columns, computed, reading};
 use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
@@ -129,8 +129,9 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 pub(crate) fn validate(node: &Value, e: &mut Errors) {
     let root = At::root(node);
     let spec = root.get("spec");
-    // Upstream looks for them in the metadata.
     let metadata = root.get("metadata");
+    annotations(&metadata.get("annotations"), e);
+    // Upstream looks for them in the metadata.
     taints(&metadata.at("taints", spec.get("taints").value()), e);
     let ranges = spec.get("podCIDRs");
     for range in ranges.items() {
@@ -146,6 +147,40 @@ pub(crate) fn validate(node: &Value, e: &mut Errors) {
     let swap = metadata.at("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
     if swap.get("capacity").int().is_some_and(|bytes| bytes <= 0) {
         swap.get("capacity").invalid(e, "must be greater than zero");
+    }
+}
+
+/// Two obsolete annotations that hold JSON. They have no effect, but must be well-formed.
+fn annotations(annotations: &At, e: &mut Errors) {
+    const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+    const TAINT_FIELDS: &[(&str, &str)] = &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
+    const AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+    let annotation = annotations.get(TAINTS);
+    if !annotation.is_empty() {
+        match embedded_json::structs(annotation.text(), "Taint", TAINT_FIELDS) {
+            Ok(list) => taints(&At::named(&annotation.path(), &list), e),
+            Err(why) => annotations.invalid_as(e, TAINTS, why),
+        }
+    }
+    let annotation = annotations.get(AVOID_PODS);
+    if !annotation.is_empty() {
+        match embedded_json::object(annotation.text().as_bytes(), "v1.AvoidPods") {
+            Ok(avoided) => avoided_pods(&At::named(&annotation.path(), &avoided["preferAvoidPods"]), e),
+            Err(why) => annotations.get("AvoidPods").invalid_as(e, AVOID_PODS, why),
+        }
+    }
+}
+
+/// Each entry names a controller. The paths have upstream's Go names.
+fn avoided_pods(entries: &At, e: &mut Errors) {
+    for entry in entries.items() {
+        let signature = entry.at("PodSignature", entry.get("podSignature").value());
+        let owner = signature.at("PodController", signature.get("podController").value());
+        if !owner.is_set() {
+            signature.required(e, "");
+        } else if !owner.get("controller").flag() {
+            owner.get("Controller").invalid_as(e, false, "must point to a controller");
+        }
     }
 }
 
@@ -192,6 +227,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
 
 pub(crate) fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
     let root = At::root(new);
+    annotations(&root.get("metadata").get("annotations"), e);
     let status = root.get("status");
     validate_status(&status, e);
     let mut seen = BTreeSet::new();

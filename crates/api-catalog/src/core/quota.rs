@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
+use api_machinery::meta;
 use api_machinery::quantity::Quantity;
-use api_machinery::resource::{Cell, Column};
+use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::Value;
 
 use crate::at::At;
@@ -179,6 +180,18 @@ pub(crate) fn limit_range_defaults(range: &mut Value) {
     }
 }
 
+/// A LimitRange without a name gets a UUID as its name.
+pub(crate) const LIMIT_RANGE_NAME: DerivedFields = DerivedFields {
+    on_create: |range| {
+        if meta::name(range).is_empty() {
+            let uid = meta::uid(range).to_owned();
+            meta::set_name(range, &uid);
+        }
+        Vec::new()
+    },
+    ..DerivedFields::NONE
+};
+
 pub(crate) fn validate_limit_range(range: &Value, e: &mut Errors) {
     let root = At::root(range);
     let spec = root.get("spec");
@@ -254,7 +267,9 @@ fn order(limit: &At, name: &str, e: &mut Errors) {
         ("min", "default", "default", "min", "min value {} is greater than default value {}"),
         ("default", "max", "default", "max", "default value {} is greater than max value {}"),
     ];
-    let amount = |list: &str| limit.get(list).value().and_then(|list| Quantity::from_json(list.get(name)?));
+    // Defaults for pods have been refused as a whole.
+    let is_checked = |list: &str| limit.get("type").text() != "Pod" || !list.starts_with("default");
+    let amount = |list: &str| resources::parse(&limit.get(list).key(name)).filter(|_| is_checked(list));
     for (low, high, place, shown, words) in PAIRS {
         let (Some(low), Some(high)) = (amount(low), amount(high)) else { continue };
         if low > high {
@@ -282,8 +297,10 @@ fn ratio(limit: &At, name: &str, e: &mut Errors) {
         at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is less than 1"));
     }
     if let (Some(min), Some(max)) = (amount("min"), amount("max")) {
-        let most = max.nanos() as f64 / min.nanos() as f64;
-        if ratio.nanos() as f64 / 1e9 > most {
+        // In nanos, an amount of bytes has more digits than a float holds.
+        let millis = |amount: Quantity| (amount.nanos() / 1_000_000) as f64;
+        let most = millis(max) / millis(min);
+        if millis(ratio) / 1000.0 > most {
             at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is greater than max/min = {most:.6}"));
         }
     }

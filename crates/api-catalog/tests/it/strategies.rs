@@ -12,6 +12,17 @@ nodes | update | {spec: {configSource: {}}} | /spec/unschedulable | true | /spec
 nodes | status | {status: {}} | /status/config | {} | /status/config | null
 services | update | {spec: {type: LoadBalancer, ports: [{nodePort: 30001}]}} | /spec/allocateLoadBalancerNodePorts | false | /spec/ports/0/nodePort | 30001
 services | update | {spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{nodePort: 30001}]}} | /spec/type | ClusterIP | /spec/ports/0/nodePort | null
+services | create | {spec: {type: ExternalName}} | /spec/internalTrafficPolicy | Local | /spec/internalTrafficPolicy | null
+services | update | {spec: {type: ExternalName}} | /spec/internalTrafficPolicy | Local | /spec/internalTrafficPolicy | null
+limitranges | create | {metadata: {uid: a-b}} | /spec | {} | /metadata/name | a-b
+pods | create | {spec: {containers: [{resources: {limits: {memory: 1Gi}}}]}} | /spec/resources | {requests: {cpu: '0'}} | /status/qosClass | BestEffort
+pods | status | {status: {conditions: [{type: A, observedGeneration: 1}, {type: A, observedGeneration: 2}]}} | /status/conditions | [{type: A}, {type: A}] | /status/conditions/1/observedGeneration | 2
+pods | default | {} | /metadata/annotations | {pod.beta.kubernetes.io/init-containers: a, b: c} | /metadata/annotations | {b: c}
+podtemplates | default | {} | /template/metadata/annotations | {pod.alpha.kubernetes.io/init-containers: a, b: c} | /template/metadata/annotations | {b: c}
+pods | default | {} | /spec/containers/0/image | 'nginx:latest@sha256:1' | /spec/containers/0/imagePullPolicy | IfNotPresent
+pods | default | {} | /spec/containers/0/image | 'a.com:x/nginx' | /spec/containers/0/imagePullPolicy | IfNotPresent
+pods | default | {} | /spec/containers/0/image | 'a.com:5000/nginx' | /spec/containers/0/imagePullPolicy | Always
+prioritylevelconfigurations.flowcontrol.apiserver.k8s.io | default | {} | /spec/type | Exempt | /spec/exempt | null
 persistentvolumeclaims | update | {spec: {}} | /spec/dataSourceRef | {kind: A} | /spec/dataSource | {kind: A}
 deployments.apps | update | {metadata: {generation: 1}} | /metadata/annotations | {a: b} | /metadata/generation | 2
 deployments.apps | status | {} | /metadata/labels | {a: b} | /metadata/labels | null
@@ -38,11 +49,15 @@ fn strategies_prepare_objects_as_upstream_does() {
         let mut new = old.clone();
         set(&mut new, pointer, value_of(value));
         match operation {
-            "create" => (rules.prepare_create)(&mut new),
+            "default" => (rules.default)(&mut new),
+            "create" => {
+                (rules.prepare_create)(&mut new);
+                (rules.derive.on_create)(&mut new);
+            }
             "status" => (rules.prepare_status)(&mut new, &old),
             _ => (rules.prepare_update)(&mut new, &old),
         }
-        if operation != "create" {
+        if matches!(operation, "status" | "update") {
             (rules.derive.on_update)(&mut new, &old, "2026-01-01T00:00:00Z");
         }
         assert_eq!(new.pointer(checked).unwrap_or(&Value::Null), &value_of(expected), "{case}");

@@ -147,7 +147,8 @@ fn restart_policy(container: &At, e: &mut Errors) {
         policy.required(e, "must specify restartPolicy when restart rules are used");
     }
     if rules.len() > MAX_RULES {
-        rules.too_many(e, rules.len(), MAX_RULES);
+        // Upstream's message counts bytes, here and below.
+        rules.too_long(e, MAX_RULES);
     }
     for rule in rules.items() {
         check::supported(&rule.get("action"), &["Restart", "RestartAllContainers"], e);
@@ -159,7 +160,7 @@ fn restart_policy(container: &At, e: &mut Errors) {
         check::supported(&codes.get("operator"), &["In", "NotIn"], e);
         let values = codes.get("values");
         if values.len() > MAX_CODES {
-            values.too_many(e, values.len(), MAX_CODES);
+            values.too_long(e, MAX_CODES);
         }
     }
 }
@@ -295,22 +296,20 @@ pub(crate) fn field_ref(at: &At, supported: &[&str], e: &mut Errors) {
         return path
             .invalid(e, format!("error converting fieldPath: unsupported pod version: {}", version.text()));
     }
-    if let Some((map, key)) = path.text().strip_suffix("']").and_then(|p| p.split_once("['")) {
-        return match map {
-            "metadata.annotations" => names::is_qualified_name(&key.to_lowercase()),
-            "metadata.labels" => names::is_qualified_name(key),
+    let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
+    if let Some((map, key)) = subscript.filter(|(map, _)| !map.is_empty()) {
+        let key = match map {
+            "metadata.annotations" => key.to_lowercase(),
+            "metadata.labels" => key.to_owned(),
             _ => {
-                return path.invalid(
-                    e,
-                    format!(
-                        "error converting fieldPath: field label does not support subscript: {}",
-                        path.text()
-                    ),
-                );
+                let why = "error converting fieldPath: field label does not support subscript";
+                return path.invalid(e, format!("{why}: {}", path.text()));
             }
+        };
+        for message in names::is_qualified_name(&key) {
+            at.invalid_as(e, key.as_str(), message);
         }
-        .into_iter()
-        .for_each(|message| at.invalid_as(e, key, message));
+        return;
     }
     if !KNOWN_FIELDS.contains(&path.text()) {
         return path

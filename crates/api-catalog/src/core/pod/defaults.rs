@@ -8,6 +8,7 @@ use super::volumes::SOURCES;
 use crate::fill::{Fill, at, each_mut, fill, get, object_at, round_resources, set, set_if_absent, text};
 
 pub fn pod(pod: &mut Value) {
+    super::annotations::drop_obsolete(pod);
     if let Some(status) = pod.get_mut("status") {
         for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
             for container in each_mut(status, list) {
@@ -40,6 +41,7 @@ pub fn template(template: &mut Value) {
         pod_spec(spec);
     }
     object_at(template, &["metadata"]);
+    super::annotations::drop_obsolete(template);
 }
 
 pub fn pod_spec(spec: &mut Value) {
@@ -148,10 +150,17 @@ fn pull_policy(image: &str) -> &'static str {
     let last = name.rsplit('/').next().unwrap_or(name);
     match (last.split_once(':'), digest) {
         _ if !is_repository(name.strip_suffix(":latest").unwrap_or(name)) => "IfNotPresent",
-        (Some((_, "latest")), _) => "Always",
+        (Some((_, "latest")), _) if digest.is_none_or(is_digest) => "Always",
         (None, None) => "Always",
         _ => "IfNotPresent",
     }
+}
+
+fn is_digest(digest: &str) -> bool {
+    digest.split_once(':').is_some_and(|(algorithm, hex)| {
+        matches!((algorithm, hex.len()), ("sha256", 64) | ("sha384", 96) | ("sha512", 128))
+            && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    })
 }
 
 /// Whether a string is an image name without tag or digest. An unparsable name does not count as `latest`.
@@ -166,8 +175,11 @@ fn is_repository(name: &str) -> bool {
             && !label.ends_with('-')
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    let is_host =
-        |host: &str| host.starts_with('[') || host.split(':').next().unwrap_or(host).split('.').all(is_label);
+    let is_host = |host: &str| {
+        let (domain, port) = host.split_once(':').unwrap_or((host, "0"));
+        let is_port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+        host.starts_with('[') || is_port && domain.split('.').all(is_label)
+    };
     let path = name
         .split_once('/')
         .filter(|(host, _)| is_registry(host) && is_host(host))

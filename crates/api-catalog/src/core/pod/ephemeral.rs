@@ -20,7 +20,7 @@ fn prepare(new: &mut Value, old: &Value) {
 fn added(new: &Value, old: &Value, e: &mut Errors) {
     validate::pod(new, e);
     let (root, before) = (At::root(new), At::root(old));
-    if meta::annotation(old, "kubernetes.io/config.mirror").is_some() {
+    if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(e, "static pods do not support ephemeral containers");
     }
     let (spec, before) = (root.get("spec"), before.get("spec"));
@@ -32,7 +32,7 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
             None => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be removed\n"))
             }
-            Some(new) if !check::unchanged(new.value(), old.value()) => {
+            Some(new) if !check::equivalent(new.value(), old.value()) => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be changed\n"));
             }
             Some(_) => {}

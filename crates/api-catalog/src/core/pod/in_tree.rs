@@ -48,8 +48,12 @@ pub(super) fn quobyte(source: &At, e: &mut Errors) {
 }
 
 fn is_host_and_port(pair: &str) -> bool {
-    pair.rsplit_once(':')
-        .is_some_and(|(host, _)| !host.contains(':') || host.starts_with('[') && host.ends_with(']'))
+    let Some((host, port)) = pair.rsplit_once(':') else { return false };
+    let host_is_valid = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) => !address.contains(['[', ']']),
+        None => !host.contains([':', '[', ']']),
+    };
+    host_is_valid && !port.contains(['[', ']'])
 }
 
 pub(super) fn flex_volume(source: &At, e: &mut Errors) {
@@ -155,25 +159,29 @@ fn iscsi_with(source: &At, unknown_prefix: &str, e: &mut Errors) {
     }
 }
 
-/// `iqn.2026-01.com.example:disk`, `eui.` and 16 letters, or `naa.` and 32.
+/// `iqn.2026-01.com.example:disk`, `eui.` and 16 letters, or `naa.` and 32. As in upstream's patterns, any character
+/// stands for the dot of the last two, and the first need not start at the beginning.
 fn is_iscsi_name(name: &str) -> bool {
-    let letters = |text: &str, count| text.len() == count && text.bytes().all(|b| b.is_ascii_alphanumeric());
-    let Some((kind, rest)) = name.split_once('.') else { return false };
-    match kind {
-        "eui" => letters(rest, 16),
-        "naa" => letters(rest, 32),
+    let has_letters = |count: usize| {
+        name.chars().count() == 4 + count && name.chars().skip(4).all(|c| c.is_ascii_alphanumeric())
+    };
+    match name.get(..3) {
+        Some("eui") => has_letters(16),
+        Some("naa") => has_letters(32),
         _ => {
-            let Some((date, rest)) = rest.split_once('.') else { return false };
-            let digits = |text: &str, count| text.len() == count && text.bytes().all(|b| b.is_ascii_digit());
-            let dated = date.split_once('-').is_some_and(|(year, month)| digits(year, 4) && digits(month, 2));
-            let Some((domain, disk)) = rest.split_once(':') else { return false };
-            let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
-            let odd = |c: char| c.is_whitespace() || ",;*&$|".contains(c);
-            dated
-                && !domain.is_empty()
-                && domain.bytes().all(plain)
-                && !disk.is_empty()
-                && !disk.contains(odd)
+            let is_forbidden = |c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c);
+            let tail = name.rsplit(is_forbidden).next().unwrap_or(name);
+            // Each candidate ends at a colon that is not the last character.
+            tail.split_inclusive(':').rev().skip(1).any(ends_with_naming_authority)
         }
     }
+}
+
+/// Whether a string ends like `iqn.2026-01.com.example:`.
+fn ends_with_naming_authority(text: &str) -> bool {
+    const START: &[u8] = b"iqn.0000-00.";
+    let text = text.strip_suffix(':').unwrap_or(text);
+    let plain = text.rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.').next().unwrap_or(text);
+    let fits = |(found, wanted): (&u8, &u8)| found == wanted || *wanted == b'0' && found.is_ascii_digit();
+    plain.as_bytes().windows(START.len() + 1).any(|window| window.iter().zip(START).all(fits))
 }

@@ -1,5 +1,6 @@
 //! Pods: defaulting, validation, update strategies and table columns. Templates share defaulting and validation.
 
+mod annotations;
 pub(crate) mod app_armor;
 pub(crate) mod binding;
 pub(crate) mod columns;

@@ -61,17 +61,15 @@ fn same_containers(spec: &At, before: &At, e: &mut Errors) -> bool {
 fn resized(new: &Value, old: &Value, e: &mut Errors) {
     validate::pod(new, e);
     let (root, before) = (At::root(new), At::root(old));
-    if meta::annotation(old, "kubernetes.io/config.mirror").is_some() {
+    if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(e, "static pods cannot be resized");
     }
     if old["spec"]["os"]["name"] == "windows" {
         return root.forbidden(e, "windows pods cannot be resized");
     }
     let (spec, before) = (root.get("spec"), before.get("spec"));
-    let class = match text(&old["status"], "qosClass") {
-        "" => status::qos_class(&old["spec"]),
-        class => class,
-    };
+    // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
+    let class = status::qos_class(&old["spec"]);
     if status::qos_class(&new["spec"]) != class {
         spec.invalid_as(e, class, "Pod QOS Class may not change as a result of resizing");
     }
@@ -88,7 +86,7 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
     for (now, then) in spec.get("initContainers").items().zip(before.get("initContainers").items()) {
         if now.get("restartPolicy").text() == "Always" {
             only_compute(&spec, &now, &then, ONLY_SIDECARS, e);
-        } else if !check::same(now.value(), then.value()) {
+        } else if !check::equivalent(now.value(), then.value()) {
             spec.forbidden(e, "resources for non-sidecar init containers are immutable");
         }
     }
@@ -113,13 +111,13 @@ fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
             now.forbidden(e, removed);
         }
     }
-    if !same_policy || !check::same(without_compute(&new).as_ref(), without_compute(&old).as_ref()) {
+    if !same_policy || !check::equivalent(Some(&without_compute(&new)), Some(&without_compute(&old))) {
         spec.forbidden(e, changed);
     }
 }
 
-fn without_compute(resources: &At) -> Option<Value> {
-    let mut rest = resources.value().cloned()?;
+fn without_compute(resources: &At) -> Value {
+    let mut rest = resources.value().cloned().unwrap_or_else(|| serde_json::json!({}));
     for side in ["requests", "limits"] {
         let Some(list) = rest.get_mut(side).and_then(Value::as_object_mut) else { continue };
         list.retain(|name, _| !matches!(name.as_str(), "cpu" | "memory"));
@@ -127,5 +125,5 @@ fn without_compute(resources: &At) -> Option<Value> {
             remove(&mut rest, side);
         }
     }
-    Some(rest)
+    rest
 }

@@ -38,6 +38,8 @@ pub(crate) fn tolerations(list: &At, e: &mut Errors) {
                 operator.invalid_as(e, value.text(), "value must be empty when `operator` is 'Exists'");
             }
             "Exists" => {}
+            "Gt" | "Lt" if value.text().parse::<i64>().is_ok_and(|number| number.to_string() == value.text()) => {}
+            "Gt" | "Lt" => value.invalid_text(e, "must be a valid decimal integer in canonical form"),
             _ => operator.not_supported(e, &["Equal", "Exists"]),
         }
         check::one_of(&effect, EFFECTS, e);
@@ -237,6 +239,22 @@ pub(crate) fn gates(gates: &At, e: &mut Errors) {
         }
         if !seen.insert(name.text()) {
             gate.duplicate_as(e, name.text());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn comparing_tolerations_need_an_integer() {
+        for (value, is_valid) in [("950", true), ("-1", true), ("0950", false), ("1.5", false), ("", false)] {
+            let (list, mut errors) = (json!([{"key": "sla", "operator": "Gt", "value": value}]), Errors::new());
+            tolerations(&At::named("tolerations", &list), &mut errors);
+            assert_eq!(errors.is_empty(), is_valid, "{value}");
         }
     }
 }

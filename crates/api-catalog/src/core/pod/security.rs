@@ -186,7 +186,9 @@ fn sysctls(list: &At, spec: &At, e: &mut Errors) {
 fn host_namespace_field(sysctl: &str) -> Option<&'static str> {
     const IPC: [&str; 10] =
         ["sem", "shm", "msg", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "msgmax", "msgmnb", "msgmni"];
-    match sysctl.split(['.', '/']).collect::<Vec<_>>()[..] {
+    // The first separator decides; the other character is then part of a name.
+    let separator = sysctl.chars().find(|c| matches!(c, '.' | '/')).unwrap_or('.');
+    match sysctl.split(separator).collect::<Vec<_>>()[..] {
         ["net", _, ..] => Some("hostNetwork"),
         ["fs", "mqueue", _, ..] => Some("hostIPC"),
         ["kernel", name] if IPC.contains(&name) => Some("hostIPC"),

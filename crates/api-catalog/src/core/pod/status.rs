@@ -8,16 +8,13 @@ use serde_json::Value;
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the CPU and memory of containers.
 pub fn qos_class(spec: &Value) -> &'static str {
     let pod_level = &spec["resources"];
-    if ["requests", "limits"].iter().any(|list| has_compute(&pod_level[*list])) {
+    let has_entries = |list: &Value| list.as_object().is_some_and(|list| !list.is_empty());
+    if has_entries(&pod_level["requests"]) || has_entries(&pod_level["limits"]) {
         return class_of(std::iter::once(pod_level));
     }
     let containers = ["initContainers", "containers"].into_iter();
     let containers = containers.flat_map(|list| spec[list].as_array().into_iter().flatten());
     class_of(containers.map(|container| &container["resources"]))
-}
-
-fn has_compute(list: &Value) -> bool {
-    compute(list).next().is_some()
 }
 
 /// CPU and memory that are not zero.
@@ -34,9 +31,11 @@ fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
         let requests: BTreeMap<&str, Quantity> = compute(&resources["requests"]).collect();
         let limits: BTreeMap<&str, Quantity> = compute(&resources["limits"]).collect();
         any |= !requests.is_empty() || !limits.is_empty();
-        // A limit without a request is a request too.
+        // A missing request defaults to the limit, but one of zero does not.
         guaranteed &= limits.len() == 2
-            && limits.iter().all(|(name, limit)| requests.get(name).is_none_or(|request| request == limit));
+            && limits
+                .iter()
+                .all(|(name, limit)| resources["requests"][*name].is_null() || requests.get(name) == Some(limit));
     }
     match (any, guaranteed) {
         (false, _) => "BestEffort",
@@ -62,5 +61,7 @@ mod tests {
         assert_eq!(qos_class(&spec(json!({"requests": {"example.com/gpu": "1"}}))), "BestEffort");
         let two = json!({"containers": [{"resources": exact}, {}]});
         assert_eq!(qos_class(&two), "Burstable");
+        let zero_request = json!({"requests": {"cpu": "0"}, "limits": {"cpu": "1", "memory": "1Gi"}});
+        assert_eq!(qos_class(&spec(zero_request)), "Burstable");
     }
 }

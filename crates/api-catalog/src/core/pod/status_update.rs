@@ -26,11 +26,16 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
             keep_old(status, before, field);
         }
     }
-    let known = before["conditions"].as_array().into_iter().flatten().rev();
-    let known: BTreeMap<&str, &Value> = known.map(|known| (text(known, "type"), known)).collect();
-    for condition in each_mut(status, "conditions").filter(|c| get(c, "observedGeneration").is_none()) {
-        if let Some(known) = known.get(text(condition, "type")).copied() {
-            keep_old(condition, known, "observedGeneration");
+    // Conditions of one type are paired in order.
+    let mut known: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for condition in before["conditions"].as_array().into_iter().flatten().rev() {
+        known.entry(text(condition, "type")).or_default().push(condition);
+    }
+    for condition in each_mut(status, "conditions") {
+        if let Some(stored) = known.get_mut(text(condition, "type")).and_then(Vec::pop)
+            && get(condition, "observedGeneration").is_none()
+        {
+            keep_old(condition, stored, "observedGeneration");
         }
     }
     // `podIP` is the first of `podIPs`, and wins where they differ.
@@ -46,6 +51,7 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     let (root, old_root) = (At::root(new), At::root(old));
     super::update::annotations(&root, &old_root, e);
     let (spec, status, before) = (root.get("spec"), root.get("status"), old_root.get("status"));
+    super::annotations::validate(&root.get("metadata").get("annotations"), &spec, e);
     for condition in status.get("conditions").items() {
         observed_generation(&condition, e);
         let kind = condition.get("type").text();
@@ -58,6 +64,9 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
         check::immutable(&status.get("qosClass"), &before.get("qosClass"), e);
     }
     no_revival(&status.get("containerStatuses"), &before.get("containerStatuses"), &old["spec"], e);
+    // No restart policy applies to ephemeral containers. Init containers run again in a new sandbox.
+    let ephemeral = "ephemeralContainerStatuses";
+    no_revival(&status.get(ephemeral), &before.get(ephemeral), &Value::Null, e);
     claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), e);
     extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], e);
     addresses(&status.get("podIPs"), e);

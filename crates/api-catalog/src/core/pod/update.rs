@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
 
+use super::annotations::MIRROR;
 use crate::at::At;
 use crate::check;
 use crate::fill::{each_mut, keep_old, remove, set, text};
@@ -30,14 +31,13 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     if !before.get("schedulingGates").is_empty() {
         narrowed(&mut unchanged, &spec, &before, e);
     }
-    if !check::unchanged(Some(&unchanged), old.get("spec")) {
+    if !check::equivalent(Some(&unchanged), old.get("spec")) {
         let changed = changed_fields(&unchanged, &old["spec"]);
         spec.forbidden(e, &format!("{MUTABLE_FIELDS_DETAIL}\n{changed}"));
     }
 }
 
 pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
-    const MIRROR: &str = "kubernetes.io/config.mirror";
     let (metadata, before) = (new.get("metadata"), old.get("metadata"));
     let (annotations, before) = (metadata.get("annotations"), before.get("annotations"));
     super::app_armor::validate_update(&annotations, &before, e);
@@ -125,7 +125,11 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     }
     keep_old(unchanged, &old, "nodeSelector");
     let (affinity, affinity_before) = (spec.get("affinity"), before.get("affinity"));
-    narrowed_affinity(&affinity.get("nodeAffinity"), &affinity_before.get("nodeAffinity"), e);
+    let (node, node_before) = (affinity.get("nodeAffinity"), affinity_before.get("nodeAffinity"));
+    if check::unchanged(node.value(), node_before.value()) {
+        return;
+    }
+    narrowed_affinity(&node, &node_before, e);
     let mut affinity = affinity.value().cloned().unwrap_or_else(|| json!({}));
     keep_old(&mut affinity, old.get("affinity").unwrap_or(&Value::Null), "nodeAffinity");
     if affinity == json!({}) && old.get("affinity").is_none() {

@@ -5,6 +5,7 @@
 use api_machinery::field::Errors;
 use serde_json::Value;
 
+use super::annotations::MIRROR;
 use super::{
     app_armor, containers, pod_resources, scheduling, seccomp_annotations, security, volumes, windows,
 };
@@ -12,14 +13,12 @@ use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
 
-const MIRROR: &str = "kubernetes.io/config.mirror";
-
 /// A whole pod; `metadata` is checked elsewhere.
 pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let annotations = metadata.get("annotations");
-    pod_annotations(&annotations, &spec, e);
+    super::annotations::validate(&annotations, &spec, e);
     pod_spec(&spec, Some(metadata.get("name").text()), e);
     if annotations.key(MIRROR).is_set() && !spec.get("resourceClaims").is_empty() {
         root.forbidden(e, "static pods do not support resource claims");
@@ -47,26 +46,6 @@ pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     seccomp_annotations::validate_against_fields(&root.get("metadata").get("annotations"), &spec, e);
 }
 
-/// Annotations that have a meaning, on a pod or a template.
-fn pod_annotations(annotations: &At, spec: &At, e: &mut Errors) {
-    let mirror = annotations.key(MIRROR);
-    if mirror.is_set() && spec.get("nodeName").is_empty() {
-        mirror.invalid(e, "must set spec.nodeName if mirror pod annotation is set");
-    }
-    deletion_cost(annotations, e);
-    seccomp_annotations::validate(annotations, e);
-}
-
-/// A ReplicaSet deletes the cheapest pod first.
-fn deletion_cost(annotations: &At, e: &mut Errors) {
-    let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
-    let digits = cost.text().strip_prefix('-').unwrap_or(cost.text());
-    let plain = digits == "0" || !digits.starts_with('0') && digits.bytes().all(|b| b.is_ascii_digit());
-    if cost.is_set() && !(plain && cost.text().parse::<i32>().is_ok()) {
-        cost.invalid(e, "must be a 32bit integer");
-    }
-}
-
 pub(crate) fn template(template: &At, e: &mut Errors) {
     let metadata = template.get("metadata");
     // Upstream names them as if they were fields of the template.
@@ -80,7 +59,7 @@ pub(crate) fn template(template: &At, e: &mut Errors) {
     }
     let spec = template.get("spec");
     let annotations = template.at("annotations", metadata.get("annotations").value());
-    pod_annotations(&annotations, &spec, e);
+    super::annotations::validate(&annotations, &spec, e);
     pod_spec(&spec, None, e);
     seccomp_annotations::validate_against_fields(&annotations, &spec, e);
     app_armor::validate(&annotations, &spec, e);

@@ -122,9 +122,17 @@ fn externally_accessible(spec: &Value) -> bool {
 pub(crate) fn prepare_create(service: &mut Value) {
     set(service, "status", json!({"loadBalancer": {}}));
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
+    drop_unused_traffic_policy(spec);
     let address = text(spec, "clusterIP").to_owned();
     if !address.is_empty() && texts(&spec["clusterIPs"]).is_empty() {
         set(spec, "clusterIPs", json!([address]));
+    }
+}
+
+/// An ExternalName Service has no `internalTrafficPolicy`. An invalid one stays, for validation to refuse.
+fn drop_unused_traffic_policy(spec: &mut Value) {
+    if !needs_cluster_ip(spec) && TRAFFIC_POLICIES.contains(&text(spec, "internalTrafficPolicy")) {
+        remove(spec, "internalTrafficPolicy");
     }
 }
 
@@ -156,9 +164,9 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     let Some(spec) = new.get_mut("spec").filter(|s| s.is_object()) else { return };
     addresses(spec, old);
     if needs_cluster_ip(old) && !needs_cluster_ip(spec) {
-        let unused = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"];
-        drop_unchanged(spec, old, &unused);
+        drop_unchanged(spec, old, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]);
     }
+    drop_unused_traffic_policy(spec);
     node_ports(spec, old);
     match (needs_health_check(old), needs_health_check(spec)) {
         (true, true) if number(&spec["healthCheckNodePort"]) == 0 => {

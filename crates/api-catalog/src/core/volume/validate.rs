@@ -126,7 +126,7 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
             check::IMMUTABLE,
         );
     }
-    if !check::same(Some(&allowed), Some(&before)) {
+    if !check::equivalent(Some(&allowed), Some(&before)) {
         spec.forbidden(e, "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
     }
     smaller_size(new, old, e);
@@ -230,13 +230,28 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
     }
     source(&spec, api_machinery::meta::name(volume), e);
     let host = spec.get("hostPath");
-    let root_of_host = !host.get("path").is_empty()
+    let root_of_host = host.get("path").text().starts_with('/')
         && host.get("path").text().split('/').all(|step| matches!(step, "" | "."));
     if root_of_host && policy.text() == "Recycle" {
         policy.forbidden(e, "may not be 'recycle' for a hostPath mount of '/'");
     }
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, e);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, e);
+    attributes_class(&spec, e);
+    mount_options_annotation(&root.get("metadata").get("annotations"), &spec, e);
+}
+
+/// The predecessor of `spec.mountOptions` is for the in-tree plugins that supported it.
+fn mount_options_annotation(annotations: &At, spec: &At, e: &mut Errors) {
+    const SUPPORTING: &str = "awsElasticBlockStore azureDisk azureFile cephfs cinder gcePersistentDisk glusterfs iscsi nfs \
+        photonPersistentDisk quobyte rbd vsphereVolume";
+    let options = annotations.get("volume.beta.kubernetes.io/mount-options");
+    if options.is_set() && !SUPPORTING.split(' ').any(|source| spec.get(source).is_set()) {
+        options.forbidden(e, "may not specify mount options for this volume type");
+    }
+}
+
+fn attributes_class(spec: &At, e: &mut Errors) {
     let class = spec.get("volumeAttributesClassName");
     if class.is_set() {
         match class.is_empty() {

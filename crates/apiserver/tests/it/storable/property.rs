@@ -76,7 +76,9 @@ fn examples() -> Vec<Value> {
             std::fs::read_to_string(path).expect("text").replace("metrics.k8s.io", "metrics.example.org");
         decode::yaml(text.split("\n---\n").next().expect("an example").as_bytes(), None).expect("YAML").value
     };
-    paths.into_iter().map(example).chain([thing(json!({}))]).collect()
+    // These files only add cases to kinds that have an example.
+    let paths = paths.into_iter().filter(|path| !path.to_string_lossy().ends_with("-edges.txt"));
+    paths.map(example).chain([thing(json!({}))]).collect()
 }
 
 /// One object under test.

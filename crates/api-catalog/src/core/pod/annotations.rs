@@ -1,0 +1,65 @@
+//! The annotations of a pod or a pod template that the API server validates or drops.
+
+use api_machinery::field::Errors;
+use serde_json::Value;
+
+use super::{scheduling, seccomp_annotations};
+use crate::at::At;
+use crate::check::embedded_json;
+use crate::fill::at_mut;
+
+pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
+const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
+
+/// These held the init containers before they became a field.
+const INIT_CONTAINERS: [&str; 4] = [
+    "pod.alpha.kubernetes.io/init-container-statuses",
+    "pod.alpha.kubernetes.io/init-containers",
+    "pod.beta.kubernetes.io/init-container-statuses",
+    "pod.beta.kubernetes.io/init-containers",
+];
+
+/// Removes the init container annotations from a pod or a template.
+pub(super) fn drop_obsolete(holder: &mut Value) {
+    if let Some(annotations) = at_mut(holder, &["metadata", "annotations"]).and_then(Value::as_object_mut) {
+        annotations.retain(|key, _| !INIT_CONTAINERS.contains(&key.as_str()));
+    }
+}
+
+pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
+    let mirror = annotations.key(MIRROR);
+    if mirror.is_set() && spec.get("nodeName").is_empty() {
+        mirror.invalid(e, "must set spec.nodeName if mirror pod annotation is set");
+    }
+    tolerations(annotations, e);
+    deletion_cost(annotations, e);
+    seccomp_annotations::validate(annotations, e);
+}
+
+/// The predecessor of `spec.tolerations`. It has no effect, but must be well-formed.
+fn tolerations(annotations: &At, e: &mut Errors) {
+    const FIELDS: &[(&str, &str)] = &[
+        ("Key", "string"),
+        ("Operator", "core.TolerationOperator"),
+        ("Value", "string"),
+        ("Effect", "core.TaintEffect"),
+        ("TolerationSeconds", "int64"),
+    ];
+    let annotation = annotations.get(TOLERATIONS);
+    if annotation.is_empty() {
+        return;
+    }
+    match embedded_json::structs(annotation.text(), "Toleration", FIELDS) {
+        Ok(list) => scheduling::tolerations(&At::named(&annotation.path(), &list), e),
+        Err(why) => annotations.invalid_as(e, TOLERATIONS, why),
+    }
+}
+
+/// A ReplicaSet deletes the cheapest pod first. Only a negative cost may have leading zeros.
+fn deletion_cost(annotations: &At, e: &mut Errors) {
+    let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
+    let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
+    if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {
+        cost.invalid(e, "must be a 32bit integer");
+    }
+}

@@ -14,7 +14,7 @@ use crate::admission::{Admission, certificates};
 pub use crate::authn::Methods;
 use crate::authn::legacy_token::UsedSecrets;
 use crate::authn::{AUTHENTICATED, Authenticator, account_user};
-use crate::authz::{Authorizer, bootstrap_policy, escalation};
+use crate::authz::{Authorizer, bootstrap_policy, escalation, policy_params};
 use crate::reviews;
 use crate::tokens::Tokens;
 use crate::types::{AdmissionRequest, Decision, Gate, Limits, Lookup, RequestInfo, UserInfo};
@@ -148,6 +148,7 @@ impl Gate for ClusterGate {
 
     async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         escalation::check(&self.authorizer, request).await?;
+        policy_params::check(&self.authorizer, &*self.admission.lookup, request).await?;
         certificates::check(&self.authorizer, request).await?;
         self.admission.check(request).await
     }

@@ -213,6 +213,11 @@ pub trait Lookup: Send + Sync {
         Ok(node.and_then(|node| api_machinery::meta::label(&node, label).map(str::to_owned)))
     }
 
+    /// The plural name of the resource that serves a kind; `None` if that is not known.
+    fn plural_of(&self, _api_version: &str, _kind: &str) -> Option<String> {
+        None
+    }
+
     /// The revision of the latest cached change to this resource. It never waits, so callers use it to invalidate what
     /// they compiled from `list`.
     fn changed_at(&self, group: &str, plural: &str) -> u64;

@@ -150,7 +150,8 @@ struct UrlParts<'a> {
 impl<'a> UrlParts<'a> {
     fn of(url: &'a str) -> Result<UrlParts<'a>, String> {
         let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
-        let parts = UrlParts::without_fragment(rest).map_err(|why| format!("parse {}: {why}", go_quote(rest)))?;
+        let parts =
+            UrlParts::without_fragment(rest).map_err(|why| format!("parse {}: {why}", go_quote(rest)))?;
         validate_escapes(fragment).map_err(|why| format!("parse {}: {why}", go_quote(url)))?;
         Ok(UrlParts { fragment, ..parts })
     }

@@ -188,6 +188,7 @@ impl Scanner<'_> {
         if !self.accept(b"u") {
             return self.require(b"bfnrt\\/\"", "in string escape code");
         }
-        (0..4).try_for_each(|_| self.require(b"0123456789abcdefABCDEF", "in \\u hexadecimal character escape"))
+        (0..4)
+            .try_for_each(|_| self.require(b"0123456789abcdefABCDEF", "in \\u hexadecimal character escape"))
     }
 }

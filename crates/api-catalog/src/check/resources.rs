@@ -231,7 +231,9 @@ pub(super) fn keep_notation(new: &mut Value, old: &Value, field: &str) {
                 );
                 if !is_quantity {
                     keep_notation(value, before, name);
-                } else if Quantity::from_json(value).is_some_and(|now| Quantity::from_json(before) == Some(now)) {
+                } else if Quantity::from_json(value)
+                    .is_some_and(|now| Quantity::from_json(before) == Some(now))
+                {
                     value.clone_from(before);
                 }
             }

@@ -153,7 +153,8 @@ pub(crate) fn validate(node: &Value, e: &mut Errors) {
 /// Two obsolete annotations that hold JSON. They have no effect, but must be well-formed.
 fn annotations(annotations: &At, e: &mut Errors) {
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
-    const TAINT_FIELDS: &[(&str, &str)] = &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
+    const TAINT_FIELDS: &[(&str, &str)] =
+        &[("Key", "string"), ("Value", "string"), ("Effect", "core.TaintEffect")];
     const AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
     let annotation = annotations.get(TAINTS);
     if !annotation.is_empty() {

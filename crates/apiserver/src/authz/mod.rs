@@ -5,6 +5,7 @@ pub mod bootstrap_policy;
 mod enforce;
 pub mod escalation;
 pub mod node;
+pub mod policy_params;
 pub mod rbac;
 pub mod rules;
 

@@ -133,6 +133,10 @@ impl Lookup for Cache {
         Ok(node.and_then(|node| node.selected(nodes.resource()).label(label).map(str::to_owned)))
     }
 
+    fn plural_of(&self, api_version: &str, kind: &str) -> Option<String> {
+        self.catalog().of_kind(api_version, kind).map(|resource| resource.plural.to_string())
+    }
+
     fn changed_at(&self, group: &str, plural: &str) -> u64 {
         self.by_name(group, plural).map_or(0, |cache| cache.changed_at())
     }

@@ -181,7 +181,8 @@ fn is_iscsi_name(name: &str) -> bool {
 fn ends_with_naming_authority(text: &str) -> bool {
     const START: &[u8] = b"iqn.0000-00.";
     let text = text.strip_suffix(':').unwrap_or(text);
-    let plain = text.rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.').next().unwrap_or(text);
+    let plain =
+        text.rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.').next().unwrap_or(text);
     let fits = |(found, wanted): (&u8, &u8)| found == wanted || *wanted == b'0' && found.is_ascii_digit();
     plain.as_bytes().windows(START.len() + 1).any(|window| window.iter().zip(START).all(fits))
 }

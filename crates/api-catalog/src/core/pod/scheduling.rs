@@ -38,7 +38,8 @@ pub(crate) fn tolerations(list: &At, e: &mut Errors) {
                 operator.invalid_as(e, value.text(), "value must be empty when `operator` is 'Exists'");
             }
             "Exists" => {}
-            "Gt" | "Lt" if value.text().parse::<i64>().is_ok_and(|number| number.to_string() == value.text()) => {}
+            "Gt" | "Lt"
+                if value.text().parse::<i64>().is_ok_and(|number| number.to_string() == value.text()) => {}
             "Gt" | "Lt" => value.invalid_text(e, "must be a valid decimal integer in canonical form"),
             _ => operator.not_supported(e, &["Equal", "Exists"]),
         }
@@ -252,7 +253,8 @@ mod tests {
     #[test]
     fn comparing_tolerations_need_an_integer() {
         for (value, is_valid) in [("950", true), ("-1", true), ("0950", false), ("1.5", false), ("", false)] {
-            let (list, mut errors) = (json!([{"key": "sla", "operator": "Gt", "value": value}]), Errors::new());
+            let (list, mut errors) =
+                (json!([{"key": "sla", "operator": "Gt", "value": value}]), Errors::new());
             tolerations(&At::named("tolerations", &list), &mut errors);
             assert_eq!(errors.is_empty(), is_valid, "{value}");
         }

@@ -33,9 +33,9 @@ fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
         any |= !requests.is_empty() || !limits.is_empty();
         // A missing request defaults to the limit, but one of zero does not.
         guaranteed &= limits.len() == 2
-            && limits
-                .iter()
-                .all(|(name, limit)| resources["requests"][*name].is_null() || requests.get(name) == Some(limit));
+            && limits.iter().all(|(name, limit)| {
+                resources["requests"][*name].is_null() || requests.get(name) == Some(limit)
+            });
     }
     match (any, guaranteed) {
         (false, _) => "BestEffort",

@@ -271,3 +271,47 @@ async fn secrets_that_an_account_does_not_list_stay_out_of_its_pods() {
         );
     }
 }
+
+#[tokio::test]
+async fn policies_take_only_parameters_that_their_author_may_read() {
+    const API: &str = "/apis/admissionregistration.k8s.io/v1";
+    let (cluster, ann) = (Cluster::new().await, user("ann"));
+    let mut author = object("ClusterRole", "author");
+    author["rules"] = json!([
+        {"verbs": ["*"], "apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"]},
+        {"verbs": ["get"], "apiGroups": [""], "resources": ["configmaps"]},
+    ]);
+    cluster.must(&admin(), "POST", &format!("{RBAC}/clusterroles"), Some(&author)).await;
+    let bound = binding("ClusterRoleBinding", "author", "ClusterRole", "author", "ann");
+    cluster.must(&admin(), "POST", &format!("{RBAC}/clusterrolebindings"), Some(&bound)).await;
+
+    let policies = format!("{API}/validatingadmissionpolicies");
+    let policy = |name: &str, kind: &str| {
+        let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]});
+        json!({"metadata": {"name": name}, "spec": {
+            "paramKind": {"apiVersion": "v1", "kind": kind},
+            "matchConstraints": {"resourceRules": [rule]},
+            "validations": [{"expression": "true"}],
+        }})
+    };
+    cluster.must(&ann, "POST", &policies, Some(&policy("maps", "ConfigMap"))).await;
+    let message = cluster.refused(&ann, 422, "POST", &policies, Some(&policy("secrets", "Secret"))).await;
+    assert!(message.ends_with("of the referenced paramKind (kind=Secret, apiVersion=v1)"), "{message}");
+    cluster.must(&admin(), "POST", &policies, Some(&policy("secrets", "Secret"))).await;
+
+    let bindings = format!("{API}/validatingadmissionpolicybindings");
+    let to_policy = |name: &str, mut reference: Value| {
+        reference["parameterNotFoundAction"] = json!("Allow");
+        json!({"metadata": {"name": name},
+            "spec": {"policyName": name, "paramRef": reference, "validationActions": ["Deny"]}})
+    };
+    for (name, reference, expected) in [
+        ("secrets", json!({"name": "a"}), "\"get\" permission on the object referenced by paramRef"),
+        ("maps", json!({"selector": {}}), "\"list\" permission on the object referenced by paramRef"),
+        ("missing", json!({"name": "a"}), "unable to get policy missing"),
+    ] {
+        let message = cluster.refused(&ann, 422, "POST", &bindings, Some(&to_policy(name, reference))).await;
+        assert!(message.contains(expected), "{message}");
+    }
+    cluster.must(&ann, "POST", &bindings, Some(&to_policy("maps", json!({"name": "a"})))).await;
+}

@@ -86,7 +86,7 @@ fn three_nodes_are_candidates_and_ready_ones_rank_first() {
     let all = nodes(&["a", "b", "c", "d", "e"]);
     let before = line(&web, &json!([]), &all);
     assert_eq!(before.len(), 3);
-    // The first one is lost: the others stay, and one more stands.
+    // The first candidate is lost: the others stay, and one more is added.
     let mut lost = all.clone();
     let gone =
         lost.iter_mut().find(|node| node.metadata.name.as_ref() == Some(&before[0])).expect("it is there");

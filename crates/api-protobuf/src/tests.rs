@@ -137,8 +137,8 @@ fn invalid_messages_are_rejected() {
     assert_eq!(any(&body("v9", "Nothing", b"")).expect_err("no such kind").code(), 400);
 }
 
-/// A value of a schema with everything in it, and nothing that is what an unset field holds. What holds
-/// itself is empty the second time; `within` are the definitions around it.
+/// A value of a schema with every field set to a non-zero value. A recursive type is empty at its
+/// second occurrence; `within` has the enclosing definitions.
 fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
     let inner = |id| full(schema.arena.view(id), within);
     match schema.kind() {

@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 /// The client that sends raw ARP packets.
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
-/// Whatever is waited for happens within this time, on a slow machine too.
+/// The timeout of every wait, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to wait for an ARP reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
@@ -42,7 +42,7 @@ struct Running {
     shutdown: CancellationToken,
 }
 
-/// All of it.
+/// The test LAN.
 pub struct Lan {
     server: Arc<ApiServer>,
     /// The control plane cannot be reached.
@@ -140,7 +140,7 @@ impl Lan {
         self.wires[node].hardware_address().expect("the link is there")
     }
 
-    /// Starts a node's announcer with the rights that a node has: one as the server's own, one that joined.
+    /// Starts a node's announcer with a node's permissions: one as the server's own node, one as a joined node.
     pub fn start(&mut self, node: &str) {
         let user = match node {
             "n1" => UserInfo::new("system:kube-proxy", &["system:authenticated"]),
@@ -160,7 +160,7 @@ impl Lan {
         self.running.insert(node.to_owned(), Running { task, tasks, shutdown });
     }
 
-    /// From one moment to the next.
+    /// Kills a node's announcer without a shutdown.
     pub async fn kill(&mut self, node: &str) {
         let Running { task, shutdown, .. } = self.running.remove(node).expect("it runs");
         task.abort();
@@ -178,7 +178,7 @@ impl Lan {
         timeout(TIMEOUT, tasks.wait()).await.expect("nothing of it is left");
     }
 
-    /// A client whose requests fail while the control plane is away.
+    /// A client whose requests fail while the control plane is unreachable.
     fn cut(&self, client: kube::Client) -> kube::Client {
         let away = self.away.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
@@ -195,7 +195,7 @@ impl Lan {
         kube::Client::new(service, "default")
     }
 
-    /// The control plane is away from now on.
+    /// Makes the control plane unreachable.
     pub fn cut_off(&self) {
         self.away.cancel();
     }
@@ -297,7 +297,7 @@ impl Lan {
         ["n1", "n2"].into_iter().map(|node| self.mac(node)).find(|mac| mac.to_string() == known)
     }
 
-    /// Waits until it is so.
+    /// Waits until a condition holds.
     pub async fn until(&self, what: &str, holds: impl AsyncFn(&Lan) -> bool) {
         let wait = async {
             while !holds(self).await {

@@ -80,7 +80,7 @@ async fn a_node_and_nodes() {
     }
 }
 
-/// Gives all nodes a right about the service account `sa`.
+/// Grants all nodes a permission on the service account `sa`.
 fn grant(verb: &str, group: &str, what: &str) -> [(&'static str, &'static str, Value); 2] {
     let rbac = "rbac.authorization.k8s.io";
     let rule = json!({"verbs": [verb], "apiGroups": [group], "resources": [what], "resourceNames": ["sa"]});

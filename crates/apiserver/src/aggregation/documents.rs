@@ -228,7 +228,7 @@ mod tests {
             "definitions": {"Thing": thing, "io.k8s.api.Meta_v2": {"type": "object"}},
         });
         assert_eq!(whole, wanted);
-        // The same once more changes nothing; another one of that name comes beside it.
+        // Merging the same definition again changes nothing; a different one of that name is added beside it.
         add(&mut whole, part(&remote(), &json!({"paths": {}, "definitions": {}})));
         assert_eq!(whole, wanted);
         let other =

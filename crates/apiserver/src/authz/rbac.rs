@@ -425,7 +425,7 @@ mod tests {
         assert!(matches!(verdict, Verdict::Allow(_)), "{verdict:?}");
     }
 
-    /// At revision N there are N bindings. It counts those that it hands out.
+    /// At revision N there are N bindings. Counts the bindings that are read.
     #[derive(Default)]
     struct Growing {
         revision: AtomicU64,

@@ -86,7 +86,7 @@ mod tests {
             (Some(lease("a", "11:59:50")), false, true),
             (Some(lease("a", "11:59:40")), false, false),
             (Some(lease("", "11:59:50")), false, false),
-            // Servers that once elected one of them left it behind.
+            // A Lease left over from an earlier leader election.
             (Some(lease("a", "11:59:40")), true, true),
         ];
         for (lease, runs_here, expected) in table {

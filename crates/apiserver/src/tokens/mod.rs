@@ -464,7 +464,7 @@ mod tests {
                 tokens.keys.get().key.sign(signed.as_bytes(), &tokens.random).expect("a signature");
             format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
         };
-        // Our own signature under a header that we would not write is no token either.
+        // A valid signature under an unexpected header is rejected too.
         for header in [
             json!({"alg": "none", "kid": kid}),
             json!({"alg": "HS256", "kid": kid}),

@@ -94,7 +94,7 @@ async fn addresses_run_out_with_a_name_and_a_further_range_helps() {
         let made = fixture.must("POST", SERVICES, Some(&plain(format!("s{number}")))).await;
         let address: std::net::Ipv4Addr =
             made["spec"]["clusterIP"].as_str().and_then(|text| text.parse().ok()).expect("an address");
-        // The lower ones are left for those who choose, as long as there are others.
+        // The lower values are kept for explicit requests while others are free.
         assert_eq!(address.octets()[3] > 16, number < 14, "{number}: {address}");
     }
     let (code, status) = fixture.send("POST", SERVICES, Some(&plain("last".to_owned()))).await;
@@ -194,7 +194,7 @@ async fn churn(servers: &[Arc<ApiServer>], seed: u64, steps: usize) {
         } else {
             wanted["spec"]["ipFamilyPolicy"] = policy.into();
         }
-        // Some insist on an address that others want as well.
+        // Some clients request the same address.
         if chance.below(4) == 0 && kind != "ExternalName" {
             wanted["spec"]["clusterIP"] = format!("10.43.0.{}", 2 + chance.below(4)).into();
         }
@@ -279,7 +279,7 @@ async fn failures_neither_duplicate_nor_leak_allocations() {
             for last in 1..=3 {
                 servers.push(server_with(&store, last, config.clone()).await);
             }
-            // Whatever the last crash left is in order after the first comparison.
+            // The first repair pass fixes whatever the last crash left.
             let fixed = async {
                 loop {
                     let (held, claimed) = accounts(&servers[0], &store).await;

@@ -69,7 +69,7 @@ impl Victim {
         all
     }
 
-    /// Does something that must not change anything, and gives how much memory it took at most.
+    /// Runs an action that must not change stored data, and returns its peak memory use.
     async fn harmless<T>(&self, work: impl Future<Output = T>) -> (T, usize) {
         let before = self.stored().await;
         let used = HEAP.current_usage();
@@ -100,7 +100,7 @@ impl Victim {
     }
 }
 
-/// 1.
+/// A request body over the size limit.
 #[tokio::test]
 async fn a_body_of_one_byte_more_than_three_mebibytes() {
     for version in [Version::Http1, Version::Http2] {
@@ -120,7 +120,7 @@ async fn a_body_of_one_byte_more_than_three_mebibytes() {
     }
 }
 
-/// 2.
+/// Deeply nested JSON.
 #[tokio::test]
 async fn json_that_is_nested_one_and_a_half_million_deep() {
     let victim = Victim::new(Version::Http2).await;
@@ -147,7 +147,7 @@ async fn json_that_is_nested_one_and_a_half_million_deep() {
     victim.secured.stop().await;
 }
 
-/// 2, after decoding: a value at the depth limit passes every stage, and no patch can deepen it.
+/// A decoded value at the depth limit passes every stage, and no patch can deepen it.
 #[tokio::test]
 async fn values_at_the_depth_limit_pass_every_stage() {
     let victim = Victim::new(Version::Http2).await;
@@ -188,7 +188,7 @@ async fn values_at_the_depth_limit_pass_every_stage() {
     victim.secured.stop().await;
 }
 
-/// 3.
+/// YAML aliases that expand exponentially.
 #[tokio::test]
 async fn a_yaml_alias_bomb() {
     let victim = Victim::new(Version::Http2).await;
@@ -217,7 +217,7 @@ async fn a_yaml_alias_bomb() {
     victim.secured.stop().await;
 }
 
-/// 4.
+/// Deeply nested YAML.
 #[tokio::test]
 async fn yaml_of_three_million_brackets() {
     let victim = Victim::new(Version::Http2).await;
@@ -236,7 +236,7 @@ async fn yaml_of_three_million_brackets() {
     victim.secured.stop().await;
 }
 
-/// 5.
+/// JSON patches over the operation and copy limits.
 #[tokio::test]
 async fn json_patches_of_too_many_operations_and_of_copies_that_multiply() {
     let victim = Victim::new(Version::Http2).await;
@@ -299,7 +299,7 @@ fn forged(token: &str, changes: Value) -> String {
     URL_SAFE_NO_PAD.encode(token.to_string())
 }
 
-/// 7.
+/// Path traversal and forged continue tokens.
 #[tokio::test]
 async fn paths_and_tokens_that_lead_elsewhere() {
     let victim = Victim::new(Version::Http1).await;
@@ -369,7 +369,7 @@ async fn paths_and_tokens_that_lead_elsewhere() {
     victim.secured.stop().await;
 }
 
-/// 19.
+/// Oversized objects and invalid names.
 #[tokio::test]
 async fn objects_and_names_that_are_too_large_or_none() {
     let victim = Victim::new(Version::Http1).await;
@@ -410,7 +410,7 @@ async fn objects_and_names_that_are_too_large_or_none() {
     victim.secured.stop().await;
 }
 
-/// Many lists of this, at once.
+/// Sends this many concurrent lists.
 async fn lists(fixture: &Fixture, accept: &str, count: usize) -> Vec<Response<apiserver::types::Body>> {
     let mut responses = Vec::new();
     for _ in 0..count {
@@ -420,7 +420,7 @@ async fn lists(fixture: &Fixture, accept: &str, count: usize) -> Vec<Response<ap
     responses
 }
 
-/// 20.
+/// Many concurrent large lists.
 #[tokio::test(start_paused = true)]
 async fn five_hundred_large_lists_at_once() {
     for accept in [JSON, YAML, "application/json;as=Table;v=v1;g=meta.k8s.io"] {

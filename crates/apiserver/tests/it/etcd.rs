@@ -86,7 +86,7 @@ async fn servers_read_and_watch_each_others_writes() {
         let (writer, reader) = if number % 2 == 0 { (&a, &b) } else { (&b, &a) };
         let name = format!("m{number}");
         let made = writer.must("POST", MAPS, Some(&map(&name))).await;
-        // Neither a list, nor a get, nor a get that any state will do for once that revision is named, is behind.
+        // Lists, gets, and gets with a minimum resourceVersion all see the other server's write.
         let listed = reader.must("GET", MAPS, None).await;
         let names = listed["items"].as_array().expect("items").iter().map(|item| &item["metadata"]["name"]);
         assert_eq!(names.filter(|listed| **listed == *name).count(), 1);

@@ -141,7 +141,7 @@ async fn cluster(authority: &Authority, config: Config, address: (&str, u16), no
     fixture
 }
 
-/// The way to kubelets whose certificates `authority` signed.
+/// A client for kubelets whose certificates `authority` signed.
 pub fn way(authority: &Authority) -> TlsKubelets {
     let (chain, key) = authority.sign("apiserver");
     let pods = component::connect::any_certificate().expect("TLS");
@@ -233,7 +233,7 @@ async fn only_the_node_itself_is_called() {
     let fixture = cluster(&authority, local(), ("127.0.0.1", impostor.address.port()), "node-a").await;
     let (_, status) = fixture.send("GET", &format!("{LOG}?container=plain"), None).await;
     assert!(status["message"].as_str().is_some_and(|text| text.contains("issued to node")), "{status}");
-    // Another's CA.
+    // A foreign CA.
     let other = Kubelet::start(&Authority::new(), "node-a").await;
     let fixture = cluster(&authority, local(), ("127.0.0.1", other.address.port()), "node-a").await;
     assert_eq!(fixture.send("GET", &format!("{LOG}?container=plain"), None).await.0, 500);

@@ -82,7 +82,7 @@ async fn large_lists_are_streamed_and_compressed() {
     assert_eq!(list["items"].as_array().map(Vec::len), Some(40));
 }
 
-/// Reads of one's own writes, whichever way: the cache is never behind what a list or get without a revision must show.
+/// Read-your-writes: a list or get without a resourceVersion never sees a stale cache.
 #[tokio::test(start_paused = true)]
 async fn acknowledged_writes_are_visible() {
     let fixture = Fixture::new().await;

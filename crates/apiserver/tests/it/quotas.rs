@@ -60,7 +60,7 @@ fn store() -> Arc<EmbeddedStore> {
     Arc::new(EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store"))
 }
 
-/// Fifty at once, where ten may be: through one server and through three.
+/// Fifty concurrent creates against a quota of ten, through one server and through three.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn as_many_as_are_allowed_and_not_one_more() {
     for count in [1, 3] {
@@ -109,8 +109,8 @@ async fn requests_without_effect_are_not_charged() {
     assert_eq!(used(server, "pods").await, json!({"pods": "1"}));
 }
 
-/// A service that becomes something else is charged for what it becomes, also when its sender insists on a revision; who
-/// owns the usage is the server.
+/// A Service that changes its type is charged for the new type, also with a resourceVersion precondition. The server
+/// owns the usage fields.
 #[tokio::test(start_paused = true)]
 async fn changes_are_charged() {
     let store = store();

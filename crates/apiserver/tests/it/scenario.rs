@@ -258,7 +258,7 @@ fn files() -> Vec<(String, String)> {
     files
 }
 
-/// A server as the scenario wants it.
+/// A server with the scenario's configuration.
 async fn fixture(text: &str) -> Fixture {
     let ranges =
         text.lines().next().and_then(|line| line.strip_prefix("#! ")).and_then(|line| line.split_once(' '));

@@ -84,7 +84,7 @@ impl Secured {
         Secured { fixture, authority, address, shutdown, listening }
     }
 
-    /// A client with a certificate that counts.
+    /// A client with a trusted certificate.
     pub async fn client(&self, version: Version) -> Client {
         Client::new(self, version, Some(self.authority.sign("client"))).await
     }
@@ -358,8 +358,8 @@ async fn slow_clients_are_disconnected() {
     secured.stop().await;
 }
 
-/// Bad input 20: a selector of 40 kB is one that is read (`scenarios/bad_input.txt`: 414); one of a mebibyte is more than any
-/// head of a request may have.
+/// A selector of 40 kB is read and gets 414 (`scenarios/bad_input.txt`); one of 1 MiB exceeds the
+/// limit on a request's head.
 #[tokio::test]
 async fn a_selector_of_a_mebibyte_is_not_read() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;

@@ -140,7 +140,7 @@ async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
     spec.source_ranges = vec!["192.0.2.7/24".to_owned(), "nonsense".to_owned()];
     fake.remove_instance(&nodes[0]).await;
     spec.nodes.truncate(2);
-    // Someone changes the backend service between Skiff's read and its write.
+    // Another client changes the backend service between Skiff's read and its write.
     let backend_service = format!(
         "{REGION}/backendServices/{}",
         fake.each("backendServices", "/name")[0].as_str().expect("a name")

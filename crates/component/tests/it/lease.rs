@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::context;
 
-/// The one Lease there is; version 0 means that there is none.
+/// The only Lease; version 0 means that it does not exist.
 #[derive(Clone, Default)]
 struct Store(Arc<Mutex<(u64, Value)>>);
 

@@ -15,7 +15,7 @@ fn role(name: &str, verbs: &[&str]) -> Arc<ClusterRole> {
     Arc::new(serde_json::from_value(role).expect("a role"))
 }
 
-/// A role that is the sum of the parts with these names, and has the verbs now.
+/// A role that aggregates the roles with these names, and currently has these verbs.
 fn sum(parts: &[&str], verbs: &[&str]) -> ClusterRole {
     let selectors: Vec<_> = parts.iter().map(|part| json!({"matchLabels": {"part": part}})).collect();
     let mut sum = (*role("sum", verbs)).clone();
@@ -39,7 +39,7 @@ fn an_aggregated_role_has_the_rules_of_its_parts() {
         (&["a"], &["watch", "get", "list"], Some("watch get")),
         (&["c"], &["get"], Some("")),
         (&["c"], &[], None),
-        // Nothing is a part of itself.
+        // A role does not aggregate itself.
         (&["sum"], &[], None),
         (&[], &["get"], Some("")),
     ] {

@@ -98,16 +98,16 @@ fn every_node_gets_one_pod() {
     for (there, pods, expected) in [
         ("a b", "", "+a +b"),
         ("a b", "a1", "+b"),
-        // The one that is going holds its place.
+        // A terminating pod blocks its replacement.
         ("a", "a1d", ""),
-        // Of two the older stays.
+        // Of two pods on a node, the older is kept.
         ("a", "a1 a2", "-a2"),
         ("a", "a1w a2", "-a1w"),
         ("a", "a1f", "-a1f"),
         ("a", "a1s a2", "-a1s"),
         ("resting", "resting1f", ""),
         ("resting", "resting1s", "-resting1s"),
-        // A taint keeps new ones away, or all.
+        // NoSchedule prevents new pods, and NoExecute also evicts existing ones.
         ("a:NoSchedule", "", ""),
         ("a:NoSchedule", "a1", ""),
         ("a:NoExecute", "a1 a2d", "-a1"),

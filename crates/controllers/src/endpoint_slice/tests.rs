@@ -44,7 +44,7 @@ fn many(range: std::ops::Range<u8>) -> Vec<Arc<PartialPod>> {
     range.map(|number| pod(&format!("p{number:03}"), &format!("10.42.0.{number}"), json!({}))).collect()
 }
 
-/// The API: plans are carried out here.
+/// A model of the API, to which plans are applied.
 #[derive(Default)]
 struct Store {
     slices: BTreeMap<String, Arc<EndpointSlice>>,

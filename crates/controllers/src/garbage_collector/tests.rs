@@ -61,7 +61,7 @@ fn decisions() {
         ("x owner:a orphan", &[Absent], &[idle], delete(Some(Propagation::Orphan), false)),
         ("x owner:a foreground", &[Absent], &[idle], delete(foreground, false)),
         ("x owner:a owner:b", &[Absent, Unresolvable], &[], Action::Nothing),
-        // On their way already.
+        // Already being deleted.
         ("x owner:a deleting", &[], &[], Action::Nothing),
         ("x deleting other", &[], &[idle], Action::Nothing),
         ("x deleting orphan", &[], &[idle], Action::OrphanDependents),
@@ -135,7 +135,7 @@ fn owner_references_are_removed_and_unblocked() {
     assert_eq!(plan::unblocked(&meta), plan::owners(&object("x owner:a owner:b")));
 }
 
-/// A circle that is deleted in the foreground comes to an end: x <-> y, both blocking.
+/// Foreground deletion of an ownership cycle terminates: x <-> y, both blocking.
 #[test]
 fn an_ownership_cycle_terminates() {
     let x = object("x blocking:y deleting foreground");

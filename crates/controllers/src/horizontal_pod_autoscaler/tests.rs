@@ -56,7 +56,7 @@ fn reading(value: i64) -> Reading {
 #[test]
 fn pod_usage_determines_replicas() {
     let table = [
-        // replicas now, pods, and then wanted; aimed at are 50 % of 1000
+        // Current replicas, pods, and desired replicas; the target is 50 % of 1000.
         (2, "a=500 b=500", 2),
         (2, "a=540 b=550", 2),
         (2, "a=560 b=560", 3),
@@ -78,7 +78,7 @@ fn pod_usage_determines_replicas() {
         for aim in [PodTarget::Utilization(50, requests.clone()), PodTarget::Usage(500)] {
             let counted = Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).expect(text);
             let (replicas, _) = counted.replicas(current, &aim, TOLERANCES).expect(text);
-            // A pod that would have to be busy has all that it requests, or just what is aimed at.
+            // A pod that is assumed to be busy counts with its full request, or with the target value.
             let spared = matches!(aim, PodTarget::Usage(_)) && text.contains("=0 d?");
             assert_eq!(replicas, if spared { 1 } else { expected }, "{text} {aim:?}");
         }
@@ -111,7 +111,7 @@ fn cpu_of_starting_pods_is_ignored() {
         (100, true, 90, 0, true),
         (100, true, 90, 70, false),
         (100, false, 90, 0, false),
-        // Ready once and then no more: what it does is no start.
+        // A pod that was ready before is not starting, so its usage counts.
         (1000, false, 500, 0, true),
         (1000, false, 990, 0, false),
     ];

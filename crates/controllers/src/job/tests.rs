@@ -103,12 +103,12 @@ fn the_right_number_of_pods_runs() {
         (json!({"completions": 5, "parallelism": 3}), "as bs cs", "+ + ~a ~b ~c"),
         (json!({"completions": 2, "parallelism": 5}), "", "+ +"),
         (json!({"completions": null, "parallelism": 2}), "", "+ +"),
-        // A queue is not refilled when one has found it empty.
+        // A work queue Job creates no more pods once one has succeeded.
         (json!({"completions": null, "parallelism": 2}), "as b", "~a"),
         (json!({"parallelism": 0}), "a", "-a"),
         (json!({"suspend": true}), "a", "-a"),
         (json!({"suspend": true}), "", ""),
-        // After a failure there is a pause, which is over here and not there.
+        // The backoff after a failure has passed in one case and not in the other.
         (json!({}), "af", "+ ~a"),
         (json!({}), "an", "~a"),
         (json!({"completions": 3, "parallelism": 3}), "as bn", "~a ~b"),
@@ -134,9 +134,9 @@ fn every_index_gets_one_pod() {
         (json!({}), json!({"completedIndexes": "0,1"}), "", "+2"),
         (json!({}), json!({}), "as@0", "+1 +2 ~a"),
         (json!({"parallelism": 1}), json!({}), "as@0", "+1 ~a"),
-        // Two of one index, and one of an index that there is not.
+        // Two pods with the same index, and one with an index out of range.
         (json!({}), json!({}), "a@0 b@0 c@7", "-b -c"),
-        // The last failed pod of an index is kept until another knows how often it failed.
+        // The last failed pod of an index is kept until its replacement carries the failure count.
         (json!({"backoffLimitPerIndex": 2}), json!({}), "af@0 b@1 c@2", "+0"),
         (json!({"backoffLimitPerIndex": 2}), json!({}), "af@0 b@1 c@2 d@0", "~a"),
         (json!({"backoffLimitPerIndex": 2}), json!({}), "an@0 b@1 c@2", ""),

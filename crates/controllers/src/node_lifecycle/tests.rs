@@ -101,7 +101,7 @@ fn silence_becomes_unknown_after_the_grace() {
 #[test]
 fn taints_follow_conditions() {
     use Permission::{Granted, Revoked, Withheld};
-    // The node; the taints that it should have, if others than it has.
+    // The node, and its desired taints if they differ from the current ones.
     let cases = [
         ("Ready=True", Granted, None),
         ("Ready=True not-ready:NoSchedule", Granted, Some("")),
@@ -200,13 +200,13 @@ fn pods_are_evicted_when_their_toleration_expires() {
             minute.map(|minute| k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(minute)));
         Taint { time_added, ..taint(key, "NoExecute") }
     };
-    // Tolerations, taints, minute of arrival; minute to leave. Seen first at minute 20.
+    // Tolerations, taints, minute of binding; minute of eviction. First observed at minute 20.
     type Case = (Vec<Value>, Vec<Taint>, i64, Option<i64>);
     let cases: [Case; 8] = [
         (vec![five.clone()], vec![], 1, None),
         (vec![five.clone()], vec![added("unreachable", Some(10))], 1, Some(15)),
         (vec![five.clone()], vec![added("unreachable", None)], 1, Some(25)),
-        // It came knowing of the taint.
+        // The pod was bound after the taint was added.
         (vec![five.clone()], vec![added("unreachable", Some(10))], 12, Some(17)),
         (vec![five.clone()], vec![added("unreachable", Some(10)), added("a/b", Some(11))], 1, Some(11)),
         (vec![ever.clone()], vec![added("a/b", Some(11))], 1, None),

@@ -79,7 +79,7 @@ fn pods_are_handled_in_order() {
     let (fewer, slow) = (json!({"replicas": 1}), json!({"minReadySeconds": 10}));
     let start = json!({"ordinals": {"start": 5}});
     let table = [
-        // Filling.
+        // Scaling up.
         (json!({}), "", "+0new"),
         (json!({}), "0", "+1new"),
         (json!({}), "0u", ""),
@@ -91,7 +91,7 @@ fn pods_are_handled_in_order() {
         (start.clone(), "", "+5new"),
         (parallel.clone(), "", "+0new +1new +2new"),
         (parallel.clone(), "1ud", "+0new +2new"),
-        // Scaling down, from the last one, and only while all is well.
+        // Scaling down, from the highest ordinal, and only while all pods are healthy.
         (fewer.clone(), "0 1 2", "-db-2"),
         (fewer.clone(), "0 1 2d", ""),
         (fewer.clone(), "0u 1 2", ""),

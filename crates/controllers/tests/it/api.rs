@@ -248,7 +248,7 @@ impl State {
         whole(200, &object)
     }
 
-    /// Stores an object and tells the watchers.
+    /// Stores an object and notifies the watchers.
     pub fn put(&mut self, key: &Key, mut object: Value) {
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
@@ -284,7 +284,7 @@ impl State {
         self.objects.iter().filter(move |(key, _)| key.0 == plural).map(|(_, object)| object)
     }
 
-    /// Changes an object as a user would; `None` if it is not there.
+    /// Changes an object as a user would; `None` if it does not exist.
     pub fn patch(&mut self, plural: &str, name: &str, patch: &Value) -> Option<()> {
         let key = (plural.to_owned(), "default".to_owned(), name.to_owned());
         let response = self.change(&key, "", |old| merge::apply(old, patch));

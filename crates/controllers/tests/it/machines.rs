@@ -18,7 +18,7 @@ use crate::api::Api;
 /// Pods whose template has this annotation never become ready.
 pub const BROKEN: &str = "broken";
 
-/// Moves pods along until it is dropped with the runtime.
+/// Advances pods through their lifecycle until the runtime drops it.
 pub async fn machines(api: Api, entropy: Entropy) {
     let mut due: BTreeMap<(String, bool), Instant> = BTreeMap::new();
     let mut addresses = 0;
@@ -97,7 +97,7 @@ impl Controllers {
         Self { tasks, shutdown }
     }
 
-    /// Ends them, wherever they are.
+    /// Stops the controllers abruptly.
     pub async fn stop(self) {
         self.shutdown.cancel();
         self.tasks.close();

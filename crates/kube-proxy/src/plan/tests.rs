@@ -169,7 +169,7 @@ fn traffic_policies_choose_among_the_nodes_own_endpoints() {
         of("Local", "Cluster", both()),
         ["tcp 10.43.0.9:80 -> 10.42.0.2:8080", &format!("tcp *:30080 -> {all}")]
     );
-    // The one here drains while one elsewhere is ready: the node's own drain on for those who may not go elsewhere.
+    // The local endpoint is terminating and a remote one is ready: traffic with the Local policy still uses the local one.
     let draining = json!([endpoint(2, false, true, true), ready(3)]);
     assert_eq!(
         of("Local", "Cluster", draining),

@@ -61,7 +61,7 @@ impl Elsewhere {
         Self { jobs, thread: reported.recv().unwrap() }
     }
 
-    /// Runs there, and waits for the outcome here.
+    /// Runs work in the namespace, and waits for its result.
     pub async fn run<T, F>(&self, work: F) -> T
     where
         T: Send + 'static,
@@ -77,13 +77,13 @@ impl Elsewhere {
         reported.await.expect("the work in the namespace failed; its panic is above")
     }
 
-    /// Runs there from now on.
+    /// Spawns work in the namespace.
     fn leave(&self, work: impl Future<Output = ()> + Send + 'static) {
         let job: Job = Box::new(move |tasks| drop(tasks.spawn(work)));
         assert!(self.jobs.send(job).is_ok(), "the thread lives as long as this value");
     }
 
-    /// A link from here to there with an address, and the route to everywhere.
+    /// Connects the namespace with a link, an address and a default route.
     async fn plug(&self, here: &str, address: Ipv4Addr, length: u8, gateway: Option<&str>) {
         ip(&["link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", &self.thread]).await;
         let (address, gateway) = (format!("{address}/{length}"), gateway.map(str::to_owned));
@@ -193,7 +193,7 @@ async fn a_pod_reaches_a_service_and_through_it_itself(mut world: World) {
     assert_eq!(seen, BTreeSet::from([other, itself]));
 }
 
-/// Two Services of the same pods on different addresses of one port: what a client has is the port's.
+/// Two Services of the same pods on different addresses of one port: affinity is per port.
 fn sticky(pods: impl IntoIterator<Item = u8>, timeout: Duration) -> Plan {
     let mut web = port(address(80, Protocol::Tcp), target(pods, 8080));
     let node_port = port(Frontend::NodePort(Protocol::Tcp, 30080), []);
@@ -226,10 +226,10 @@ async fn affinity_keeps_a_client_at_its_pod_through_changes_until_it_times_out(m
     world.apply(&sticky([2], timeout)).await;
     assert_eq!(seen_by(client, service, 2).await, BTreeSet::from([2]), "its pod is gone");
     if world.kind == ProxyMode::Ipvs {
-        // There a client's time begins when its last connection is forgotten, which takes two minutes.
+        // In this mode the affinity timeout starts when the client's last connection expires, which takes two minutes.
         return;
     }
-    // Every wait is longer than the timeout, so each draws anew: all of twelve the same is one in two thousand.
+    // Every wait exceeds the timeout, so each request picks a backend anew: twelve equal picks have a chance of 1 in 2,000.
     world.apply(&sticky([1, 2], Duration::from_secs(1))).await;
     let mut seen = BTreeSet::new();
     for _ in 0..12 {

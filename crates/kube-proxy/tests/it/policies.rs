@@ -14,7 +14,7 @@ use crate::pods::{
 };
 use crate::{World, plan, port};
 
-/// An address that a load balancer gave; packets to it come to the node.
+/// A load balancer address, which is routed to the node.
 const BALANCER: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 
 fn balancer(pods: impl IntoIterator<Item = u8>) -> PortPlan {

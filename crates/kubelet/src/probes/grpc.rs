@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(state(&[]), None);
     }
 
-    /// A server that knows one service that is well and one that is not.
+    /// A server with one healthy and one unhealthy service.
     async fn serve(listener: tokio::net::TcpListener) {
         let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
             assert_eq!(

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{cache, pending, place, requesting};
 
-/// The reasons of the one node there is, or nothing if the pod fits.
+/// The rejection reasons of the only node; empty if the pod fits.
 fn reasons(node: &Value, pod: &Value) -> String {
     let mut cache = cache(&[("n", node.clone())]);
     place(

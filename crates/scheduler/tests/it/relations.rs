@@ -69,13 +69,13 @@ fn pods_attract_and_repel() {
         (vec![("a", labelled("db"))], near("db", "zone"), ["", "", NEAR, NEAR]),
         (vec![("a", labelled("db"))], near("db", "kubernetes.io/hostname"), ["", NEAR, NEAR, NEAR]),
         (vec![], near("db", "zone"), [NEAR, NEAR, NEAR, NEAR]),
-        // The first of a kind that wants to be near to its own; the label is needed nevertheless.
+        // The first pod of a group with affinity to itself; the topology label is still required.
         (vec![], near("new", "zone"), ["", "", "", NEAR]),
         (vec![("c", labelled("new"))], near("new", "zone"), [NEAR, NEAR, "", NEAR]),
         (vec![("a", labelled("db"))], apart("db", "zone"), [APART, APART, "", ""]),
         (vec![("d", labelled("db"))], apart("db", "zone"), ["", "", "", ""]),
         (vec![("a", shy)], labelled("new"), [OTHERS, OTHERS, "", ""]),
-        // Pods of another namespace are others, unless they are meant.
+        // Pods of another namespace do not match, unless the term selects that namespace.
         (vec![("a", other.clone())], near("db", "zone"), [NEAR, NEAR, NEAR, NEAR]),
         (vec![("a", other.clone())], elsewhere(json!({})), ["", "", NEAR, NEAR]),
         (vec![("a", other.clone())], elsewhere(json!({"matchLabels": {"team": "b"}})), ["", "", NEAR, NEAR]),
@@ -123,7 +123,7 @@ fn pods_are_spread() {
         (vec![("a", new()), ("b", new())], spread(json!({"maxSkew": 3})), ["", "", "", LABEL]),
         (vec![("a", leaving)], spread(json!({})), ["", "", "", LABEL]),
         (vec![("a", labelled("db"))], spread(json!({})), ["", "", "", LABEL]),
-        // Two domains are fewer than three: one that is not there counts as empty.
+        // With fewer domains than `minDomains`, a missing one counts as empty.
         (vec![("a", new()), ("c", new())], spread(json!({"minDomains": 3})), [SPREAD, SPREAD, SPREAD, LABEL]),
     ];
     for (there, pod, expected) in cases {

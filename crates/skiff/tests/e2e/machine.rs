@@ -103,7 +103,7 @@ impl Cluster {
         Some(cluster)
     }
 
-    /// A new machine where nothing runs yet.
+    /// A new machine on which nothing runs yet.
     pub fn machine(name: &str, form: Form) -> Option<Cluster> {
         if !can_run_clusters() {
             return None;
@@ -377,7 +377,7 @@ impl Cluster {
         self.inside(&format!("exec pkill --signal 9 --full '{pattern}'"));
     }
 
-    /// The process of a container, as the machine counts.
+    /// The PID of a container, in the machine's PID namespace.
     pub fn container_process(&self, pod: &str) -> String {
         let id = self
             .kubectl(&format!("get pod {pod} -o jsonpath='{{.status.containerStatuses[0].containerID}}'"));

@@ -84,7 +84,7 @@ fn cgroup(cluster: &Cluster) -> String {
     name
 }
 
-/// A machine where nothing is yet; `None` unless stock Kubernetes is [`installed`].
+/// An empty machine; `None` unless stock Kubernetes is [`installed`].
 pub fn empty_machine(name: &str) -> Option<Cluster> {
     if !installed(&[&format!("{STOCK}/kubelet")]) {
         return None;

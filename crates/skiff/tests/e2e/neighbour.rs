@@ -46,12 +46,12 @@ impl<'a> Neighbour<'a> {
         self.cluster.state().join(self.name)
     }
 
-    /// Below which cgroup its pods' are.
+    /// The parent cgroup of its pods.
     pub fn cgroup(&self) -> String {
         format!("/skiff-{}-{}", self.cluster.name(), self.name)
     }
 
-    /// Switches it on, with these instances of its program: each its arguments and its log.
+    /// Boots it with these instances of its program, each with its arguments and its log.
     pub fn start(&self, programs: &[(&str, String)]) {
         let mut script = String::new();
         for (log, arguments) in programs {
@@ -61,7 +61,7 @@ impl<'a> Neighbour<'a> {
         self.switch_on(&script);
     }
 
-    /// Switches it on, and runs this line of shell, which has no quotes and does not end with a command that is waited for.
+    /// Boots it and runs this shell line, which must have no quotes and must not end in a foreground command.
     pub fn switch_on(&self, script: &str) {
         let (name, log) = (self.name, self.data().join("log"));
         let log = log.display();
@@ -73,7 +73,7 @@ impl<'a> Neighbour<'a> {
         ));
     }
 
-    /// Switches it on as a node whose parts are processes of their own.
+    /// Boots it as a node whose components are separate processes.
     pub fn start_components(&self, kubelet: &str) {
         self.cluster.certify_node(self.name, self.address);
         let node = Node {
@@ -86,7 +86,7 @@ impl<'a> Neighbour<'a> {
         self.start(&node.programs(self.cluster));
     }
 
-    /// Switches it off: everything on it ends at once.
+    /// Powers it off: all its processes are killed at once.
     pub fn switch_off(&self) {
         let first = self.first();
         self.cluster.inside(&format!("kill -9 {first}"));

@@ -51,7 +51,7 @@ fn manifest(objects: &[String]) -> String {
     format!("-f - <<'END'\n{}\nEND", objects.join("\n---\n"))
 }
 
-/// A poster, of which one of the two versions has a text and the other one lines.
+/// A poster, with `text` or `lines` according to the version.
 fn poster(version: &str, name: &str, spec: &str) -> String {
     format!(
         "{{apiVersion: print.example.com/{version}, kind: Poster, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
@@ -80,7 +80,7 @@ fn an_operator_on_kube_rs_converges() {
     resumes_after_a_kill(&cluster);
 }
 
-/// Waits until so many copies of a poster hang.
+/// Waits until a poster's status reports this many copies.
 fn hang(cluster: &Cluster, name: &str, copies: u8) {
     cluster
         .wait_for(60, &format!("poster {name}"), ".status.hanging", |hanging| hanging == copies.to_string());
@@ -270,7 +270,7 @@ fn recovers_from_an_outage(cluster: &Cluster) {
     cluster.kubectl("get configmaps");
     cluster.kubectl("scale deployment notes -n notes --replicas=1");
     available(cluster, true);
-    // It keeps nothing, and works.
+    // It has lost its objects, and serves again.
     cluster.kubectl(&format!("create {}", manifest(&[note("first", "")])));
     assert!(cluster.kubectl("get notes").contains("first"));
 }

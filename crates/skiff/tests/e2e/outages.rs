@@ -112,7 +112,7 @@ pub fn control_plane_is_away_for_a_minute(cluster: &Cluster) {
     cluster.must("delete deployment/later service/later pod/mortal --timeout=60s");
 }
 
-/// Everything is right again, and what is new is done.
+/// The cluster has recovered, and new objects are reconciled.
 fn converges(cluster: &Cluster, back: Instant) {
     until(60, "the API server is back", || cluster.kubectl("get --raw /readyz").is_ok());
     cluster.apply(LATER);
@@ -128,7 +128,7 @@ fn converges(cluster: &Cluster, back: Instant) {
     eprintln!("converged {:?} after the start", back.elapsed());
 }
 
-/// Name, identity and fate of all pods.
+/// The name, UID and state of all pods.
 fn fates(cluster: &Cluster) -> Vec<String> {
     let path =
         r#"{range .items[*]}{.metadata.name} {.metadata.uid} {.metadata.deletionTimestamp}{"\n"}{end}"#;
@@ -172,7 +172,7 @@ pub fn server_is_cut_off(cluster: &Cluster) {
     assert_eq!(restarts(cluster, "web"), "0 0 0 0 0 0 0 0");
 }
 
-/// They run on nodes with the label `disk=ssd`, and tolerate a node's trouble for five seconds.
+/// These pods run on nodes with the label `disk=ssd`, and tolerate an unhealthy node for five seconds.
 const APPLICATION: &str = r#"
 apiVersion: apps/v1
 kind: Deployment

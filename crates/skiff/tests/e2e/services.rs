@@ -118,7 +118,7 @@ fn names_resolve(cluster: &Cluster, service: &str) {
 fn no_endpoint_responds(cluster: &Cluster) {
     let nobody = cluster.kubectl("get service nobody -o jsonpath='{.spec.clusterIP}'");
     for address in [&*nobody, "10.43.200.200"] {
-        // 7 is curl's code for a refused connection; 28 would be waiting for luck.
+        // 7 is curl's code for a refused connection; 28 would be a timeout.
         let code = cluster.inside(&format!("curl -s --max-time 5 http://{address}/; echo $?"));
         assert_eq!(code, "7", "{address} from the node");
         let refused =
@@ -131,7 +131,7 @@ fn no_endpoint_responds(cluster: &Cluster) {
     );
 }
 
-/// Others delete the rules; they are put back.
+/// Rules that another program deletes are restored.
 fn rules_are_restored(cluster: &Cluster, service: &str, pods: &[String]) {
     let tables = cluster.inside("nft list tables | grep skiff");
     for table in tables.lines() {

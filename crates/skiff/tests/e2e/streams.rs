@@ -29,7 +29,7 @@ spec: {selector: {app: none}, ports: [{port: 80, targetPort: 8080}]}
 const PROTOCOLS: [&str; 2] =
     ["", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false"];
 
-/// kubectl as it is called by hand, through a file for each of its outputs, and with its exit code.
+/// Runs kubectl with its outputs in files, and returns them with its exit code.
 fn run(cluster: &Cluster, way: &str, before: &str, arguments: &str) -> (String, String, String) {
     let (kubeconfig, directory) = (cluster.kubeconfig(), cluster.state().to_owned());
     let directory = directory.display();

@@ -178,7 +178,7 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     assert!(output.contains(&format!("upgraded skiff-server.service from {older} to {VERSION}")), "{output}");
     assert_eq!(versions(&cluster), [VERSION, VERSION]);
     assert_eq!(cluster.kubectl(states), containers, "the same pods, started then, restarted never");
-    // The new ones do their work.
+    // The new processes work.
     cluster.kubectl("scale deployment/web --replicas=3");
     cluster.kubectl("rollout status deployment/web --timeout=60s");
     assert_eq!(not_ready(), not_ready_before, "the node stays Ready");

@@ -7,7 +7,7 @@ use crate::neighbour::Neighbour;
 const NAME: &str = "far";
 const ADDRESS: &str = "172.30.0.3";
 
-/// Two that serve: one at an address of its own, one at the node's.
+/// Two serving pods: one with its own IP, and one on the host network.
 const SERVED: &str = r#"
 apiVersion: v1
 kind: Pod

@@ -208,7 +208,7 @@ fn good() -> Value {
     })
 }
 
-/// The same, otherwise in one place.
+/// The same pod with one field changed.
 fn with(pointer: &str, value: Value) -> Value {
     let mut spec = good();
     let (holder, field) = pointer.rsplit_once('/').expect("a pointer");
@@ -216,12 +216,12 @@ fn with(pointer: &str, value: Value) -> Value {
     spec
 }
 
-/// The same, where its container is otherwise.
+/// The same pod with its container changed.
 fn at(field: &str, value: Value) -> Value {
     with(&format!("/containers/0/securityContext/{field}"), value)
 }
 
-/// With users of its own.
+/// The same pod in a user namespace.
 fn remapped(mut spec: Value) -> Value {
     spec["hostUsers"] = false.into();
     spec

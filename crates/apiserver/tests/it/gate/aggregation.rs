@@ -430,7 +430,7 @@ async fn discovery_includes_aggregated_groups() {
     machine.stop().await;
 }
 
-/// Bad inputs 9 and 10.
+/// Failed upgrades and redirects from the backend.
 #[tokio::test]
 async fn connections_are_upgraded_or_closed_and_redirects_end_here() {
     let (machine, toys, authority, _node) = served().await;
@@ -481,7 +481,7 @@ fn front_proxy(machine: &Machine, name: &str) -> Arc<Identity> {
     Arc::new(identity)
 }
 
-/// Bad input 12.
+/// Forged `X-Remote-User` headers.
 #[tokio::test]
 async fn only_front_proxies_assert_users() {
     let machine = Machine::start(local()).await;
@@ -516,7 +516,7 @@ async fn only_front_proxies_assert_users() {
     machine.stop().await;
 }
 
-/// Bad input 12: every client could act as any user.
+/// Without allowed names, every client could act as any user.
 #[tokio::test]
 async fn a_front_proxys_authority_that_signs_clients_needs_names() {
     let machine = Machine::start(local()).await;

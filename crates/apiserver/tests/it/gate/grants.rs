@@ -231,7 +231,7 @@ async fn pods_need_their_account() {
     cluster.must(&ann, "POST", pods, Some(&pod("default"))).await;
 }
 
-/// Bad input 18: what an account may not mount, its pods do not get in another way either.
+/// A pod cannot bypass its service account's list of mountable Secrets.
 #[tokio::test]
 async fn secrets_that_an_account_does_not_list_stay_out_of_its_pods() {
     let cluster = Cluster::new().await;

@@ -149,7 +149,7 @@ async fn impersonation_needs_permission() {
     );
 }
 
-/// A token by the API, bound to a pod.
+/// A token from a TokenRequest, bound to a pod.
 async fn pod_token(cluster: &Cluster, pod: &Value) -> String {
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": pod["metadata"]["uid"]});
     let request = json!({"spec": {"boundObjectRef": reference, "expirationSeconds": 3607}});

@@ -605,7 +605,7 @@ async fn only_the_kubelet_port_gets_the_servers_credentials() {
         assert_eq!(get(&name, "plain").await, (200, "one\ntwo\n".to_owned()), "{name}");
     }
     assert_eq!(node.dialed(), vec![kubelet.to_string(); 3]);
-    // Bad input 10.
+    // A redirect from the kubelet is not followed.
     assert_eq!(get("a", "redirect").await, (502, "the kubelet of node a responded with 302".to_owned()));
     assert_eq!(get("a", "broken").await, (500, "it broke".to_owned()));
     assert_eq!(get("none", "plain").await, (404, "nodes \"none\" not found".to_owned()));
@@ -628,7 +628,7 @@ async fn only_the_kubelet_port_gets_the_servers_credentials() {
     machine.stop().await;
 }
 
-/// Bad input 11. Names are not resolved, which rules out DNS rebinding.
+/// Names are not resolved, which rules out DNS rebinding.
 #[tokio::test]
 async fn a_node_that_names_loopback_metadata_or_a_host_is_not_called() {
     let outside = Config { advertise_address: [192, 0, 2, 1].into(), ..Config::default() };
@@ -680,7 +680,7 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
     machine.stop().await;
 }
 
-/// Bad input 9: bytes sent after a failed upgrade are not read as a request.
+/// Bytes sent after a failed upgrade are not read as a request.
 #[tokio::test]
 async fn nothing_behind_a_failed_upgrade_is_forwarded() {
     let machine = Machine::start(local()).await;

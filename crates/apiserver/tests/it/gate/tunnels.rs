@@ -194,7 +194,7 @@ async fn logs_come_through_the_nodes_tunnel() {
     assert_eq!(machine.kubelet.requested.lock().expect("notes").len(), 2);
     agent.cancel();
     machine.tunnels(0).await;
-    // There is a direct way in this test, and it is taken again.
+    // The node is also reachable directly in this test, so the server dials it again.
     assert_eq!(machine.log("plain").await.0, 200);
 
     // A node that allows nothing shows that its end of the tunnel decides.
@@ -210,7 +210,7 @@ async fn logs_come_through_the_nodes_tunnel() {
     closed.cancel();
     machine.tunnels(0).await;
 
-    // A kubelet that is not there.
+    // An unreachable kubelet.
     let gone = "127.0.0.1:1".parse().expect("an address");
     let agent = machine.agent(machine.node(), vec![gone]);
     machine.tunnels(1).await;

@@ -101,7 +101,7 @@ async fn built_in_plugins_see_webhook_mutations() {
     let made = machine.cluster.must(&admin(), "POST", "/api/v1/namespaces/default/pods", Some(&new)).await;
     let spec = &made["spec"];
     assert_eq!((&spec["priority"], &spec["containers"][1]["name"]), (&json!(7), &json!("sidecar")));
-    // They run twice, and do once what they do.
+    // The plugins run twice, and are idempotent.
     let count = |value: &Value| value.as_array().map_or(0, Vec::len);
     assert_eq!((count(&spec["volumes"]), count(&spec["tolerations"])), (1, 2), "{spec}");
     for container in spec["containers"].as_array().into_iter().flatten() {

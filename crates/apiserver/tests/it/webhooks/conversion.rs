@@ -10,7 +10,7 @@ const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitio
 const V1: &str = "/apis/example.org/v1/moons";
 const V2: &str = "/apis/example.org/v2/moons";
 
-/// The definition of moons, which are stored in v1.
+/// The CRD of moons, which are stored in v1.
 fn moons(receiver: &Receiver, path: &str) -> Value {
     let version = |name: &str, field: &str, stored: bool| {
         let fields = json!({field: {"type": "integer", "maximum": 1000}, "note": {"type": "string"}});
@@ -182,7 +182,7 @@ async fn a_webhook_converts_a_state_once() {
         fixture.must("GET", &path, None).await;
     }
     assert_eq!(receiver.paths(), ["convert"], "of five watchers and three readers");
-    // To be stored, and to be shown as it was stored.
+    // One conversion for storage, and one for the response.
     patch(&fixture, "merge-patch+json", &format!("{V2}/io"), &json!({"diameter": 8})).await;
     assert_eq!(receiver.paths(), ["convert", "convert"]);
     // Cached results of the previous webhook are not reused.

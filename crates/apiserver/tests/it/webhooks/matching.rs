@@ -185,7 +185,7 @@ async fn a_namespace_is_selected_by_its_own_labels() {
     let seen = receiver.requested();
     assert_eq!(seen.len(), 1);
     assert_eq!((&seen[0].1["namespace"], &seen[0].1["name"]), (&json!("a"), &json!("a")));
-    // On its way from red to blue it is blue already, and once it goes, it is what it was.
+    // An update from red to blue is matched by its new labels, and a deletion by the stored ones.
     fixture.must("PUT", "/api/v1/namespaces/a", Some(&namespace("a", "blue"))).await;
     assert!(receiver.paths().is_empty());
     fixture.must("PUT", "/api/v1/namespaces/b", Some(&namespace("b", "red"))).await;

@@ -17,7 +17,7 @@ const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// A rule about a resource of any group, created.
+/// A rule for creates of a resource in any group.
 fn creation(resource: &str) -> Value {
     rule(&["CREATE"], resource)
 }
@@ -76,7 +76,7 @@ async fn webhooks_mutate_objects_but_not_system_fields() {
     assert_eq!((&first["operation"], &first["namespace"]), (&json!("CREATE"), &json!("default")));
     assert_eq!((&first["dryRun"], &first["userInfo"]["username"]), (&json!(false), &json!("tester")));
     assert_eq!(first["options"], json!({"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1"}));
-    // The name is not known before the object is.
+    // A generated name is not known during admission.
     assert!(first.get("name").is_none() && first["object"]["metadata"].get("name").is_none());
     assert!(first["object"]["metadata"].get("uid").is_none() && first["oldObject"].is_null());
     assert_eq!(first["object"]["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent");
@@ -300,7 +300,7 @@ async fn webhooks_are_reinvoked_if_needed() {
     configure(&fixture, "Mutating", "m", &hooks).await;
     let made = fixture.must("POST", MAPS, Some(&map("m"))).await;
     assert_eq!(made["metadata"]["annotations"]["count"], "xx");
-    // The fourth had seen everything, until the first changed something once more.
+    // The fourth webhook had seen all changes, until the first changed the object again.
     assert_eq!(receiver.paths(), ["count", "allow", "label", "annotate", "count", "annotate"]);
 }
 
@@ -338,7 +338,7 @@ async fn a_webhook_of_a_service_without_endpoints() {
     fixture.must("POST", "/api/v1/namespaces/default/services", Some(&service)).await;
     let (_, status) = fixture.send("POST", MAPS, Some(&map("m"))).await;
     assert_eq!(status["message"], message("no endpoints available for service \"hooks\""));
-    // An endpoint that leads the server to itself is none.
+    // An endpoint that points at the API server itself is not used.
     let slice = json!({"metadata": {"name": "hooks-1", "labels": {"kubernetes.io/service-name": "hooks"}},
         "addressType": "IPv4", "ports": [{"port": receiver.address.port()}], "endpoints": [{"addresses": ["127.0.0.1"]}]});
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";

@@ -60,7 +60,7 @@ fn a_new_deployment_gets_a_set_with_all_its_pods() {
     assert_eq!((status.unavailable_replicas, status.observed_generation), (None, Some(1)));
 }
 
-/// Cut off after each write of each plan: the end is the same, with one set per version.
+/// Interrupted after each write of each plan: the result is the same, with one ReplicaSet per version.
 #[test]
 fn an_interrupted_plan_is_resumed() {
     for cut in 0..4 {

@@ -12,7 +12,7 @@ use super::{Cluster, deployment, now, version};
 #[derive(Clone, Copy, Debug, Default)]
 struct Pods {
     ready: i32,
-    /// On their way to being ready.
+    /// Not ready yet.
     starting: i32,
     /// Never ready.
     broken: i32,

@@ -235,7 +235,7 @@ impl Controller {
                 }
             }
         }
-        // Until now the file was the reminder that there is something to delete.
+        // The file is removed last, because it marks that there are objects to delete.
         let directory = &self.config.directory;
         if self.config.traefik_image.is_none() && packaged::has_traefik(directory) {
             std::fs::remove_file(packaged::traefik_path(directory)).context("cannot remove traefik.yaml")?;

@@ -102,6 +102,21 @@ pub(crate) fn protocol(protocol: Option<&String>) -> &str {
     protocol.map_or("TCP", String::as_str)
 }
 
+/// A port's name, protocol, number on the pod, and application protocol.
+pub(crate) type ResolvedPort = (String, String, i32, Option<String>);
+
+/// The Service's ports that the pod has, sorted.
+pub(crate) fn resolved_ports(service: &Service, pod: &PartialPod) -> Vec<ResolvedPort> {
+    let resolve = |port: &ServicePort| -> Option<ResolvedPort> {
+        let number = target_port(pod, port)?;
+        let name = port.name.clone().unwrap_or_default();
+        Some((name, protocol(port.protocol.as_ref()).to_owned(), number, port.app_protocol.clone()))
+    };
+    let mut resolved: Vec<ResolvedPort> = ports(service).iter().filter_map(resolve).collect();
+    resolved.sort();
+    resolved
+}
+
 /// The pod's port that a Service's port leads to; `None` if it names a port that the pod does not have.
 pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
     let name = match &port.target_port {

@@ -76,16 +76,8 @@ fn desired(
 }
 
 fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
-    let mut ports: Ports = services::ports(service)
-        .iter()
-        .filter_map(|port| {
-            let number = services::target_port(pod, port)?;
-            let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            Some((port.name.clone().unwrap_or_default(), protocol, Some(number), port.app_protocol.clone()))
-        })
-        .collect();
-    ports.sort();
-    ports
+    let ports = services::resolved_ports(service, pod).into_iter();
+    ports.map(|(name, protocol, number, app_protocol)| (name, protocol, Some(number), app_protocol)).collect()
 }
 
 fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<String>) -> Option<Endpoint> {

@@ -140,12 +140,12 @@ fn conditions_follow_the_pod() {
         (ending.clone(), false, false, true, true),
         (ending, true, true, true, true),
     ];
-    for (changes, anyhow, ready, serving, terminating) in table {
-        let service = service(json!({"spec": {"publishNotReadyAddresses": anyhow}}));
+    for (changes, include_unready, ready, serving, terminating) in table {
+        let service = service(json!({"spec": {"publishNotReadyAddresses": include_unready}}));
         let mut store = Store::default();
         store.follow(&service, &[pod("a", "10.42.0.1", changes.clone())]);
         let expected = json!({"ready": ready, "serving": serving, "terminating": terminating});
-        assert_eq!(store.only()["endpoints"][0]["conditions"], expected, "{changes} {anyhow}");
+        assert_eq!(store.only()["endpoints"][0]["conditions"], expected, "{changes} {include_unready}");
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) const MANAGER_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 pub(crate) const MANAGER: &str = "endpoint-controller";
 
 /// Ports in comparable form: name, protocol, number, application protocol.
-type Ports = Vec<(String, String, i32, Option<String>)>;
+type Ports = Vec<services::ResolvedPort>;
 /// Addresses in the order in which they are written, each with whether it is ready.
 type Addresses = BTreeMap<(String, String), (EndpointAddress, bool)>;
 
@@ -73,13 +73,13 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 /// The pods' addresses by the ports that they offer. Pods that are being deleted count only if readiness does not.
 fn grouped(service: &Service, pods: &[Arc<PartialPod>]) -> BTreeMap<Ports, Addresses> {
     let family = services::families(service).first().copied().unwrap_or("IPv4");
-    let anyhow = services::publishes_not_ready(service);
+    let include_unready = services::publishes_not_ready(service);
     let mut groups: BTreeMap<Ports, Addresses> = BTreeMap::new();
-    for pod in pods.iter().filter(|pod| anyhow || !status::is_deleting(pod)) {
+    for pod in pods.iter().filter(|pod| include_unready || !status::is_deleting(pod)) {
         let mut of_family =
             services::addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
         let Some(address) = of_family.next() else { continue };
-        let ports = ports_of(service, pod);
+        let ports = services::resolved_ports(service, pod);
         // Only a Service without ports has addresses without a port.
         if ports.is_empty() && !(services::ports(service).is_empty() && services::is_headless(service)) {
             continue;
@@ -91,22 +91,9 @@ fn grouped(service: &Service, pods: &[Arc<PartialPod>]) -> BTreeMap<Ports, Addre
             target_ref: Some(services::reference(pod)),
         };
         let key = (address.to_owned(), pod.metadata.uid.clone().unwrap_or_default());
-        groups.entry(ports).or_default().insert(key, (written, anyhow || status::is_ready(pod)));
+        groups.entry(ports).or_default().insert(key, (written, include_unready || status::is_ready(pod)));
     }
     groups
-}
-
-fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
-    let mut ports: Ports = services::ports(service)
-        .iter()
-        .filter_map(|port| {
-            let number = services::target_port(pod, port)?;
-            let protocol = services::protocol(port.protocol.as_ref()).to_owned();
-            Some((port.name.clone().unwrap_or_default(), protocol, number, port.app_protocol.clone()))
-        })
-        .collect();
-    ports.sort();
-    ports
 }
 
 /// Drops what does not fit, first those that are not ready. Returns whether anything was dropped.

@@ -86,7 +86,7 @@ pub(crate) fn prepare_create(object: &mut Value) {
 /// Counts the changes of `spec.template`. Clients may choose its first value only.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
-pub(crate) fn validate_create(object: &Value, e: &mut Errors) {
+pub(crate) fn validate_template_generation(object: &Value, e: &mut Errors) {
     let root = At::root(object);
     if meta::annotation(object, TEMPLATE_GENERATION).is_some_and(|value| value.parse::<i64>().is_err()) {
         root.get("metadata").get("annotations").key(TEMPLATE_GENERATION).invalid(e, "must be an integer");
@@ -98,6 +98,11 @@ pub(crate) const DERIVED: DerivedFields =
 
 fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
     let stored = meta::annotation(old, TEMPLATE_GENERATION);
+    let sent = meta::annotation(new, TEMPLATE_GENERATION);
+    // What is not a number stays, for validation to refuse.
+    if sent != stored && sent.is_some_and(|value| value.parse::<i64>().is_err()) {
+        return;
+    }
     if !check::equivalent(new.pointer("/spec/template"), old.pointer("/spec/template")) {
         let generation: i64 = stored.and_then(|value| value.parse().ok()).unwrap_or(1);
         meta::set_annotation(new, TEMPLATE_GENERATION, &generation.saturating_add(1).to_string());
@@ -107,6 +112,7 @@ fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
 }
 
 pub(crate) fn validate(set: &Value, e: &mut Errors) {
+    validate_template_generation(set, e);
     let root = At::root(set);
     let spec = root.get("spec");
     super::selector_and_template(&spec, "DaemonSet", e);

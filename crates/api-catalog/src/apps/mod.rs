@@ -55,9 +55,11 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
             section: Some(&pod::section::TEMPLATE),
             validate: daemon_set::validate,
             validate_update: validate_selector_update,
-            validate_status_update: |new, old, e| counts(new, old, &daemon_set::COUNTS, &[], "", e),
+            validate_status_update: |new, old, e| {
+                daemon_set::validate_template_generation(new, e);
+                counts(new, old, &daemon_set::COUNTS, &[], "", e);
+            },
             prepare_create: daemon_set::prepare_create,
-            validate_create: daemon_set::validate_create,
             derive: &daemon_set::DERIVED,
             ..Rules::default()
         },

@@ -1,5 +1,7 @@
 //! `pods/ephemeralcontainers`: containers can be added to a pod, but not changed or removed.
 
+use std::collections::BTreeMap;
+
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Part;
@@ -8,7 +10,7 @@ use serde_json::Value;
 use super::validate;
 use crate::at::At;
 use crate::check;
-use crate::fill::keep_old;
+use crate::fill::{keep_old, text};
 
 pub(crate) const PART: Part = Part { name: "ephemeralcontainers", prepare, validate: added };
 
@@ -25,17 +27,34 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
     }
     let (spec, before) = (root.get("spec"), before.get("spec"));
     let (list, known) = (spec.get("ephemeralContainers"), before.get("ephemeralContainers"));
-    let positions = list.positions_by_name();
+    // Of several containers with one name, the last counts.
+    let current: BTreeMap<&str, &Value> = list.array().iter().map(|new| (text(new, "name"), new)).collect();
     for old in known.items() {
         let name = old.get("name").text().to_owned();
-        match positions.get(name.as_str()).map(|at| list.index(*at)) {
+        match current.get(name.as_str()).copied() {
             None => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be removed\n"))
             }
-            Some(new) if !check::equivalent(new.value(), old.value()) => {
+            Some(new) if !check::equivalent(Some(new), old.value()) => {
                 list.forbidden(e, &format!("existing ephemeral containers {name:?} may not be changed\n"));
             }
             Some(_) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_second_container_of_one_name_counts_as_a_change() {
+        let (first, second) = (json!({"name": "d", "image": "a"}), json!({"name": "d", "image": "b"}));
+        let old = json!({"spec": {"ephemeralContainers": [first]}});
+        let mut errors = Errors::new();
+        added(&json!({"spec": {"ephemeralContainers": [first, second]}}), &old, &mut errors);
+        assert!(errors.iter().any(|error| error.detail.contains("may not be changed")), "{errors:?}");
     }
 }

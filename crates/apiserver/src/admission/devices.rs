@@ -2,12 +2,11 @@
 //! namespaces.
 
 use api_machinery::clock::{Clock, rfc3339};
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::{ErrorKind, FieldError, Path};
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
-use super::name;
 use crate::references::items;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -47,20 +46,24 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     }
 }
 
-pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let Some(object) = request.object.as_deref().filter(|_| request.resource.group == GROUP) else {
-        return Ok(());
-    };
-    let Some(path) = requested_by(request, object) else { return Ok(()) };
+/// The error for an object that asks for admin access in a namespace without the label. As upstream, it is reported
+/// together with the errors of validation.
+pub async fn admin_access(
+    lookup: &dyn Lookup,
+    request: &AdmissionRequest<'_>,
+    object: &Value,
+) -> Result<Option<FieldError>, ApiError> {
+    if request.resource.group != GROUP {
+        return Ok(None);
+    }
+    let Some(path) = requested_by(request, object) else { return Ok(None) };
     let namespace = lookup.get("", "namespaces", "", &request.info.namespace).await?;
     if namespace.is_some_and(|namespace| meta::label(&namespace, LABEL) == Some("true")) {
-        return Ok(());
+        return Ok(None);
     }
-    let mut errors = Errors::new();
     let why =
         format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
-    errors.forbidden(&Path::new(&path), why);
-    Err(ApiError::invalid(GROUP, &request.resource.kind, name(request), errors))
+    Ok(Some(FieldError::new(ErrorKind::Forbidden, &Path::new(&path), None, why)))
 }
 
 /// The fields that request admin access, or allocate it for the first time.
@@ -127,10 +130,9 @@ mod tests {
         ];
         for (plural, operation, subresource, namespace, object, old, want) in table {
             let kind = resource(GROUP, "ResourceClaim", plural, Scope::Namespaced);
-            let mut write = Write::new(operation, kind, namespace, Some(object), old).to(subresource, "c");
-            let error = check(&*lookup, &write.request()).await.err();
-            let field =
-                error.and_then(|error| error.details().map(|details| details.causes[0].field.clone()));
+            let mut write = Write::new(operation, kind, namespace, None, old).to(subresource, "c");
+            let error = admin_access(&*lookup, &write.request(), &object).await.expect("a lookup");
+            let field = error.map(|error| error.field);
             assert_eq!(field.as_deref(), want, "{operation:?} {plural}/{subresource} in {namespace}");
         }
     }

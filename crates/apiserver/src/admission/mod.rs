@@ -9,7 +9,7 @@ mod default_ingress_class;
 mod default_storage_class;
 mod default_toleration_seconds;
 mod deny_external_ips;
-mod devices;
+pub mod devices;
 mod event_rate_limit;
 mod limit_ranger;
 mod namespace_lifecycle;
@@ -188,7 +188,6 @@ impl Admission {
         if settings.runs("RuntimeClass") {
             timer.checked("RuntimeClass", runtime_class::check(lookup, request).await)?;
         }
-        devices::check(lookup, request).await?;
         Ok(warnings)
     }
 }

@@ -3,7 +3,7 @@
 //! The IPAddress is written in the transaction of its Service. That fails if the ServiceCIDR changed meanwhile, so a
 //! terminating ServiceCIDR never hands out an address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::allocator::{ServiceAllocator, pick_upper, refused};
+use super::allocator::{ServiceAllocator, ServiceWrite, pick_upper, refused};
 use super::bitmaps::{Bitmaps, Slot};
 use crate::references::{items, text};
 use crate::watch::{Cache, ResourceCache, Selection};
@@ -27,6 +27,7 @@ const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 /// As upstream, nothing is allocated from larger IPv6 ranges.
 const MIN_IPV6_PREFIX: u8 = 64;
+const OUTSIDE_RANGES: &str = "the provided network does not match the current range";
 
 /// The store key of an IPAddress.
 pub(super) fn key(address: IpAddr) -> String {
@@ -140,11 +141,11 @@ impl Addresses {
         })
     }
 
-    /// Allocates a Service's missing addresses and checks the requested ones; `held` are those it already has.
+    /// Allocates a Service's missing addresses and checks the requested ones.
     /// `based_on` receives the revisions of the ServiceCIDRs used.
     pub fn allocate(
         &self,
-        held: &BTreeSet<IpAddr>,
+        write: &ServiceWrite,
         service: &mut Value,
         based_on: &mut BTreeMap<String, u64>,
     ) -> Result<(), ApiError> {
@@ -159,9 +160,9 @@ impl Addresses {
         for (index, family) in list("ipFamilies").iter().enumerate() {
             let source = match addresses.get(index) {
                 Some(chosen) => match chosen.parse() {
-                    Ok(address) if held.contains(&address) => continue,
-                    Ok(address) => self.check(address),
-                    Err(_) => Err("the provided network does not match the current range"),
+                    Ok(address) if write.before.addresses.contains(&address) => continue,
+                    Ok(address) => self.check(address, write.dry_run),
+                    Err(_) => Err(OUTSIDE_RANGES.to_owned()),
                 }
                 .map_err(|why| {
                     let why = format!("failed to allocate IP {chosen}: {why}");
@@ -197,11 +198,19 @@ impl Addresses {
         })
     }
 
-    /// The range of a requested address, if the address is free.
-    fn check(&self, address: IpAddr) -> Result<&Source, &'static str> {
-        let source = self.sources.iter().find(|source| offers(&source.range, address));
-        let source = source.ok_or("the provided network does not match the current range")?;
-        if self.is_taken(address) { Err("provided IP is already allocated") } else { Ok(source) }
+    /// The range of a requested address, if the address is free. As upstream, a dry run checks only the range, and has a
+    /// message of its own.
+    fn check(&self, address: IpAddr, dry_run: bool) -> Result<&Source, String> {
+        match self.sources.iter().find(|source| offers(&source.range, address)) {
+            Some(source) if dry_run || !self.is_taken(address) => Ok(source),
+            Some(_) => Err("provided IP is already allocated".to_owned()),
+            None => match self.sources.iter().find(|source| source.range.is_v4() == address.is_ipv4()) {
+                Some(Source { range, .. }) if dry_run => Err(format!(
+                    "the provided IP ({address}) is not in the valid range. The range of valid IPs is {range}"
+                )),
+                _ => Err(OUTSIDE_RANGES.to_owned()),
+            },
+        }
     }
 
     fn is_taken(&self, address: IpAddr) -> bool {

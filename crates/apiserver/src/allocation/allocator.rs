@@ -73,6 +73,25 @@ impl Assigned {
     }
 }
 
+/// What allocation knows of the request that writes a Service.
+pub(super) struct ServiceWrite {
+    /// What the stored Service has.
+    pub before: Assigned,
+    pub is_update: bool,
+    pub dry_run: bool,
+}
+
+impl ServiceWrite {
+    pub fn new(old: Option<&Value>, dry_run: bool) -> ServiceWrite {
+        ServiceWrite { before: old.map(Assigned::of).unwrap_or_default(), is_update: old.is_some(), dry_run }
+    }
+
+    /// Whether the stored Service has a node port.
+    pub fn has_port(&self, port: i64) -> bool {
+        u16::try_from(port).is_ok_and(|port| self.before.ports.contains(&port))
+    }
+}
+
 /// The error for a field whose value cannot be allocated.
 pub fn refused(service: &Value, path: &Path<'_>, value: impl Into<Value>, why: String) -> ApiError {
     let mut errors = Errors::new();

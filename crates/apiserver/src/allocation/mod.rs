@@ -18,14 +18,14 @@ use std::sync::Arc;
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
 use bytes::Bytes;
 use serde_json::Value;
 use store::{Compare, Txn};
 
 use self::addresses::Addresses;
-use self::allocator::Assigned;
 pub use self::allocator::ServiceAllocator;
+use self::allocator::{Assigned, ServiceWrite};
 pub use self::default_range::{declare_ready, range};
 pub use self::repair::run as run_repair;
 use self::reservation::{MAX_INLINE_PORTS, Reservation};
@@ -93,7 +93,7 @@ pub fn settle(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<(), ApiError> {
-    if !holds(&call.stored) || !call.info.subresource.is_empty() {
+    if !writes_spec(call) {
         return Ok(());
     }
     let configured: Vec<&str> = allocator.ranges().map(|range| range.family()).collect();
@@ -105,34 +105,52 @@ pub fn settle(
     Err(ApiError::invalid("", "Service", meta::name(new), errors))
 }
 
+/// Whether a request writes the spec of a Service.
+fn writes_spec(call: &ResourceCall) -> bool {
+    holds(&call.stored) && call.info.subresource.is_empty()
+}
+
 /// Fills in the addresses and ports of `new`, and returns what the write allocates and releases. Other kinds and status
 /// updates pass through.
 pub async fn plan(
     allocator: &ServiceAllocator,
-    call: &ResourceCall,
-    old: Option<&Value>,
-    new: Option<&mut Value>,
+    request: &AdmissionAttributes<'_>,
+    new: &mut Value,
 ) -> Result<Allocations, ApiError> {
-    if !holds(&call.stored) || (new.is_some() && !call.info.subresource.is_empty()) {
+    if !writes_spec(request.call) {
         return Ok(Allocations::default());
     }
-    Box::pin(plan_service(allocator, old, new)).await
+    Box::pin(plan_service(allocator, request.old, Some(new), request.dry_run)).await
+}
+
+/// What the removal of an object releases.
+pub async fn plan_removal(
+    allocator: &ServiceAllocator,
+    call: &ResourceCall,
+    old: &Value,
+) -> Result<Allocations, ApiError> {
+    if !holds(&call.stored) {
+        return Ok(Allocations::default());
+    }
+    Box::pin(plan_service(allocator, Some(old), None, false)).await
 }
 
 async fn plan_service(
     allocator: &ServiceAllocator,
     old: Option<&Value>,
     mut new: Option<&mut Value>,
+    dry_run: bool,
 ) -> Result<Allocations, ApiError> {
-    let (mut claims, before) = (Allocations::default(), old.map(Assigned::of).unwrap_or_default());
-    if new.is_none() && before == Assigned::default() {
+    let (mut claims, write) = (Allocations::default(), ServiceWrite::new(old, dry_run));
+    if new.is_none() && write.before == Assigned::default() {
         return Ok(claims);
     }
     let addresses = Addresses::now(allocator).await?;
     if let Some(service) = new.as_deref_mut().filter(|service| service["spec"]["type"] != "ExternalName") {
-        addresses.allocate(&before.addresses, service, &mut claims.unchanged)?;
-        ports::allocate(allocator, &addresses.bitmaps, &before.ports, service).await?;
+        addresses.allocate(&write, service, &mut claims.unchanged)?;
+        ports::allocate(allocator, &addresses.bitmaps, &write, service).await?;
     }
+    let before = write.before;
     let after = new.as_deref().map(Assigned::of).unwrap_or_default();
     let service = new.as_deref().or(old).unwrap_or(&Value::Null);
     let mut reservation = Reservation { owner: owner(service), ..Reservation::default() };
@@ -169,28 +187,32 @@ fn owner(service: &Value) -> String {
     storage_keys::key(meta::namespace(service), meta::name(service))
 }
 
-/// The error for an invalid object. Upstream allocates before it validates, so an address or node port that a Service
-/// cannot get is reported in place of `invalid`. Its dry runs do not check the range of node ports.
-pub async fn first_error(
+/// A Service that has not been validated, with the addresses and ports that it would get. Upstream allocates before it
+/// validates, so it reports a value that is unavailable in place of other errors, and validates those that it chose.
+///
+/// `None` for other kinds, and if allocation fails for another reason than an invalid field. [`plan`] reports that.
+pub async fn preview(
     allocator: &ServiceAllocator,
     request: &AdmissionAttributes<'_>,
-    mut service: Value,
-    invalid: ApiError,
-) -> ApiError {
-    if !holds(&request.call.stored) || !request.call.info.subresource.is_empty() {
-        return invalid;
+    service: &Value,
+) -> Result<Option<Value>, ApiError> {
+    if !writes_spec(request.call) {
+        return Ok(None);
     }
-    let kind = crate::references::text(&service, "/spec/type").to_owned();
-    let before = request.old.map(Assigned::of).unwrap_or_default();
+    let kind = crate::references::text(service, "/spec/type");
     let allocating = async {
+        let (write, mut service) = (ServiceWrite::new(request.old, request.dry_run), service.clone());
         let addresses = Addresses::now(allocator).await?;
-        if before.addresses.is_empty() && kind != "ExternalName" {
-            addresses.allocate(&before.addresses, &mut service, &mut BTreeMap::new())?;
+        if write.before.addresses.is_empty() && kind != "ExternalName" {
+            addresses.allocate(&write, &mut service, &mut BTreeMap::new())?;
         }
-        if !request.dry_run && matches!(kind.as_str(), "NodePort" | "LoadBalancer") {
-            ports::allocate(allocator, &addresses.bitmaps, &before.ports, &mut service).await?;
+        if matches!(kind, "NodePort" | "LoadBalancer") {
+            ports::allocate(allocator, &addresses.bitmaps, &write, &mut service).await?;
         }
-        Ok::<(), ApiError>(())
+        Ok::<Value, ApiError>(service)
     };
-    Box::pin(allocating).await.err().filter(|error| error.code() == invalid.code()).unwrap_or(invalid)
+    match Box::pin(allocating).await {
+        Err(error) if error.reason() == Reason::Invalid => Err(error),
+        allocated => Ok(allocated.ok()),
+    }
 }

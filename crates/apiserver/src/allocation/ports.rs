@@ -9,7 +9,7 @@ use serde_json::Value;
 use store::{Compare, Item, ListOptions};
 
 use super::addresses::cache;
-use super::allocator::{Assigned, ServiceAllocator, pick_upper, refused};
+use super::allocator::{Assigned, ServiceAllocator, ServiceWrite, pick_upper, refused};
 use super::bitmaps::{Bitmaps, Slot};
 use crate::references::text;
 use crate::storage::{self, Committed, store_error};
@@ -22,6 +22,8 @@ pub(super) const REPAIR_KEY: &str = "/skiff/allocations/node-port-repair";
 const PAGE_SIZE: usize = 1000;
 /// Ports that one write looks up before it lists all allocations.
 const MAX_LOOKUPS: usize = 32;
+/// What a dry run returns for the first port that it would allocate.
+const DRY_RUN_PORT: i64 = 32_769;
 
 pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
@@ -60,16 +62,22 @@ pub(super) async fn remove_if_leaked(allocator: &ServiceAllocator, claim: &Item)
     Ok(allocator.backend.commit(txn).await? != Committed::Conflict)
 }
 
-/// The node ports that are allocated. They are looked up one by one, and listed only if that takes many reads.
-struct TakenPorts<'a> {
+/// The node ports of one write. Those of other Services are looked up one by one, and listed only if that takes many reads.
+struct PortAllocation<'a> {
     allocator: &'a ServiceAllocator,
     bitmaps: &'a Bitmaps,
+    dry_run: bool,
+    /// The ports that were found to be taken.
     known: BTreeSet<u16>,
     /// Above [`MAX_LOOKUPS`], all are known.
     lookups: usize,
+    /// The ports that the Service has, requests or was given. They are not picked at random.
+    own: BTreeSet<u16>,
+    /// The ports that this write has allocated so far.
+    allocated: BTreeSet<i64>,
 }
 
-impl TakenPorts<'_> {
+impl PortAllocation<'_> {
     async fn contains(&mut self, port: u16) -> Result<bool, ApiError> {
         if self.lookups <= MAX_LOOKUPS && !self.known.contains(&port) {
             self.lookups += 1;
@@ -94,113 +102,134 @@ impl TakenPorts<'_> {
         Ok(self.known.contains(&port))
     }
 
-    /// Takes a free port.
-    async fn take_free(&mut self) -> Result<Option<u16>, ApiError> {
-        while let Some(port) = free(self.allocator, &self.known) {
+    /// Takes a free port. As upstream, a dry run returns a placeholder: the number after the highest one so far.
+    async fn take_free(&mut self) -> Result<Option<i64>, ApiError> {
+        if self.dry_run {
+            let port = self.allocated.last().map_or(DRY_RUN_PORT, |last| (*last).max(0) + 1);
+            self.allocated.insert(port);
+            return Ok(Some(port));
+        }
+        while let Some(port) = self.pick() {
             if !self.contains(port).await? {
-                self.known.insert(port);
-                return Ok(Some(port));
+                self.own.insert(port);
+                self.allocated.insert(port.into());
+                return Ok(Some(port.into()));
             }
         }
         Ok(None)
     }
 
-    /// Adds a requested port to `mine`, or returns why it is unavailable.
-    async fn claim(&mut self, port: u64, mine: &mut BTreeSet<u16>) -> Result<Option<String>, ApiError> {
+    /// A port that is not known to be taken. The lower band, which is for static assignment, is used last.
+    fn pick(&self) -> Option<u16> {
         let range = &self.allocator.node_ports;
-        let Some(port) = u16::try_from(port).ok().filter(|port| range.contains(port) || mine.contains(port))
-        else {
-            return Ok(Some(format!(
-                "provided port is not in the valid range. The range of valid ports is {}-{}",
-                range.start(),
-                range.end()
-            )));
+        let (first, size) = (u128::from(*range.start()), range.len() as u128);
+        let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
+        pick_upper(&self.allocator.entropy, first..first + size, reserved, |port| {
+            u16::try_from(port).ok().filter(|port| !self.known.contains(port) && !self.own.contains(port))
+        })
+    }
+
+    /// Allocates a requested port, or returns why it is unavailable. As upstream, a dry run does not check the range.
+    async fn claim(&mut self, port: i64) -> Result<Option<String>, ApiError> {
+        let range = self.allocator.node_ports.clone();
+        let in_range = u16::try_from(port).ok().filter(|port| range.contains(port));
+        let is_taken = match in_range {
+            Some(port) => self.contains(port).await?,
+            None if self.dry_run => false,
+            None => {
+                return Ok(Some(format!(
+                    "provided port is not in the valid range. The range of valid ports is {}-{}",
+                    range.start(),
+                    range.end()
+                )));
+            }
         };
-        if !mine.contains(&port) && self.contains(port).await? {
-            return Ok(Some("provided port is already allocated".to_owned()));
+        Ok((is_taken || !self.allocated.insert(port)).then(|| "provided port is already allocated".to_owned()))
+    }
+
+    /// Allocates the node ports of `spec.ports`; the missing ones only if `fills`.
+    ///
+    /// As upstream, a create shares a node port between the entries with one port number, and between no others. An update
+    /// shares what the request shares.
+    async fn service_ports(
+        &mut self,
+        write: &ServiceWrite,
+        service: &mut Value,
+        fills: bool,
+    ) -> Result<(), ApiError> {
+        let ports = numbers(service);
+        // The first request for each port number.
+        let requested: BTreeMap<i64, i64> =
+            ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect();
+        let mut shared: BTreeMap<i64, i64> = BTreeMap::new();
+        for (index, (number, sent)) in ports.into_iter().enumerate() {
+            if sent == 0 && !fills {
+                continue;
+            }
+            let first = shared.get(&number).copied();
+            let mut port = match sent == 0 && !write.is_update {
+                true => first.or(requested.get(&number).copied()).unwrap_or(0),
+                false => sent,
+            };
+            let is_allocated = match write.is_update {
+                true => write.has_port(port) || self.allocated.contains(&port),
+                false => first == Some(port),
+            };
+            if port == 0 {
+                let full = || ApiError::internal("failed to allocate a nodePort: range is full");
+                port = self.take_free().await?.ok_or_else(full)?;
+            } else if !is_allocated && let Some(why) = self.claim(port).await? {
+                let spec = Path::new("spec");
+                return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), port, why));
+            }
+            shared.entry(number).or_insert(port);
+            service["spec"]["ports"][index]["nodePort"] = port.into();
         }
-        mine.insert(port);
-        Ok(None)
+        Ok(())
     }
 }
 
-/// Allocates a Service's missing node ports and checks the requested ones; `held` are those it already has.
+/// The port number and the node port of each entry of `spec.ports`; 0 where there is none.
+fn numbers(service: &Value) -> Vec<(i64, i64)> {
+    let number = |port: &Value, field: &str| port[field].as_i64().unwrap_or(0);
+    let ports = service["spec"]["ports"].as_array().into_iter().flatten();
+    ports.map(|port| (number(port, "port"), number(port, "nodePort"))).collect()
+}
+
+/// Allocates a Service's missing node ports and checks the requested ones.
 pub(super) async fn allocate(
     allocator: &ServiceAllocator,
     bitmaps: &Bitmaps,
-    held: &BTreeSet<u16>,
+    write: &ServiceWrite,
     service: &mut Value,
 ) -> Result<(), ApiError> {
     let kind = text(service, "/spec/type").to_owned();
     let flag = service.pointer("/spec/allocateLoadBalancerNodePorts").and_then(Value::as_bool);
-    let gives = kind == "NodePort" || (kind == "LoadBalancer" && flag != Some(false));
-    let checked = kind == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local";
-    let ports = service.pointer("/spec/ports").and_then(Value::as_array).cloned().unwrap_or_default();
-    let health = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64).unwrap_or(0);
-    let missing = gives && ports.iter().any(|port| node_port(port) == 0);
-    let is_held = |port: u64| port == 0 || u16::try_from(port).is_ok_and(|port| held.contains(&port));
-    if !missing && (!checked || health != 0) && ports.iter().map(node_port).chain([health]).all(is_held) {
-        return Ok(());
-    }
-    let (mut mine, mut taken) =
-        (held.clone(), TakenPorts { allocator, bitmaps, known: BTreeSet::new(), lookups: 0 });
-    for (index, port) in ports.iter().enumerate() {
-        let Some(wanted) = port.get("nodePort").and_then(Value::as_u64).filter(|port| *port != 0) else {
-            continue;
-        };
-        if let Some(why) = taken.claim(wanted, &mut mine).await? {
-            let spec = Path::new("spec");
-            return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), wanted, why));
-        }
-    }
-    if health != 0
-        && let Some(why) = taken.claim(health, &mut mine).await?
+    let fills = kind == "NodePort" || (kind == "LoadBalancer" && flag != Some(false));
+    let is_checked = kind == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local";
+    let health = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_i64).unwrap_or(0);
+    let mut own = Assigned::of(service).ports;
+    own.extend(&write.before.ports);
+    let mut allocation = PortAllocation {
+        allocator,
+        bitmaps,
+        dry_run: write.dry_run,
+        known: BTreeSet::new(),
+        lookups: 0,
+        own,
+        allocated: BTreeSet::new(),
+    };
+    allocation.service_ports(write, service, fills).await?;
+    if health == 0 && is_checked {
+        let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
+        let port = allocation.take_free().await?.ok_or_else(full)?;
+        service["spec"]["healthCheckNodePort"] = port.into();
+    } else if health != 0
+        && !write.has_port(health)
+        && let Some(why) = allocation.claim(health).await?
     {
         let why = format!("failed to allocate requested HealthCheck NodePort {health}: {why}");
         return Err(ApiError::internal(why));
     }
-    taken.known.extend(&mine);
-    if missing {
-        fill(service, &mut taken).await?;
-    }
-    if checked && health == 0 {
-        let port = taken.take_free().await?;
-        let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
-        service["spec"]["healthCheckNodePort"] = port.ok_or_else(full)?.into();
-    }
     Ok(())
-}
-
-fn node_port(port: &Value) -> u64 {
-    port.get("nodePort").and_then(Value::as_u64).unwrap_or(0)
-}
-
-/// Allocates the missing node ports. As upstream, one port number with several protocols shares a node port.
-async fn fill(service: &mut Value, taken: &mut TakenPorts<'_>) -> Result<(), ApiError> {
-    let mut given: BTreeMap<u64, Vec<(String, u16)>> = BTreeMap::new();
-    let Some(ports) = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut) else { return Ok(()) };
-    for port in ports {
-        if node_port(port) != 0 {
-            continue;
-        }
-        let given = given.entry(port.get("port").and_then(Value::as_u64).unwrap_or(0)).or_default();
-        let protocol = port.get("protocol").and_then(Value::as_str).unwrap_or("TCP").to_owned();
-        let shared = given.iter().find(|(with, _)| *with != protocol).map(|(_, node)| *node);
-        let chosen = if shared.is_some() { shared } else { taken.take_free().await? };
-        let chosen =
-            chosen.ok_or_else(|| ApiError::internal("failed to allocate a nodePort: range is full"))?;
-        given.push((protocol, chosen));
-        port["nodePort"] = chosen.into();
-    }
-    Ok(())
-}
-
-/// A free port. The lower band, which is for static assignment, is used last.
-fn free(allocator: &ServiceAllocator, taken: &BTreeSet<u16>) -> Option<u16> {
-    let range = &allocator.node_ports;
-    let (first, size) = (u128::from(*range.start()), range.len() as u128);
-    let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
-    pick_upper(&allocator.entropy, first..first + size, reserved, |port| {
-        u16::try_from(port).ok().filter(|port| !taken.contains(port))
-    })
 }

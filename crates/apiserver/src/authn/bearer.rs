@@ -74,18 +74,27 @@ pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result
         listed.into_iter().flatten().filter_map(|audience| audience.as_str().map(str::to_owned)).collect();
     let own = authenticator.tokens.audiences();
     let wanted: &[String] = if listed.is_empty() { own } else { &listed };
-    let status = match check(authenticator, token, wanted).await? {
+    let result = check(authenticator, token, wanted).await?;
+    // As upstream, the fields of the request's status that the result does not have are returned as they were sent.
+    let mut status = review["status"].as_object().cloned().unwrap_or_default();
+    match result {
         Ok((user, origin)) => {
             let audiences = match origin {
                 Origin::ServiceAccount(claims) => intersection(wanted, &claims.aud),
                 Origin::Bootstrap | Origin::Known => intersection(wanted, own),
                 Origin::Verified(audiences) => audiences,
             };
-            json!({"authenticated": true, "user": user_value(&user), "audiences": audiences})
+            status.insert("authenticated".to_owned(), true.into());
+            status.insert("user".to_owned(), user_value(&user));
+            status.insert("audiences".to_owned(), json!(audiences));
         }
-        Err(reason) => json!({"user": {}, "error": reason}),
-    };
-    review["status"] = status;
+        Err(reason) => {
+            status.remove("authenticated");
+            status.entry("user").or_insert_with(|| json!({}));
+            status.insert("error".to_owned(), reason.into());
+        }
+    }
+    review["status"] = status.into();
     Ok(())
 }
 

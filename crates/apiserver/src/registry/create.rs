@@ -280,9 +280,7 @@ async fn create_named(
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
     allocation::settle(&registry.allocator, call, None, &mut attempt)?;
-    if let Err(invalid) = validate::created(call, &attempt) {
-        return Err(allocation::first_error(&registry.allocator, admission, attempt, invalid).await);
-    }
+    validate::created(registry, admission, &attempt).await?;
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
@@ -299,7 +297,7 @@ async fn create_named(
     let before = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(before);
-        let claims = allocation::plan(&registry.allocator, call, None, Some(&mut attempt)).await?;
+        let claims = allocation::plan(&registry.allocator, admission, &mut attempt).await?;
         registry.admission.check(admission, Some(&mut attempt), warnings).await?;
         let charge = quota::charge(registry, call, admission, &attempt).await?;
         if has_revision && !admission.dry_run {

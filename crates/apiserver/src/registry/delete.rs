@@ -140,7 +140,7 @@ async fn attempt(
         return Ok(Some((gone, Cached::new(&key, bytes, stored.revision))));
     }
     let (claims, txn) = if gone {
-        let released = allocation::plan(&registry.allocator, call, Some(&old), None).await?;
+        let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
         (released, storage::removal(&store_key, stored.revision))
     } else {
         (Default::default(), storage::replacement(&store_key, stored.revision, bytes.clone()))

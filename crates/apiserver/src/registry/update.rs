@@ -458,16 +458,11 @@ impl Change<'_> {
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);
         }
-        match validate::updated(call, self.lens, &new, old) {
-            Ok(ratcheted) => warnings.extend(ratcheted),
-            Err(invalid) => {
-                return Err(allocation::first_error(&registry.allocator, &admission, new, invalid).await);
-            }
-        }
+        warnings.extend(validate::updated(registry, &admission, self.lens, &new, old).await?);
         type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
-        let claims = allocation::plan(&registry.allocator, call, Some(old), Some(&mut new)).await?;
+        let claims = allocation::plan(&registry.allocator, &admission, &mut new).await?;
         let mut charge = Charge::nothing();
         if self.admit {
             registry.admission.check(&admission, Some(&mut new), warnings).await?;
@@ -491,7 +486,7 @@ impl Change<'_> {
         }
         let done = super::delete::is_done(&new);
         let (claims, txn) = if done {
-            let released = allocation::plan(&registry.allocator, call, Some(old), None).await?;
+            let released = allocation::plan_removal(&registry.allocator, call, old).await?;
             (released, storage::removal(&store_key, stored.revision))
         } else {
             (claims, storage::replacement(&store_key, stored.revision, bytes.clone()))

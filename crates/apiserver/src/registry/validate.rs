@@ -11,12 +11,60 @@ use api_machinery::status::ApiError;
 use api_machinery::{meta, names};
 use serde_json::Value;
 
-use crate::call::{Lens, ResourceCall};
+use super::context::Registry;
+use crate::admission::devices;
+use crate::allocation;
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 
 /// Fits the limit for request paths even if every byte is percent-encoded.
 const MAX_NAME_BYTES: usize = 2048;
 
-pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+pub async fn created(
+    registry: &Registry,
+    admission: &AdmissionAttributes<'_>,
+    object: &Value,
+) -> Result<(), ApiError> {
+    let validate = |object: &Value| errors_of_create(admission.call, object);
+    verdict(registry, admission, object, validate(object), &validate).await
+}
+
+/// Validates an update, and returns warnings for the ratcheted validation rules of a CRD.
+pub async fn updated(
+    registry: &Registry,
+    admission: &AdmissionAttributes<'_>,
+    lens: &Lens,
+    new: &Value,
+    old: &Value,
+) -> Result<Vec<String>, ApiError> {
+    let (errors, warnings) = findings_of_update(admission.call, lens, new, old);
+    let validate = |new: &Value| findings_of_update(admission.call, lens, new, old).0;
+    verdict(registry, admission, new, errors, &validate).await.map(|()| warnings)
+}
+
+/// Adds the errors that depend on other objects to those that `validate` has found in `object`.
+async fn verdict(
+    registry: &Registry,
+    admission: &AdmissionAttributes<'_>,
+    object: &Value,
+    mut errors: Errors,
+    validate: &(dyn Fn(&Value) -> Errors + Sync),
+) -> Result<(), ApiError> {
+    // What a dry run allocates is a placeholder, which may be invalid.
+    if (admission.dry_run || !errors.is_empty())
+        && let Some(service) = allocation::preview(&registry.allocator, admission, object).await?
+    {
+        errors = Some(validate(&service)).filter(|found| !found.is_empty()).unwrap_or(errors);
+    }
+    let forbidden = devices::admin_access(&*registry.cache, &admission.request(None), object).await?;
+    let all: Vec<FieldError> = forbidden.into_iter().chain(errors.into_vec()).collect();
+    if all.is_empty() {
+        return Ok(());
+    }
+    let resource = &admission.call.resource;
+    Err(ApiError::invalid(&resource.group, &resource.kind, meta::name(object), all))
+}
+
+fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
     let resource = &*call.stored;
     let mut errors = Errors::new();
     let rules = version_rules(call);
@@ -41,7 +89,7 @@ pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     if errors.is_empty() {
         addressable(meta::name(object), &mut errors);
     }
-    verdict(call, object, errors)
+    errors
 }
 
 /// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
@@ -59,8 +107,8 @@ fn addressable(name: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates an update, and returns warnings for the ratcheted validation rules of a CRD.
-pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Result<Vec<String>, ApiError> {
+/// The errors and warnings of an update.
+fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> (Errors, Vec<String>) {
     let rules = &call.stored.rules;
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
@@ -95,7 +143,7 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
     }
     let warnings =
         call.resource.defined.as_ref().map(|defined| defined.validate(new, Some(old), &mut errors));
-    verdict(call, new, errors).map(|()| warnings.unwrap_or_default())
+    (errors, warnings.unwrap_or_default())
 }
 
 /// A view has its own rules for creates and updates. They get objects in the stored form.
@@ -153,11 +201,4 @@ fn only_finalizes(new: &Value, old: &Value) -> bool {
     meta::is_deleting(old)
         && meta::finalizers(new).len() < meta::finalizers(old).len()
         && rest(new) == rest(old)
-}
-
-fn verdict(call: &ResourceCall, object: &Value, errors: Errors) -> Result<(), ApiError> {
-    if errors.is_empty() {
-        return Ok(());
-    }
-    Err(ApiError::invalid(&call.resource.group, &call.resource.kind, meta::name(object), errors))
 }

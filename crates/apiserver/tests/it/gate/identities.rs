@@ -189,8 +189,9 @@ async fn a_token_lives_as_long_as_its_pod() {
         (&json!(true), &json!([ISSUER]))
     );
     assert!(response["metadata"]["managedFields"].is_array(), "{response}");
-    let garbage = cluster.must(&admin(), "POST", path, Some(&json!({"spec": {"token": "a"}}))).await;
-    assert_eq!(garbage["status"]["error"], "invalid bearer token");
+    let sent = json!({"spec": {"token": "a"}, "status": {"authenticated": true, "audiences": ["b"]}});
+    let status = cluster.must(&admin(), "POST", path, Some(&sent)).await["status"].take();
+    assert_eq!(status, json!({"audiences": ["b"], "error": "invalid bearer token", "user": {}}));
     let mut other = review.clone();
     other["spec"]["audiences"] = json!(["vault"]);
     let response = cluster.must(&admin(), "POST", path, Some(&other)).await;

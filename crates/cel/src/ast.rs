@@ -214,6 +214,30 @@ impl Fold {
 }
 
 impl Expr {
+    /// The expressions directly below this one, in source order.
+    pub fn children(&self) -> Vec<&Expr> {
+        match &self.node {
+            Node::Literal(_) | Node::Ident(_) => Vec::new(),
+            Node::Select(select) => vec![&select.operand],
+            Node::Call(call) => call.target.iter().chain(&call.arguments).collect(),
+            Node::List(items) => items.iter().map(|(_, item)| item).collect(),
+            Node::Map(entries) => entries.iter().flat_map(|entry| [&entry.key, &entry.value]).collect(),
+            Node::Message(message) => message.fields.iter().map(|member| &member.value).collect(),
+            Node::Fold(fold) => [&fold.range].into_iter().chain(&fold.filter).chain([&fold.body]).collect(),
+            Node::Bind(bind) | Node::OptionalMap(bind, _) => vec![&bind.value, &bind.body],
+        }
+    }
+
+    /// Whether this is a type conversion of a literal, or of another such conversion.
+    pub fn converts_constant(&self) -> bool {
+        const CONVERSIONS: [&str; 10] =
+            ["bool", "bytes", "double", "duration", "dyn", "int", "string", "timestamp", "type", "uint"];
+        let Node::Call(call) = &self.node else { return false };
+        let (None, [argument]) = (&call.target, &call.arguments[..]) else { return false };
+        CONVERSIONS.contains(&call.function.as_str())
+            && (matches!(argument.node, Node::Literal(_)) || argument.converts_constant())
+    }
+
     /// The name that a chain of selections spells, such as `a.b.c`.
     pub fn dotted(&self) -> Option<String> {
         match &self.node {

@@ -128,6 +128,7 @@ impl Conditions {
             }
             match environment.compile(source) {
                 Ok(program) if *program.result() == Type::Bool => {
+                    program.check_instantiation(&at, errors);
                     let name = condition["name"].as_str().unwrap_or_default().to_owned();
                     conditions.push(Condition { name, expression: source.trim().to_owned(), program });
                 }
@@ -216,6 +217,16 @@ mod tests {
         assert_eq!(evaluate(&["object.spec.x == 1", "false"]), Verdict::Excluded("false".to_owned()));
         let reason = "expression 'object.spec.x == 1' resulted in error: no such key: spec".to_owned();
         assert_eq!(evaluate(&["object.spec.x == 1", "true"]), Verdict::Failed(vec![reason]));
+    }
+
+    #[test]
+    fn a_conversion_that_always_fails_is_refused_but_usable_once_stored() {
+        let (list, mut errors) = (json!([{"name": "a", "expression": "true || bool('a')"}]), Errors::new());
+        let conditions = Conditions::compile(&list, &environment(), &Path::new("c"), &mut errors);
+        assert!(!conditions.is_empty() && crate::fatal_error(&errors).is_none());
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let why = "program instantiation failed: type conversion error from 'string' to 'bool'";
+        assert_eq!(texts, [format!("c[0].expression: Internal error: {why}")]);
     }
 
     #[test]

@@ -34,5 +34,5 @@ pub mod value;
 pub use cost::{Charge, Estimate, PER_CALL_LIMIT, PER_OBJECT_BUDGET, Range};
 pub use eval::{Activation, Variables};
 pub use pattern::Pattern;
-pub use program::{Environment, Evaluation, Program};
+pub use program::{Environment, Evaluation, Program, fatal_error};
 pub use source::{CompileError, Issue};

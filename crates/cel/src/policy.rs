@@ -117,6 +117,7 @@ fn compile(
 ) -> Option<Expression> {
     match environment.compile(text) {
         Ok(program) if wanted.is_empty() || wanted.contains(program.result()) => {
+            program.check_instantiation(at, errors);
             return Some(Expression { text: text.trim().to_owned(), program });
         }
         Ok(program) => errors.invalid(at, text, format!("{described} but got {}", program.result())),
@@ -147,13 +148,13 @@ impl Policy {
             if source.trim().is_empty() {
                 continue;
             }
-            let Some(compiled) = compile(&full, &item.child("expression"), source, &[], "", errors) else {
-                continue;
-            };
+            let compiled = compile(&full, &item.child("expression"), source, &[], "", errors);
+            // An invalid variable is still declared, so that its uses are no further errors.
+            let ty = compiled.as_ref().map_or(Type::Dyn, |compiled| compiled.program.result().clone());
             let name = variable_name(variable);
-            full = full.with_type(&name, compiled.program.result().clone());
-            bare = bare.with_type(&name, compiled.program.result().clone());
-            variables.push((name, compiled.program));
+            full = full.with_type(&name, ty.clone());
+            bare = bare.with_type(&name, ty);
+            variables.extend(compiled.map(|compiled| (name, compiled.program)));
         }
         let validations = items(spec, "validations")
             .filter_map(|(index, one)| {
@@ -538,6 +539,7 @@ mod tests {
                 {"expression": "true", "messageExpression": "1"},
                 {"expression": "true", "messageExpression": "string(authorizer.path('/').check('get').allowed())"},
                 {"expression": "params.a"},
+                {"expression": "variables.a == 1"},
             ],
             "auditAnnotations": [{"key": "a", "valueExpression": "1"}],
         });

@@ -3,14 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cost::Range;
-use crate::eval::{Activation, Evaluator};
+use api_machinery::field::{Errors, FieldError, Path};
+
+use crate::cost::{PER_CALL_LIMIT, Range};
+use crate::eval::{Activation, Evaluator, Variables};
 use crate::meter::Meter;
 use crate::pattern::Pattern;
 use crate::source::CompileError;
 use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
 use crate::{ast, check, estimate, parse};
+
+const INSTANTIATION_FAILED: &str = "program instantiation failed";
+
+/// The first error that makes a stored policy or webhook unusable. Those of [`Program::check_instantiation`] do not:
+/// earlier releases stored such expressions, which fail only when the conversion is evaluated.
+pub fn fatal_error(errors: &Errors) -> Option<&FieldError> {
+    errors.iter().find(|error| !error.detail.starts_with(INSTANTIATION_FAILED))
+}
 
 /// The variables that an expression may use.
 #[derive(Clone, Debug, Default)]
@@ -91,26 +101,42 @@ impl Program {
 
     /// Whether it has `variable.field`, `variable.?field` or `has(variable.field)`.
     pub fn selects(&self, variable: &str, field: &str) -> bool {
-        use ast::Node;
         let mut pending = vec![&self.expr];
         while let Some(expr) = pending.pop() {
-            match &expr.node {
-                Node::Literal(_) | Node::Ident(_) => {}
-                Node::Select(select) => match &select.operand.node {
-                    Node::Ident(name) if name == variable && select.field == field => return true,
-                    _ => pending.push(&select.operand),
-                },
-                Node::Call(call) => pending.extend(call.target.iter().chain(&call.arguments)),
-                Node::List(items) => pending.extend(items.iter().map(|(_, item)| item)),
-                Node::Map(entries) => {
-                    pending.extend(entries.iter().flat_map(|entry| [&entry.key, &entry.value]))
-                }
-                Node::Message(message) => pending.extend(message.fields.iter().map(|member| &member.value)),
-                Node::Fold(fold) => pending.extend(fold.filter.iter().chain([&fold.range, &fold.body])),
-                Node::Bind(bind) | Node::OptionalMap(bind, _) => pending.extend([&bind.value, &bind.body]),
+            if let ast::Node::Select(select) = &expr.node
+                && select.field == field
+                && matches!(&select.operand.node, ast::Node::Ident(name) if name == variable)
+            {
+                return true;
             }
+            pending.extend(expr.children());
         }
         false
+    }
+
+    /// The error of the first conversion of a constant that fails, such as `int('a')`. Upstream folds these when it
+    /// instantiates a program, and so refuses the expression. The program can be evaluated nevertheless.
+    pub fn instantiation_error(&self) -> Option<EvalError> {
+        let mut pending = vec![&self.expr];
+        while let Some(expr) = pending.pop() {
+            if !expr.converts_constant() {
+                pending.extend(expr.children().into_iter().rev());
+                continue;
+            }
+            let variables = Variables::default();
+            let mut evaluator = Evaluator::new(&variables, Meter::new(&self.patterns, PER_CALL_LIMIT));
+            if let Err(error) = evaluator.eval(expr) {
+                return Some(error);
+            }
+        }
+        None
+    }
+
+    /// Reports [`Program::instantiation_error`] as upstream does everywhere but in CRDs.
+    pub fn check_instantiation(&self, path: &Path<'_>, errors: &mut Errors) {
+        if let Some(error) = self.instantiation_error() {
+            errors.internal(path, format!("{INSTANTIATION_FAILED}: {error}"));
+        }
     }
 
     /// The estimated cost, from the schemas of its variables.

@@ -63,7 +63,7 @@ impl Rules {
 
 /// Compiles all rules of the schema at `path`. Invalid rules are reported in `errors` and left out.
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
-    let mut compiler = Compiler { errors, total: 0, costs: Vec::new(), uncorrelatable: None };
+    let mut compiler = Compiler::new(errors, false);
     let level = compiler.level(schema, true, Some(1), path, 0);
     let (total, mut costs) = (compiler.total, compiler.costs);
     if total > SCHEMA_LIMIT {
@@ -77,6 +77,12 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
         errors.forbidden(path, excess(name, total, SCHEMA_LIMIT));
     }
     Rules(level)
+}
+
+/// Compiles the rules of a stored schema. A rule with a conversion that always fails is kept: earlier releases stored
+/// such rules, and leaving one out would accept the objects that it refuses.
+pub fn load(schema: &Json) -> Rules {
+    Rules(Compiler::new(&mut Errors::new(), true).level(schema, true, Some(1), &Path::root(), 0))
 }
 
 /// Whether expressions see values of a schema at all.
@@ -101,6 +107,7 @@ fn excess(name: &str, cost: u64, limit: u64) -> String {
 
 struct Compiler<'e> {
     errors: &'e mut Errors,
+    is_stored: bool,
     total: u64,
     /// The cost and path of each expensive expression.
     costs: Vec<(u64, String)>,
@@ -108,7 +115,11 @@ struct Compiler<'e> {
     uncorrelatable: Option<String>,
 }
 
-impl Compiler<'_> {
+impl<'e> Compiler<'e> {
+    fn new(errors: &'e mut Errors, is_stored: bool) -> Compiler<'e> {
+        Compiler { errors, is_stored, total: 0, costs: Vec::new(), uncorrelatable: None }
+    }
+
     /// `count` is how often the level can be in an object, if the schema bounds that.
     fn level(
         &mut self,
@@ -246,7 +257,13 @@ impl Compiler<'_> {
         path: &Path<'_>,
     ) -> Option<Program> {
         match environment.compile(source) {
-            Ok(program) if program.result() == ty => return Some(program),
+            Ok(program) if program.result() == ty => {
+                let Some(error) = program.instantiation_error().filter(|_| !self.is_stored) else {
+                    return Some(program);
+                };
+                let what = if *ty == Type::Bool { "program" } else { "messageExpression" };
+                self.errors.invalid(path, rule.clone(), format!("{what} instantiation failed: {error}"));
+            }
             Ok(_) if *ty == Type::Bool => {
                 self.errors.invalid(path, rule.clone(), "cel expression must evaluate to a bool")
             }
@@ -548,6 +565,19 @@ mod tests {
         let mut errors = Errors::new();
         compile(&json!({"type": "array", "items": item}), &Path::root(), &mut errors);
         assert_eq!(errors.into_vec(), []);
+    }
+
+    #[test]
+    fn a_conversion_that_always_fails_is_refused_unless_it_is_stored() {
+        let why = "instantiation failed: type conversion error from 'string' to 'int'";
+        let rule = json!({"rule": "self.a == 1 || [1].all(x, x == int(string('a')))"});
+        assert!(compiled(rule).1[0].ends_with(&format!("program {why}")));
+        let rule = json!({"rule": "int('1') == 1", "messageExpression": "string(int('a'))"});
+        assert!(compiled(rule).1[0].ends_with(&format!("messageExpression {why}")));
+        let stored = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == 1 || int('a') == 1"}]});
+        let rules = load(&stored);
+        let errors = |value: Json| validate(&rules, &value, None, &Path::root()).errors.len();
+        assert_eq!((errors(json!(1)), errors(json!(2))), (0, 1));
     }
 
     #[test]

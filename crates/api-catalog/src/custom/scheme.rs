@@ -52,7 +52,7 @@ impl Scheme {
         self.compiled.get_or_init(|| {
             let schema = schema(&self.text);
             // Compile errors were reported when the CRD was written. Such a rule is not evaluated.
-            let rules = rules::compile(&schema, &Path::root(), &mut Errors::new());
+            let rules = rules::load(&schema);
             Compiled { check: Check::read(&schema), rules }
         })
     }

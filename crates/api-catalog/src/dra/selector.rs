@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, Path};
 use cel::types::{Field, Object, Schema, Type};
 use cel::{Environment, PER_CALL_LIMIT};
 
@@ -64,6 +64,6 @@ fn expression(at: &At, e: &mut Errors) {
         Ok(program) if program.estimated_cost().max > PER_CALL_LIMIT => {
             at.forbidden(e, "too complex, exceeds cost limit");
         }
-        Ok(_) => {}
+        Ok(program) => program.check_instantiation(&Path::new(&at.path()), e),
     }
 }

@@ -136,7 +136,7 @@ impl BoundPolicy {
         let spec = &policy["spec"];
         let mut errors = Errors::new();
         let compiled = Policy::compile(spec, &Path::new("spec"), &mut errors);
-        let matching = match errors.iter().next() {
+        let matching = match cel::fatal_error(&errors) {
             Some(error) => Err(error.to_string()),
             None => MatchCriteria::of_resources(&spec["matchConstraints"]).map_err(|error| error.to_string()),
         };

@@ -59,7 +59,7 @@ impl Hook {
         let (environment, path_of) = (conditions::environment(), Path::new("matchConditions"));
         let conditions =
             Conditions::compile(&webhook["matchConditions"], &environment, &path_of, &mut errors);
-        if let Some(error) = errors.iter().next() {
+        if let Some(error) = cel::fatal_error(&errors) {
             return Err(error.to_string());
         }
         Ok(Hook {

@@ -119,8 +119,12 @@ impl Parser {
         let token = self.token();
         let found = if token.kind == Kind::End { "<EOF>" } else { &token.text };
         // ANTLR calls a token extraneous if the expected one follows it.
-        let is_last = self.tokens.get(self.at + 1).is_some_and(|next| next.kind == Kind::End);
-        let problem = if expected == "<EOF>" && is_last { "extraneous" } else { "mismatched" };
+        let is_extraneous = self.tokens.get(self.at + 1).is_some_and(|next| match &next.kind {
+            Kind::End => expected == "<EOF>",
+            Kind::Symbol(symbol) => expected == PRIMARY && matches!(*symbol, "[" | "{" | "(" | "." | "-" | "!"),
+            Kind::Ident(_) | Kind::Literal(_) | Kind::SmallestInt => expected == PRIMARY,
+        });
+        let problem = if is_extraneous { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {problem} input '{found}' expecting {expected}");
         Issue { offset: token.offset, message }
     }
@@ -219,12 +223,7 @@ impl Parser {
             let offset = self.offset();
             if self.eat(".") {
                 let optional = self.eat("?");
-                if !optional && !matches!(self.peek(), Kind::Ident(_)) {
-                    let next = if *self.peek() == Kind::End { "" } else { &self.token().text };
-                    let message = format!("Syntax error: no viable alternative at input '.{next}'");
-                    return Err(Issue { offset: self.offset(), message });
-                }
-                let field = self.name()?;
+                let field = if optional { self.name()? } else { self.name_after_dot()? };
                 if !optional && self.is("(") {
                     let at = self.offset();
                     let arguments = self.arguments()?;
@@ -273,6 +272,16 @@ impl Parser {
         }
     }
 
+    fn name_after_dot(&mut self) -> Result<String, Issue> {
+        let next = match self.peek() {
+            Kind::Ident(_) => return self.name(),
+            Kind::End => "",
+            _ => self.token().text.as_str(),
+        };
+        let message = format!("Syntax error: no viable alternative at input '.{next}'");
+        Err(Issue { offset: self.offset(), message })
+    }
+
     fn primary(&mut self) -> Parsed {
         let offset = self.offset();
         match self.peek().clone() {
@@ -292,7 +301,7 @@ impl Parser {
             // A leading dot means the outermost scope, which is the only one.
             Kind::Symbol(".") => {
                 self.advance();
-                let name = self.name()?;
+                let name = self.name_after_dot()?;
                 self.identifier(name, offset)
             }
             Kind::Ident(name) => {

@@ -132,6 +132,9 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
         if stock.code in (0, 500) and 400 <= skiff.code < 500:
             text = "code a client error where the stock server fails"
         return [Difference(text, f"{skiff.code} {sorted(ours)}", f"{stock.code} {sorted(theirs)}")]
+    if ours != theirs and names_one_undeclared_field(skiff, stock):
+        text = "error~ the stock server names one of several undeclared fields"
+        return [Difference(text, skiff.body["message"], stock.body["message"])]
     differences = list(compare_texts("error", kind, ours, theirs))
     if skiff.ok:
         differences += compare_objects(kind, skiff.body, stock.body)
@@ -139,6 +142,13 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     unsupported = set(filter(UNSUPPORTED_WARNING.search, our_warnings))
     differences += [Difference("warning+ a field or kind has no effect", text, MISSING) for text in sorted(unsupported)]
     return [*differences, *compare_texts("warning", kind, our_warnings - unsupported, their_warnings)]
+
+
+def names_one_undeclared_field(skiff: Response, stock: Response) -> bool:
+    """Whether the stock server's only error for an apply is one of Skiff's, all of which are about undeclared fields."""
+    lines = skiff.body.get("message", "").split("\n  ")[1:]
+    is_undeclared = all(line.endswith(": field not declared in schema") for line in lines)
+    return is_undeclared and stock.body.get("message", "").partition("): ")[2] in lines
 
 
 def compare_texts(category: str, kind: str, ours: set[str], theirs: set[str]) -> Iterator[Difference]:
@@ -163,6 +173,8 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
         return differences
     if our_owners and not their_owners:
         return [Difference("owner the stock server has no managedFields", str(sorted(our_owners)), MISSING)]
+    if repeated := repeated_managers(stock) - repeated_managers(skiff):
+        return [Difference("owner the stock server has two entries for one manager", MISSING, str(sorted(repeated)))]
     only = {path: MISSING for _, path in our_owners ^ their_owners}
     return [
         Difference(
@@ -173,6 +185,12 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
         for path in sorted(only)
         if not any(path.startswith((f"{other}.", f"{other}[")) for other in only)
     ]
+
+
+def repeated_managers(document: Json) -> set[tuple[str, ...]]:
+    entries = lookup(document, ("metadata", "managedFields")) or []
+    keys = [tuple(entry.get(key, "") for key in ("manager", "operation", "apiVersion", "subresource")) for entry in entries]
+    return {key for key in keys if keys.count(key) > 1}
 
 
 def is_blank(document: Json) -> bool:

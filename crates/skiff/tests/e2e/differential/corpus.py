@@ -20,7 +20,8 @@ class Corpus:
         #: Values by the name of the type that has the field, and the name of the field.
         self.examples: dict[tuple[str, str], list[Json]] = defaultdict(list)
         self._resources = resources
-        for file in sorted(fixtures.glob("*.txt")):
+        # Every case changes what a seed sends, so the files that new cases go into are left out.
+        for file in sorted(file for file in fixtures.glob("*.txt") if not file.stem.endswith("-edges")):
             text, cases = file.read_text().split("\n---\n", 1)
             base = yaml.safe_load(text)
             self._add(base, valid=True)

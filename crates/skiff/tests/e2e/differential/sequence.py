@@ -68,13 +68,18 @@ def poll(what: str, done: Callable[[], bool]) -> None:
     raise TimeoutError(f"timed out waiting until {what}")
 
 
-def remove(client: Client, path: str) -> None:
-    """Deletes an object whatever its finalizers."""
+def remove(client: Client, path: str, may_be_stuck: bool = False) -> None:
+    """Deletes an object whatever its finalizers.
+
+    With `may_be_stuck`, an object that fails the validation of every update is left behind. The stock server stores such.
+    """
 
     def gone() -> bool:
         if client.send(Request("DELETE", f"{path}?gracePeriodSeconds=0&propagationPolicy=Background")).code == 404:
             return True
-        client.send(Request("PATCH", path, {"metadata": {"finalizers": None}}, MERGE_PATCH))
+        patched = client.send(Request("PATCH", path, {"metadata": {"finalizers": None}}, MERGE_PATCH))
+        if patched.code == 422 and may_be_stuck:
+            return True
         if path.rpartition("/")[0] == "/api/v1/namespaces":
             finalized = {"metadata": {"name": path.rpartition("/")[2]}, "spec": {"finalizers": []}}
             client.send(Request("PUT", f"{path}/finalize", finalized))
@@ -132,7 +137,7 @@ class Sequence:
             pass
         finally:
             for client in self.clients:
-                remove(client, self.path)
+                remove(client, self.path, may_be_stuck=client is self.session.stock)
 
     def _mutated(self, document: Json, count: int) -> Json:
         """Keeps the name, without which the servers would generate different ones."""

@@ -372,10 +372,12 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
         ]),
         rules: Rules {
             default: slice_defaults,
-            prepare_create: |slice| drop_deprecated_topology(slice, &Value::Null),
+            prepare_create: |slice| {
+                drop_deprecated_topology(slice, &Value::Null);
+            },
             prepare_update: |new, old| {
-                drop_deprecated_topology(new, old);
-                if meta::labels(new) != meta::labels(old) {
+                // Upstream counts a topology as a change before it drops it.
+                if drop_deprecated_topology(new, old) || meta::labels(new) != meta::labels(old) {
                     meta::set_generation(new, meta::generation(old).saturating_add(1));
                 }
             },
@@ -432,13 +434,16 @@ fn slice_defaults(slice: &mut Value) {
     }
 }
 
-/// `v1` cannot write `deprecatedTopology`; unchanged endpoints keep what they have.
-fn drop_deprecated_topology(slice: &mut Value, old: &Value) {
+/// `v1` cannot write `deprecatedTopology`; unchanged endpoints keep what they have. Returns whether any was dropped.
+fn drop_deprecated_topology(slice: &mut Value, old: &Value) -> bool {
+    let mut dropped = false;
     if slice["endpoints"] != old["endpoints"] {
         for endpoint in each_mut(slice, "endpoints") {
-            crate::fill::remove(endpoint, "deprecatedTopology");
+            let topology = crate::fill::remove(endpoint, "deprecatedTopology").unwrap_or_default();
+            dropped |= topology.as_object().is_some_and(|topology| !topology.is_empty());
         }
     }
+    dropped
 }
 
 fn validate_slice(slice: &Value, e: &mut Errors) {
@@ -501,8 +506,7 @@ fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
     for (field, check) in checks {
         let list = hints.get(field);
         if list.len() > MAX_HINTS {
-            list.too_many(e, list.len(), MAX_HINTS);
-            continue;
+            return list.too_many(e, list.len(), MAX_HINTS);
         }
         check::unique_field(&list, "name", e);
         for hint in list.items() {

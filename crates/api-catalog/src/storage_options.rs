@@ -45,6 +45,7 @@ pub(crate) fn install(resource: &mut Resource) {
     }
     resource.rules.managed_spec = kind != "CertificateSigningRequest";
     resource.rules.status_resets = match kind {
+        "CertificateSigningRequest" => &["conditions"],
         "Deployment" => &["labels"],
         "Pod" => &["ownerReferences"],
         _ if STATUS_WITHOUT_METADATA.split(' ').any(|name| name == kind) => {

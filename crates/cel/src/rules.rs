@@ -574,7 +574,8 @@ mod tests {
         assert!(compiled(rule).1[0].ends_with(&format!("program {why}")));
         let rule = json!({"rule": "int('1') == 1", "messageExpression": "string(int('a'))"});
         assert!(compiled(rule).1[0].ends_with(&format!("messageExpression {why}")));
-        let stored = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == 1 || int('a') == 1"}]});
+        let stored =
+            json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == 1 || int('a') == 1"}]});
         let rules = load(&stored);
         let errors = |value: Json| validate(&rules, &value, None, &Path::root()).errors.len();
         assert_eq!((errors(json!(1)), errors(json!(2))), (0, 1));

@@ -65,14 +65,14 @@ fn authorities(bundle: &str) -> Result<(), String> {
     }
     let blocks = STANDARD.decode(bundle).ok().and_then(|bytes| pem::parse_many(bytes).ok());
     let blocks = blocks.filter(|blocks| !blocks.is_empty()).ok_or("unable to parse bytes as PEM block")?;
-    let mut wrong = "no valid certificate authority data seen".to_owned();
+    let mut wrong = "no valid certificate authority data seen";
     for block in blocks.iter().filter(|block| block.tag() == "CERTIFICATE") {
         match x509_parser::parse_x509_certificate(block.contents()) {
             Ok(_) => return Ok(()),
-            Err(error) => wrong = format!("failed to parse certificate: {error}"),
+            Err(_) => wrong = "failed to parse certificate: x509: malformed certificate",
         }
     }
-    Err(wrong)
+    Err(wrong.to_owned())
 }
 
 fn is_known_or_empty(versions: &Value) -> bool {

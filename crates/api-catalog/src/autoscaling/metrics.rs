@@ -97,6 +97,12 @@ pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
             fields.insert(old, value.clone());
         }
     }
+    // This quantity is not a pointer in `v1`.
+    if part == Part::Current {
+        let is_total = matches!(source.kind, "External" | "Object");
+        let field = if is_total { "currentValue" } else { "currentAverageValue" };
+        fields.entry(field).or_insert_with(|| "0".into());
+    }
     Some(json!({"type": source.kind, source.field: fields}))
 }
 

@@ -1,5 +1,6 @@
 //! `autoscaling`: HorizontalPodAutoscalers, stored as `v2`; `v1` is a view of it.
 
+mod annotation;
 mod metrics;
 mod print;
 mod validate;

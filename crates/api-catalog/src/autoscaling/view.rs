@@ -4,6 +4,7 @@
 use api_machinery::resource::ViewOf;
 use serde_json::{Map, Value, json};
 
+use super::annotation;
 use super::metrics::{Part, to_v1, to_v2};
 use crate::fill::{at, at_mut, get, object_at, remove, set, set_if_absent, text};
 
@@ -42,8 +43,14 @@ fn to_stored(autoscaler: &mut Value) {
         }
     }
     if let Some(status) = at_mut(autoscaler, &["status"]) {
-        remove(status, CPU_CURRENT);
-        let current: Vec<Value> = converted(current.as_ref(), |m| to_v2(m, Part::Current)).collect();
+        let cpu = remove(status, CPU_CURRENT).filter(|percent| !percent.is_null()).map(|percent| {
+            json!({"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": percent}}})
+        });
+        // The annotation has all metrics, the CPU's among them.
+        let current: Vec<Value> = match current.filter(Value::is_array) {
+            Some(all) => converted(Some(&all), |m| to_v2(m, Part::Current)).collect(),
+            None => cpu.into_iter().collect(),
+        };
         if !current.is_empty() {
             set(status, "currentMetrics", current);
         }
@@ -58,7 +65,7 @@ fn from_stored(autoscaler: &mut Value) {
     let mut notes = Map::new();
     let mut note = |key: &str, value: Value| {
         if value.as_array().is_none_or(|all| !all.is_empty()) {
-            notes.insert(key.to_owned(), Value::from(value.to_string()));
+            notes.insert(key.to_owned(), Value::from(annotation::encode(&value)));
         }
     };
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
@@ -75,8 +82,8 @@ fn from_stored(autoscaler: &mut Value) {
     if let Some(status) = at_mut(autoscaler, &["status"]) {
         set_if_absent(status, "currentReplicas", 0);
         let current = list(remove(status, "currentMetrics"));
-        let cpu = current.iter().find(|metric| text(&metric["resource"], "name") == "cpu");
-        if let Some(percent) = cpu.and_then(|cpu| at(cpu, &["resource", "current", "averageUtilization"])) {
+        let mut cpu = current.iter().rev().filter(|metric| text(&metric["resource"], "name") == "cpu");
+        if let Some(percent) = cpu.find_map(|cpu| at(cpu, &["resource", "current", "averageUtilization"])) {
             set(status, CPU_CURRENT, percent.clone());
         }
         note(CURRENT, current.iter().filter_map(|metric| to_v1(metric, Part::Current)).collect());

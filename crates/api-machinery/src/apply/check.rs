@@ -55,10 +55,8 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
                     path.push_str(&format!("[{index}]"));
                 } else {
                     match element_of(item, schema) {
-                        Err(why) => {
-                            add(path, format!("element {index}: {why}"), errors);
-                            continue;
-                        }
+                        // As upstream, the rest of the list is not checked.
+                        Err(why) => return add(path, format!("element {index}: {why}"), errors),
                         Ok(element) => {
                             let text = element.to_string();
                             if !seen.insert(element) {

@@ -59,7 +59,7 @@ pub enum Part {
     ButStatus,
     /// `status` and metadata.
     Status,
-    /// `status`, and metadata except for these of its fields.
+    /// `status` and metadata, except for these of their fields.
     StatusExcept(&'static [&'static str]),
     /// Only metadata.
     Metadata,
@@ -76,8 +76,11 @@ impl Part {
     }
 
     fn has_metadata(self, field: &str) -> bool {
-        !UNOWNED_METADATA.contains(&field)
-            && !matches!(self, Part::StatusExcept(reset) if reset.contains(&field))
+        !UNOWNED_METADATA.contains(&field) && !self.resets(field)
+    }
+
+    fn resets(self, field: &str) -> bool {
+        matches!(self, Part::StatusExcept(reset) if reset.contains(&field))
     }
 }
 
@@ -339,6 +342,12 @@ fn strip(set: &mut FieldSet<'_>, part: Part) {
                     Element::Field(name) => part.has_metadata(name),
                     _ => true,
                 });
+                !inner.is_empty()
+            }
+            "status" if matches!(part, Part::StatusExcept(_)) => {
+                inner
+                    .inner
+                    .retain(|(element, _)| !matches!(element, Element::Field(name) if part.resets(name)));
                 !inner.is_empty()
             }
             name => part.has(name),

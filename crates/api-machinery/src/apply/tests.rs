@@ -324,7 +324,7 @@ fn bad_objects_are_refused_in_upstreams_words() {
             ".spec.items: duplicate entries for key [name=\"c\"]",
         ),
         (
-            json!({"items": [{"image": "c"}]}),
+            json!({"items": [{"image": "c"}, {"image": "d"}]}),
             ".spec.items: element 0: associative list with keys has an element that omits all key fields [\"name\"] (and doesn't have default values for any key fields)",
         ),
         (json!({"items": {}}), ".spec.items: expected list, got &{{}}"),

@@ -144,7 +144,8 @@ impl PortAllocation<'_> {
                 )));
             }
         };
-        Ok((is_taken || !self.allocated.insert(port)).then(|| "provided port is already allocated".to_owned()))
+        Ok((is_taken || !self.allocated.insert(port))
+            .then(|| "provided port is already allocated".to_owned()))
     }
 
     /// Allocates the node ports of `spec.ports`; the missing ones only if `fills`.

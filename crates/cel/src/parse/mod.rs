@@ -121,7 +121,9 @@ impl Parser {
         // ANTLR calls a token extraneous if the expected one follows it.
         let is_extraneous = self.tokens.get(self.at + 1).is_some_and(|next| match &next.kind {
             Kind::End => expected == "<EOF>",
-            Kind::Symbol(symbol) => expected == PRIMARY && matches!(*symbol, "[" | "{" | "(" | "." | "-" | "!"),
+            Kind::Symbol(symbol) => {
+                expected == PRIMARY && matches!(*symbol, "[" | "{" | "(" | "." | "-" | "!")
+            }
             Kind::Ident(_) | Kind::Literal(_) | Kind::SmallestInt => expected == PRIMARY,
         });
         let problem = if is_extraneous { "extraneous" } else { "mismatched" };

@@ -60,7 +60,10 @@ pub(crate) fn default(set: &mut Value) {
         && let Some(rolling) = object_at(strategy, &["rollingUpdate"])
     {
         set_if_absent(rolling, "maxUnavailable", 1);
-        set_if_absent(rolling, "maxSurge", 0);
+    }
+    // Upstream writes both numbers, whatever the type is.
+    if let Some(rolling) = strategy.get_mut("rollingUpdate") {
+        fill(rolling, &[("maxUnavailable", Fill::Int(0)), ("maxSurge", Fill::Int(0))]);
     }
 }
 

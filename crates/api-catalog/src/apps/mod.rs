@@ -255,7 +255,8 @@ pub(crate) fn counts(
         status.get(field).invalid_as(e, count(field), "cannot be greater than status.replicas");
     }
     if !ready.is_empty() && count("availableReplicas") > count("readyReplicas") {
-        status.get("availableReplicas").invalid(e, format!("cannot be greater than {ready}"));
+        let detail = format!("cannot be greater than {ready}");
+        status.get("availableReplicas").invalid_as(e, count("availableReplicas"), detail);
     }
     let collisions = status.get("collisionCount");
     if collisions.int() < was.get("collisionCount").int() {

@@ -25,6 +25,7 @@ pods | default | {} | /spec/containers/0/image | 'a.com:5000/nginx' | /spec/cont
 prioritylevelconfigurations.flowcontrol.apiserver.k8s.io | default | {} | /spec/type | Exempt | /spec/exempt | null
 persistentvolumeclaims | update | {spec: {}} | /spec/dataSourceRef | {kind: A} | /spec/dataSource | {kind: A}
 deployments.apps | update | {metadata: {generation: 1}} | /metadata/annotations | {a: b} | /metadata/generation | 2
+daemonsets.apps | default | {} | /spec/updateStrategy | {type: OnDelete, rollingUpdate: {}} | /spec/updateStrategy/rollingUpdate | {maxSurge: 0, maxUnavailable: 0}
 deployments.apps | status | {} | /metadata/labels | {a: b} | /metadata/labels | null
 priorityclasses.scheduling.k8s.io | create | {} | /value | 1 | /metadata/generation | 1
 csidrivers.storage.k8s.io | update | {spec: {}} | /spec/podInfoOnMount | true | /metadata/generation | 1

@@ -1,5 +1,5 @@
 //! The deprecated AppArmor annotations. They select a container's profile, so they are as immutable as the
-//! `appArmorProfile` field. A pod's are validated only on create: stored pods stay updatable.
+//! `appArmorProfile` field. A pod's are validated only when they are written: stored pods stay updatable.
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
@@ -55,6 +55,10 @@ pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
 
 /// Each annotation of a pod or template names a container and a profile, and agrees with that container's effective field.
 pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
+    validate_annotations(annotations, spec, spec.get("os").get("name").text() != "windows", e);
+}
+
+fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &mut Errors) {
     let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list));
     let mut positions = None;
     for (key, annotation) in annotations.entries() {
@@ -75,7 +79,7 @@ pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
                 ("", "")
             }
         };
-        let Some(container) = container.filter(|_| spec.get("os").get("name").text() != "windows") else {
+        let Some(container) = container.filter(|_| against_fields) else {
             continue;
         };
         let context = container.get("securityContext");
@@ -92,7 +96,8 @@ pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
     }
 }
 
-pub(super) fn validate_update(new: &At, old: &At, e: &mut Errors) {
+pub(super) fn validate_update(new: &At, old: &At, spec: &At, e: &mut Errors) {
+    let errors = e.len();
     for (key, before) in old.entries().filter(|(key, _)| key.starts_with(PREFIX)) {
         if new.key(key).value() != before.value() {
             new.key(key).forbidden(e, "may not remove or update AppArmor annotations");
@@ -102,6 +107,9 @@ pub(super) fn validate_update(new: &At, old: &At, e: &mut Errors) {
         if key.starts_with(PREFIX) && !old.key(key).is_set() {
             added.forbidden(e, "may not add AppArmor annotations");
         }
+    }
+    if e.len() > errors {
+        validate_annotations(new, spec, false, e);
     }
 }
 

@@ -297,6 +297,15 @@ impl Checker<'_> {
         let Some(function) = self.function(&call.function) else {
             return self.undeclared(offset, &call.function.clone());
         };
+        if matches!(call.function.as_str(), "_&&_" | "_||_") {
+            let issues = self.issues.len();
+            for (operand, ty) in call.arguments.iter().zip(&types) {
+                self.logical_operand(ty, operand.offset);
+            }
+            if self.issues.len() > issues {
+                return Type::Dyn;
+            }
+        }
         let method = call.target.is_some();
         let Some((overloads, result)) = self.overloads(function, method, &types) else {
             let shown: Vec<String> = types.iter().map(|ty| self.settled(ty).to_string()).collect();
@@ -529,13 +538,12 @@ impl Checker<'_> {
         };
         if let Some(filter) = &mut fold.filter {
             let ty = self.scoped(names.clone(), filter);
-            self.boolean(&ty, "_?_:_", offset);
+            self.condition(&ty, offset);
         }
         let body = self.scoped(names, &mut fold.body);
         match fold.fold {
-            Fold::All => self.boolean(&body, "_&&_", offset),
-            Fold::Exists => self.boolean(&body, "_||_", offset),
-            Fold::ExistsOne | Fold::Filter => self.boolean(&body, "_?_:_", offset),
+            Fold::All | Fold::Exists => self.logical_operand(&body, fold.body.offset),
+            Fold::ExistsOne | Fold::Filter => self.condition(&body, offset),
             _ => {}
         }
         match fold.fold {
@@ -568,15 +576,19 @@ impl Checker<'_> {
         }
     }
 
-    fn boolean(&mut self, ty: &Type, operator: &str, offset: u32) {
-        if self.assignable(ty, &Type::Bool) {
-            return;
+    /// An operand of `&&` or `||`, also of those that macros expand to.
+    fn logical_operand(&mut self, ty: &Type, offset: u32) {
+        if !self.assignable(ty, &Type::Bool) {
+            let shown = self.settled(ty);
+            self.issue(offset, format!("expected type 'bool' but found '{shown}'"));
         }
-        let shown = self.settled(ty);
-        let applied = match operator {
-            "_?_:_" => format!("({shown}, list(dyn), list(dyn))"),
-            _ => format!("(bool, {shown})"),
-        };
-        self.issue(offset, format!("found no matching overload for '{operator}' applied to '{applied}'"));
+    }
+
+    /// The condition of the `?:` that a macro expands to.
+    fn condition(&mut self, ty: &Type, offset: u32) {
+        if !self.assignable(ty, &Type::Bool) {
+            let applied = format!("({}, list(dyn), list(dyn))", self.settled(ty));
+            self.issue(offset, format!("found no matching overload for '_?_:_' applied to '{applied}'"));
+        }
     }
 }

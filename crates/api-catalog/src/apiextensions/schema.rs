@@ -1,8 +1,8 @@
 //! Validation of a CRD's schema: unsupported OpenAPI keywords, Kubernetes extensions and CEL rules.
 //!
-//! Rules are compiled only if the schema is valid, since their types derive from it.
+//! The errors of a rule are reported only if its schema is valid, since its types derive from that.
 
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::{Errors, FieldError, Path};
 use cel::rules;
 use serde_json::Value;
 
@@ -30,22 +30,35 @@ pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
     if schema.get("nullable").flag() {
         schema.get("nullable").forbidden(&mut wrong, "nullable cannot be true at the root");
     }
-    let is_supported = !has_unsupported(&schema);
-    if is_supported {
-        structural::validate(&schema, &mut wrong);
-        if wrong.is_empty() {
-            defaults(&schema, &mut wrong);
+    let unsupported = unsupported_keyword(&schema);
+    let mut of_structure = Errors::new();
+    if unsupported.is_none() {
+        structural::validate(&schema, &mut of_structure);
+        if of_structure.is_empty() {
+            defaults(&schema, &mut of_structure);
         }
     }
-    walk(&schema, Context { root: true, ..Context::default() }, &mut wrong);
-    // The other unsupported keywords have errors of their own.
-    if wrong.is_empty() && !is_supported {
-        schema.invalid_as(&mut wrong, "", "OpenAPIV3Schema 'schema' is not supported");
-    }
-    if wrong.is_empty() {
-        rules::compile(value, &Path::new(&schema.path()), &mut wrong);
+    let mut of_nodes = Errors::new();
+    walk(&schema, Context { root: true, ..Context::default() }, &mut of_nodes);
+    let is_structural = unsupported.is_none() && of_structure.is_empty();
+    let of_rules = if is_structural { rule_errors(value, &schema.path(), &of_nodes) } else { Vec::new() };
+    wrong.extend(of_structure.into_vec().into_iter().chain(of_nodes.into_vec()).chain(of_rules));
+    // Most unsupported keywords have errors of their own.
+    if let Some(why) = unsupported.filter(|_| wrong.is_empty()) {
+        schema.invalid_as(&mut wrong, "", why);
     }
     e.extend(wrong.into_vec());
+}
+
+/// The errors of compiling the rules, except for those of a node that has one of `of_nodes` in it or below it.
+fn rule_errors(schema: &Value, path: &str, of_nodes: &Errors) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    rules::compile(schema, &Path::new(path), &mut errors);
+    let is_sound = |error: &FieldError| {
+        let node = error.field.rsplit_once(".x-kubernetes-validations[").map_or(path, |(node, _)| node);
+        !of_nodes.iter().any(|wrong| wrong.field.starts_with(node))
+    };
+    errors.into_vec().into_iter().filter(is_sound).collect()
 }
 
 fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
@@ -72,14 +85,25 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
     }
 }
 
-/// Whether the schema or one below it has a keyword for which upstream skips its structural validation.
-fn has_unsupported(schema: &At) -> bool {
-    let keywords = ["id", "$schema", "$ref", "patternProperties", "dependencies", "definitions"];
-    let mut found = keywords.iter().any(|keyword| !schema.get(keyword).is_empty())
-        || schema.get("additionalItems").is_set()
-        || !schema.get("items").array().is_empty()
-        || schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false));
-    below(schema, &mut |inner, _| found = found || has_unsupported(inner));
+/// Why upstream skips the structural validation of a schema: the first keyword in it or below it that it cannot convert.
+pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
+    let keywords = ["id", "$schema", "$ref", "patternProperties", "dependencies", "additionalItems", "definitions"];
+    let is_present = |keyword: &&str| match *keyword {
+        "additionalItems" => schema.get(keyword).is_set(),
+        _ => !schema.get(keyword).is_empty(),
+    };
+    if let Some(keyword) = keywords.into_iter().find(is_present) {
+        let name = if keyword == "$schema" { "schema" } else { keyword };
+        return Some(format!("OpenAPIV3Schema '{name}' is not supported"));
+    }
+    if schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false)) {
+        return Some("internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned());
+    }
+    if !schema.get("items").array().is_empty() {
+        return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".to_owned());
+    }
+    let mut found = None;
+    below(schema, &mut |inner, _| found = found.take().or_else(|| unsupported_keyword(inner)));
     found
 }
 
@@ -311,7 +335,7 @@ fn validations(schema: &At, e: &mut Errors) {
         }
         let resolves =
             schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
-        if !resolves && !has_unsupported(schema) {
+        if !resolves && unsupported_keyword(schema).is_none() {
             path.invalid(e, "must be a valid path");
         }
     }

@@ -218,7 +218,9 @@ fn nested(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     }
     for (field, detail) in FORBIDDEN {
         let said = schema.get(field);
-        let is_set = !said.is_empty() || said.object().is_some();
+        // These two are pointers upstream, so an empty string is set.
+        let is_pointer = matches!(field, "x-kubernetes-list-type" | "x-kubernetes-map-type");
+        let is_set = !said.is_empty() || said.object().is_some() || (is_pointer && said.is_set());
         if is_set && said.value() != Some(&Value::Bool(false)) {
             said.forbidden(e, detail);
         }

@@ -151,6 +151,12 @@ fn columns(columns: &At, e: &mut Errors) {
 
 fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
     let schema = &version["schema"]["openAPIV3Schema"];
+    if !fields.is_empty()
+        && let Some(why) = schema::unsupported_keyword(&At::root(schema))
+    {
+        let path = fields.path().replace("selectableFields", "schema.openAPIV3Schema");
+        e.invalid(&Path::new(&path), "", why);
+    }
     let mut seen = BTreeSet::new();
     for field in fields.items() {
         let path = field.get("jsonPath");

@@ -76,7 +76,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 ("Condition", "string", 0, computed(condition)),
             ]),
             rules: Rules {
-                name: names::path_segment_name,
+                // Any name that a request path can hold.
+                name: |_, _| Vec::new(),
                 validate_create: validate,
                 prepare_update: |new, old| {
                     copy_field(new, old, "spec");

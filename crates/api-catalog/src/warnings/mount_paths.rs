@@ -9,6 +9,8 @@ use crate::at::At;
 
 /// A path is compared with at most this many earlier ones of its volume.
 const MAX_COMPARED_PATHS: usize = 256;
+const PROJECTIONS: [&str; 6] =
+    ["configMap", "secret", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
 
 /// A file of a volume. `source` describes where it comes from, in projected volumes only.
 struct File<'v> {
@@ -70,10 +72,13 @@ pub(super) fn overlaps(volume: &At, w: &mut Warnings) {
     }
     let mut projected = Overlaps::new(&name, "Projected");
     for projection in volume.get("projected").get("sources").items() {
-        match projection.entries().find(|(_, source)| source.is_set()) {
-            Some((field, source)) => projected.check(projected_files(field, &source), w),
-            None => w.add(format_args!("volume {name} (Projected) has no sources provided")),
+        if !projection.entries().any(|(_, source)| source.is_set()) {
+            w.add(format_args!("volume {name} (Projected) has no sources provided"));
         }
+        // A template may have several sources in one projection. The first that has files counts.
+        let present = PROJECTIONS.into_iter().filter(|field| projection.get(field).is_set());
+        let mut files = present.map(|field| projected_files(field, &projection.get(field)));
+        projected.check(files.find(|files| !files.is_empty()).unwrap_or_default(), w);
     }
 }
 

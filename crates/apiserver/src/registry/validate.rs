@@ -87,14 +87,17 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
         validate_metadata(&mut errors);
     }
     if errors.is_empty() {
-        addressable(meta::name(object), &mut errors);
+        addressable(object, &mut errors);
     }
     errors
 }
 
 /// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
-fn addressable(name: &str, errors: &mut Errors) {
-    let metadata = Path::new("metadata");
+fn addressable(object: &Value, errors: &mut Errors) {
+    let (metadata, name, prefix) = (Path::new("metadata"), meta::name(object), meta::generate_name(object));
+    for message in names::path_segment_name(prefix, true) {
+        errors.invalid(&metadata.child("generateName"), prefix, message);
+    }
     let path = metadata.child("name");
     for message in names::is_path_segment(name) {
         errors.invalid(&path, name, message);

@@ -87,7 +87,8 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
 
 /// Why upstream skips the structural validation of a schema: the first keyword in it or below it that it cannot convert.
 pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
-    let keywords = ["id", "$schema", "$ref", "patternProperties", "dependencies", "additionalItems", "definitions"];
+    let keywords =
+        ["id", "$schema", "$ref", "patternProperties", "dependencies", "additionalItems", "definitions"];
     let is_present = |keyword: &&str| match *keyword {
         "additionalItems" => schema.get(keyword).is_set(),
         _ => !schema.get(keyword).is_empty(),
@@ -97,7 +98,9 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
         return Some(format!("OpenAPIV3Schema '{name}' is not supported"));
     }
     if schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false)) {
-        return Some("internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned());
+        return Some(
+            "internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned(),
+        );
     }
     if !schema.get("items").array().is_empty() {
         return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".to_owned());

@@ -162,6 +162,8 @@ def compare_texts(category: str, kind: str, ours: set[str], theirs: set[str]) ->
 def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
     if is_blank(stock) and not is_blank(skiff):
         return [Difference("stored the stock server returns a blank object", json.dumps(skiff), json.dumps(stock))]
+    if kind == "TokenReview" and is_anonymous(stock) and not lookup(skiff, ("status", "authenticated")):
+        return [Difference("stored the stock server authenticates a token as anonymous", MISSING, json.dumps(stock))]
     if skiff.get("kind") != stock.get("kind"):
         return [Difference(signature("stored", kind, "kind"), str(skiff.get("kind")), str(stock.get("kind")))]
     (ours, our_owners), (theirs, their_owners) = comparable(kind, skiff), comparable(kind, stock)
@@ -191,6 +193,10 @@ def repeated_managers(document: Json) -> set[tuple[str, ...]]:
     entries = lookup(document, ("metadata", "managedFields")) or []
     keys = [tuple(entry.get(key, "") for key in ("manager", "operation", "apiVersion", "subresource")) for entry in entries]
     return {key for key in keys if keys.count(key) > 1}
+
+
+def is_anonymous(review: Json) -> bool:
+    return bool(lookup(review, ("status", "user", "username")) == "system:anonymous")
 
 
 def is_blank(document: Json) -> bool:

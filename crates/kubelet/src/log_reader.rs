@@ -211,12 +211,8 @@ impl Filter {
     }
 }
 
-/// Where the last `count` lines begin.
-async fn tail_offset(file: &mut File, count: u64) -> io::Result<u64> {
-    let end = file.metadata().await?.len();
-    if count == 0 {
-        return Ok(end);
-    }
+/// Where the last `count` lines before `end` begin. A line that is still being written does not count.
+async fn tail_offset(file: &mut File, end: u64, count: u64) -> io::Result<u64> {
     let mut left = count;
     let mut at = end;
     let mut block = vec![0; READ_SIZE];
@@ -227,15 +223,10 @@ async fn tail_offset(file: &mut File, count: u64) -> io::Result<u64> {
         file.seek(SeekFrom::Start(at)).await?;
         file.read_exact(part).await?;
         for (position, _) in part.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
-            let after = at + position as u64 + 1;
-            // The newline at the very end closes the last line.
-            if after == end {
-                continue;
+            if left == 0 {
+                return Ok(at + position as u64 + 1);
             }
             left -= 1;
-            if left == 0 {
-                return Ok(after);
-            }
         }
     }
     Ok(0)
@@ -256,7 +247,7 @@ impl LogSource {
     }
 }
 
-/// Sends a log, until its end or until the receiver is dropped.
+/// Sends a log, until its end or until the receiver is dropped. Without `follow`, lines written meanwhile are not sent.
 /// Errors: the file cannot be read.
 pub(crate) async fn send(
     path: &Path,
@@ -268,11 +259,14 @@ pub(crate) async fn send(
     let path = &tokio::fs::canonicalize(path).await?;
     let mut watch = if options.follow { Some(host::notify::Watch::of_log(path)?) } else { None };
     let mut file = File::open(path).await?;
-    if let Some(count) = options.tail {
-        let from = tail_offset(&mut file, count).await?;
-        file.seek(SeekFrom::Start(from)).await?;
-    }
-    let mut reader = Reader { file, rest: VecDeque::new(), filter: Filter::new(options) };
+    let end = file.metadata().await?.len();
+    let from = match options.tail {
+        Some(count) => tail_offset(&mut file, end, count).await?,
+        None => 0,
+    };
+    file.seek(SeekFrom::Start(from)).await?;
+    let unread = if options.follow { u64::MAX } else { end - from };
+    let mut reader = Reader { file, unread, rest: VecDeque::new(), filter: Filter::new(options) };
     loop {
         // Checked before reading, so that everything written before the exit is sent.
         let runs = subject.runs();
@@ -311,6 +305,8 @@ async fn replaced(path: &Path, file: &File) -> io::Result<bool> {
 
 struct Reader {
     file: File,
+    /// The most bytes that may still be read.
+    unread: u64,
     /// The beginning of a line whose end was not written yet.
     rest: VecDeque<u8>,
     filter: Filter,
@@ -330,10 +326,11 @@ impl Reader {
     async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<bool> {
         let mut block = vec![0; READ_SIZE];
         loop {
-            let count = self.file.read(&mut block).await?;
+            let count = (&mut self.file).take(self.unread).read(&mut block).await?;
             if count == 0 {
                 return Ok(true);
             }
+            self.unread -= count as u64;
             self.rest.extend(&block[..count]);
             let mut text = Vec::new();
             self.lines(&mut text);
@@ -412,6 +409,40 @@ mod tests {
         for (query, expected) in cases {
             assert_eq!(read(LOG, query).await, expected, "{query}");
             assert_eq!(read(DOCKER_LOG, query).await, expected, "Docker: {query}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_half_written_line_does_not_count_for_the_tail() {
+        let log = "2026-01-01T00:00:00Z stdout F one\n2026-01-01T00:00:01Z stdout F two\n2026-01-01T00:0";
+        assert_eq!(read(log, "tailLines=1").await, "two\n");
+    }
+
+    #[tokio::test]
+    async fn lines_written_during_a_request_are_not_sent_without_follow() {
+        let line = "2026-01-01T00:00:00Z stdout F x\n";
+        for (tail, expected) in [(Some(10_000), 10_000), (None, 20_000)] {
+            let dir = tempfile::tempdir().expect("a temporary directory");
+            let path = dir.path().join("0.log");
+            std::fs::write(&path, line.repeat(20_000)).expect("written");
+            let (_sender, observed) = watch::channel(Arc::default());
+            let (out, mut parts) = mpsc::channel(1);
+            let options = LogOptions { tail, ..LogOptions::default() };
+            let reading = async {
+                send(&path, &options, LogSource { id: "c".into(), observed }, &out).await.expect("read");
+                drop(out);
+            };
+            let receiving = async {
+                let mut size = parts.recv().await.expect("a part").expect("bytes").len();
+                let mut log = std::fs::OpenOptions::new().append(true).open(&path).expect("opened");
+                io::Write::write_all(&mut log, line.as_bytes()).expect("appended");
+                while let Some(part) = parts.recv().await {
+                    size += part.expect("bytes").len();
+                }
+                size
+            };
+            let ((), size) = tokio::join!(reading, receiving);
+            assert_eq!(size, expected * "x\n".len(), "{tail:?}");
         }
     }
 

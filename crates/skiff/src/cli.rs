@@ -95,6 +95,18 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
     (CommandLine { words: complete.words(), warnings, ..line }, complete)
 }
 
+/// Parses a command line. `--help` works beside a flag whose value is refused, such as a file that does not exist yet.
+pub fn parse(words: &[OsString]) -> Result<Flags, clap::Error> {
+    let help = OsString::from("--help");
+    Flags::try_parse_from(words).or_else(|error| {
+        if error.kind() != clap::error::ErrorKind::ValueValidation || !words.contains(&help) {
+            return Err(error);
+        }
+        let commands = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-"));
+        Flags::try_parse_from(commands.chain([&help]))
+    })
+}
+
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
@@ -205,6 +217,19 @@ mod tests {
         for own in ["/usr/local/bin/skiff server", "skiff-1.2 kubelet", "dns"] {
             assert_eq!(started(own), own);
         }
+    }
+
+    #[test]
+    fn help_works_beside_a_missing_file() {
+        let error = |line: &str| {
+            let words = Vec::from_iter(line.split(' ').map(OsString::from));
+            parse(&words).err().expect("no command runs")
+        };
+        let refused = error("skiff server --resolv-conf=/missing");
+        assert_eq!(refused.kind(), clap::error::ErrorKind::ValueValidation);
+        let help = error("skiff server --resolv-conf=/missing --help");
+        assert_eq!(help.kind(), clap::error::ErrorKind::DisplayHelp);
+        assert!(help.to_string().contains("--disable-agent"), "{help}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ use std::pin::Pin;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use cli::{Command, Flags};
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());
-    let flags = Flags::parse_from(line.words.clone());
+    let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     logging::init(&flags.logging, &line);
     host::memory::settle();
     host::nss::without_plugins();

@@ -121,8 +121,8 @@ impl Conditions {
         for (index, condition) in list.as_array().into_iter().flatten().enumerate() {
             let item = path.index(index);
             let at = item.child("expression");
-            let source = condition["expression"].as_str().unwrap_or_default();
-            if source.trim().is_empty() {
+            let source = condition["expression"].as_str().unwrap_or_default().trim();
+            if source.is_empty() {
                 errors.required(&at, "");
                 continue;
             }
@@ -130,7 +130,7 @@ impl Conditions {
                 Ok(program) if *program.result() == Type::Bool => {
                     program.check_instantiation(&at, errors);
                     let name = condition["name"].as_str().unwrap_or_default().to_owned();
-                    conditions.push(Condition { name, expression: source.trim().to_owned(), program });
+                    conditions.push(Condition { name, expression: source.to_owned(), program });
                 }
                 Ok(program) => {
                     errors.invalid(&at, source, format!("must evaluate to bool but got {}", program.result()))
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn wrong_conditions_are_refused() {
-        let list = json!([{"name": "a", "expression": "request.nothing"}, {"name": "b", "expression": "1"}, {"name": "c"}]);
+        let list = json!([{"name": "a", "expression": "request.nothing"}, {"name": "b", "expression": " 1"}, {"name": "c"}]);
         let mut errors = Errors::new();
         Conditions::compile(&list, &environment(), &Path::new("c"), &mut errors);
         let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();

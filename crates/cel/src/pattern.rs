@@ -12,6 +12,8 @@ use regex_syntax::hir::translate::TranslatorBuilder;
 const MAX_AUTOMATON: usize = 1 << 20;
 const MAX_PATTERN: usize = 64 << 10;
 const MAX_NESTING: u32 = 100;
+/// Go's limit on the product of nested counts. It decides only how a pattern that is too large is reported.
+const MAX_REPETITIONS: u32 = 1000;
 /// The limit on the work of compiling one pattern, in the unit of [`Pattern::measured`].
 const MAX_EFFORT: u64 = 250_000;
 /// The work charged for a pattern whose automaton exceeds the size limit.
@@ -56,7 +58,14 @@ impl Pattern {
         };
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
-            return (too_large(), effort + TOO_LARGE);
+            let error = match repetitions(&parsed) {
+                Ok(_) => too_large(),
+                Err(span) => {
+                    let operator = &translated[span.start.offset..span.end.offset];
+                    Err(format!("error parsing regexp: invalid repeat count: `{operator}`"))
+                }
+            };
+            return (error, effort + TOO_LARGE);
         };
         effort += automaton.memory_usage() as u64 / BYTES;
         let weight = (source.chars().count() as u64).max(automaton.states().len() as u64);
@@ -74,6 +83,26 @@ impl Pattern {
         let mut cache = self.engine.create_cache();
         self.engine.find_iter(&mut cache, text).take(most).map(|found| &text[found.range()]).collect()
     }
+}
+
+/// How often the most repeated part of a pattern occurs, or the first operator that exceeds [`MAX_REPETITIONS`].
+fn repetitions(pattern: &Ast) -> Result<u32, ast::Span> {
+    use ast::RepetitionRange::{AtLeast, Bounded, Exactly};
+    let parts = match pattern {
+        Ast::Group(group) => return repetitions(&group.ast),
+        Ast::Repetition(repetition) => {
+            let count = match repetition.op.kind {
+                ast::RepetitionKind::Range(Exactly(count) | AtLeast(count) | Bounded(_, count)) => count,
+                _ => 1,
+            };
+            let total = repetitions(&repetition.ast)?.saturating_mul(count);
+            return if total > MAX_REPETITIONS { Err(repetition.op.span) } else { Ok(total) };
+        }
+        Ast::Alternation(alternation) => &alternation.asts,
+        Ast::Concat(concat) => &concat.asts,
+        _ => return Ok(1),
+    };
+    parts.iter().try_fold(1, |most: u32, part| repetitions(part).map(|count| most.max(count)))
 }
 
 fn classes(parsed: &Ast) -> u64 {
@@ -281,7 +310,7 @@ mod tests {
             ("(a", "missing closing ): `(a`"),
             ("a)", "unexpected ): `a)`"),
             ("*a", "missing argument to repetition operator: `*a`"),
-            ("((a{1000}){1000}){1000}", "expression too large"),
+            ("((a{1000}){1000}){1000}", "invalid repeat count: `{1000}`"),
         ];
         for (pattern, expected) in cases {
             let error = Pattern::new(pattern).map(|_| ()).expect_err("is wrong");

@@ -205,17 +205,23 @@ impl<'e> Compiler<'e> {
             Arc::clone(declared)
         };
         let environment = Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old);
-        let program = self.program(&environment, (rule, source), &Type::Bool, &path.child("rule"))?;
+        let Some(program) = self.program(&environment, (rule, source), &Type::Bool, &path.child("rule")) else {
+            self.transition(rule, false, path);
+            return None;
+        };
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
         self.spend(&program, times, "estimated rule cost", &path.child("rule"));
-        let mut message_expression = None;
-        if let Some(source) = rule["messageExpression"].as_str().filter(|source| !source.is_empty()) {
-            let at = path.child("messageExpression");
-            let program = self.program(&environment, (rule, source), &Type::String, &at)?;
-            self.spend(&program, 1, "estimated messageExpression cost", &at);
-            message_expression = Some(program);
+        let at = path.child("messageExpression");
+        let message_source = rule["messageExpression"].as_str().filter(|source| !source.is_empty());
+        let message_expression =
+            message_source.and_then(|source| self.program(&environment, (rule, source), &Type::String, &at));
+        if let Some(program) = &message_expression {
+            self.spend(program, 1, "estimated messageExpression cost", &at);
         }
-        self.transition(rule, &program, path);
+        self.transition(rule, program.uses("oldSelf"), path);
+        if message_source.is_some() && message_expression.is_none() {
+            return None;
+        }
         Some(Rule {
             source: source.trim().to_owned(),
             program,
@@ -232,8 +238,8 @@ impl<'e> Compiler<'e> {
 
     /// `oldSelf` needs a correlatable schema. A stored rule that violates this is kept, and evaluated whenever there is
     /// an old value.
-    fn transition(&mut self, rule: &Json, program: &Program, path: &Path<'_>) {
-        match (program.uses("oldSelf"), &self.uncorrelatable, rule["optionalOldSelf"].as_bool()) {
+    fn transition(&mut self, rule: &Json, uses_old: bool, path: &Path<'_>) {
+        match (uses_old, &self.uncorrelatable, rule["optionalOldSelf"].as_bool()) {
             (true, Some(within), _) => {
                 let why = format!(
                     "oldSelf cannot be used on the uncorrelatable portion of the schema within {within}"

@@ -71,10 +71,16 @@ fn each(versions: &At, old: Option<&Value>, (field, top, check): Part, e: &mut E
         if before.is_some_and(|old| old[field] == value[field] && (has_status(old) || !has_status(value))) {
             continue;
         }
+        // A schema that all versions share is restricted by the status subresource of any. Upstream finds others by name.
+        let owner = match (field, alike) {
+            ("schema", true) => all.iter().find(|other| has_status(other)),
+            ("schema", false) => all.iter().find(|other| other["name"] == value["name"]),
+            _ => None,
+        };
         if alike {
-            return check(&At::named(top, &value[field]), value, e);
+            return check(&At::named(top, &value[field]), owner.unwrap_or(value), e);
         }
-        check(&version.get(field), value, e);
+        check(&version.get(field), owner.unwrap_or(value), e);
     }
 }
 
@@ -151,9 +157,17 @@ fn columns(columns: &At, e: &mut Errors) {
 
 fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
     let schema = &version["schema"]["openAPIV3Schema"];
-    if !fields.is_empty()
-        && let Some(why) = schema::unsupported_keyword(&At::root(schema))
-    {
+    if fields.is_empty() {
+        return;
+    }
+    if schema.is_null() {
+        let condition = match fields.path().starts_with("spec.versions") {
+            true => "`version.schema.openAPIV3Schema` is not included",
+            false => "validations.schema is included",
+        };
+        return fields.invalid_as(e, "", format!("may only be set when {condition}"));
+    }
+    if let Some(why) = schema::unsupported_keyword(&At::root(schema)) {
         let path = fields.path().replace("selectableFields", "schema.openAPIV3Schema");
         e.invalid(&Path::new(&path), "", why);
     }

@@ -139,6 +139,8 @@ fn merge_field(
         (Some(Value::Object(old)), Value::Object(new)) if !replaces(inner) => {
             Value::Object(merge_object(old, new, inner)?)
         }
+        // As upstream, a null in the replacement deletes nothing: it is decoded as a zero value.
+        (Some(Value::Object(_)), Value::Object(_)) => change.clone(),
         (Some(Value::Array(old)), Value::Array(new)) if merges(inner) => {
             Value::Array(merge_list(old, new, key, inner)?)
         }

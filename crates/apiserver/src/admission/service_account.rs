@@ -30,7 +30,11 @@ pub async fn admit(
 ) -> Result<(), ApiError> {
     let namespace = request.info.namespace.clone();
     let Some(pod) = created(request, "pods") else { return Ok(()) };
-    if references::is_mirror(pod) || !pod["spec"].is_object() {
+    // As upstream, what `check` refuses is refused before validation too.
+    if references::is_mirror(pod) {
+        return check(lookup, request).await;
+    }
+    if !pod["spec"].is_object() {
         return Ok(());
     }
     let spec = &mut pod["spec"];
@@ -58,7 +62,7 @@ pub async fn admit(
     {
         spec["imagePullSecrets"] = pull.clone();
     }
-    Ok(())
+    if meta::annotation(&account, ENFORCE).is_some() { check(lookup, request).await } else { Ok(()) }
 }
 
 async fn find(lookup: &dyn Lookup, namespace: &str, name: &str) -> Result<Option<Arc<Value>>, ApiError> {
@@ -294,6 +298,17 @@ mod tests {
             let mut write = write(json!({"metadata": {"name": "p"}, "spec": spec}));
             admit(&*account(of_account), &Entropy::seeded(1), &mut write.request()).await.expect("admitted");
             assert_eq!(write.object.expect("still there")["spec"].get("volumes").is_some(), want);
+        }
+    }
+
+    #[tokio::test]
+    async fn references_to_secrets_are_refused_before_validation() {
+        let lookup = account(json!({"metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE: "true"}}}));
+        for annotations in [json!({}), json!({"kubernetes.io/config.mirror": "x"})] {
+            let spec = json!({"volumes": [{"secret": {"secretName": "no"}}]});
+            let mut write = write(json!({"metadata": {"name": "p", "annotations": annotations}, "spec": spec}));
+            let error = admit(&*lookup, &Entropy::seeded(1), &mut write.request()).await.expect_err("refused");
+            assert!(error.code() == 403 && error.message().contains("secret"), "{error}");
         }
     }
 

@@ -203,7 +203,7 @@ pub async fn preview(
     let allocating = async {
         let (write, mut service) = (ServiceWrite::new(request.old, request.dry_run), service.clone());
         let addresses = Addresses::now(allocator).await?;
-        if write.before.addresses.is_empty() && kind != "ExternalName" {
+        if request.old.is_none_or(|old| old["spec"]["type"] == "ExternalName") && kind != "ExternalName" {
             addresses.allocate(&write, &mut service, &mut BTreeMap::new())?;
         }
         if matches!(kind, "NodePort" | "LoadBalancer") {

@@ -95,7 +95,7 @@ fn objects_and_scalars() {
         (
             json!({"selector": {"a": "1"}}),
             json!({"selector": {"b": "2", "c": null}}),
-            json!({"selector": {"b": "2"}}),
+            json!({"selector": {"b": "2", "c": null}}),
         ),
         (json!({"raw": {"a": [1], "b": 1}}), json!({"raw": {"a": [2]}}), json!({"raw": {"a": [2], "b": 1}})),
     ]);

@@ -205,7 +205,8 @@ impl<'e> Compiler<'e> {
             Arc::clone(declared)
         };
         let environment = Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old);
-        let Some(program) = self.program(&environment, (rule, source), &Type::Bool, &path.child("rule")) else {
+        let Some(program) = self.program(&environment, (rule, source), &Type::Bool, &path.child("rule"))
+        else {
             self.transition(rule, false, path);
             return None;
         };

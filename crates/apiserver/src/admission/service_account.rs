@@ -303,11 +303,15 @@ mod tests {
 
     #[tokio::test]
     async fn references_to_secrets_are_refused_before_validation() {
-        let lookup = account(json!({"metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE: "true"}}}));
+        let lookup = account(
+            json!({"metadata": {"name": "default", "namespace": "a", "annotations": {ENFORCE: "true"}}}),
+        );
         for annotations in [json!({}), json!({"kubernetes.io/config.mirror": "x"})] {
             let spec = json!({"volumes": [{"secret": {"secretName": "no"}}]});
-            let mut write = write(json!({"metadata": {"name": "p", "annotations": annotations}, "spec": spec}));
-            let error = admit(&*lookup, &Entropy::seeded(1), &mut write.request()).await.expect_err("refused");
+            let mut write =
+                write(json!({"metadata": {"name": "p", "annotations": annotations}, "spec": spec}));
+            let error =
+                admit(&*lookup, &Entropy::seeded(1), &mut write.request()).await.expect_err("refused");
             assert!(error.code() == 403 && error.message().contains("secret"), "{error}");
         }
     }

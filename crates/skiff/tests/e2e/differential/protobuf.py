@@ -178,6 +178,8 @@ class Codec:
         return embedded and field.type == MESSAGE
 
     def _encode_message(self, message: str, value: Json) -> bytes:
+        if value is None and message in (f"{META}.Time", f"{META}.MicroTime"):
+            return b""  # Go's zero time. Zero seconds would be 1970.
         value = {} if value is None else to_fields(message.rpartition(".")[2], value)
         encoded = b""
         for field in self.messages[message]:

@@ -25,6 +25,7 @@ RULES = 5
 MAX_POLLS = 3000
 POLL_INTERVAL_SECONDS = 0.02
 TOKEN_VOLUME = re.compile(r"kube-api-access-[a-z0-9]{5}")
+NODE_PORT = re.compile(r'"nodePort": \d+')
 # Kinds whose name must match their content.
 FIXED_NAMES = {"APIService", "CustomResourceDefinition", "IPAddress"}
 SUBRESOURCE_FIELDS: dict[str, Location] = {
@@ -181,7 +182,7 @@ class Sequence:
         else:
             edits = self.mutator.edits(olds[1], self.random.choice((1, 1, 2)), SUBRESOURCE_FIELDS.get(part, ()))
             edits = [edit for edit in edits if edit.location != ("metadata",)]
-        pairs = [(old, with_own_token_volume(edited(old, edits), old)) for old in olds]
+        pairs = [(old, with_own_token_volume(edited(old, with_own_node_ports(edits, old, olds[1])), old)) for old in olds]
         operation = self.random.choice(["update", "update", "json-patch", "merge-patch", "strategic-merge-patch"])
         if operation == "update":
             encoding = self._encoding([new for _, new in pairs])
@@ -258,6 +259,16 @@ def with_own_token_volume(new: Json, old: Json) -> Json:
     """Edits may copy the name that the stock server generated for a pod's token volume."""
     own = TOKEN_VOLUME.search(json.dumps(old))
     return json.loads(TOKEN_VOLUME.sub(own[0], json.dumps(new))) if own else new
+
+
+def with_own_node_ports(edits: list[Edit], old: Json, stock: Json) -> list[Edit]:
+    """Edits may copy a Service's port, with the node port that the stock server chose."""
+    own = dict(zip(NODE_PORT.findall(json.dumps(stock)), NODE_PORT.findall(json.dumps(old)), strict=False))
+
+    def translated(value: Json) -> Json:
+        return json.loads(NODE_PORT.sub(lambda found: own.get(found[0], found[0]), json.dumps(value)))
+
+    return [Edit(edit.location, translated(edit.value), edit.remove) for edit in edits]
 
 
 def describe(request: Request) -> str:

@@ -208,11 +208,13 @@ impl ResourceCache {
         };
         changed.retain(|object| self.get(&object.key).is_none_or(|old| old.revision != object.revision));
         changed.sort_by_key(|object| object.revision);
+        // Deletions share one revision. Whoever saw only some of them would take `changed_at` for unchanged and miss the rest.
+        let mut inner = self.lock();
         for object in changed {
-            self.put(object);
+            self.put_locked(&mut inner, object);
         }
         for key in gone {
-            self.delete(&key, revision);
+            self.delete_locked(&mut inner, &key, revision);
         }
     }
 
@@ -227,7 +229,10 @@ impl ResourceCache {
 
     /// An object was written.
     pub(super) fn put(&self, object: Arc<Cached>) {
-        let mut inner = self.lock();
+        self.put_locked(&mut self.lock(), object);
+    }
+
+    fn put_locked(&self, inner: &mut Inner, object: Arc<Cached>) {
         let previous = inner.objects.replace(Entry(object.clone())).map(|entry| entry.0);
         previous.iter().for_each(|previous| self.retention.retire(previous));
         let event = Event { revision: object.revision, object, previous, deleted: false };
@@ -236,7 +241,10 @@ impl ResourceCache {
 
     /// An object was deleted.
     pub(super) fn delete(&self, key: &str, revision: u64) {
-        let mut inner = self.lock();
+        self.delete_locked(&mut self.lock(), key, revision);
+    }
+
+    fn delete_locked(&self, inner: &mut Inner, key: &str, revision: u64) {
         let Some(previous) = inner.objects.take(key).map(|entry| entry.0) else { return };
         self.retention.retire(&previous);
         let object = Arc::new(previous.at(revision));
@@ -555,6 +563,21 @@ mod tests {
             Next::Events(events) => events.iter().map(|event| event.revision).collect(),
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn the_deletions_of_a_relist_appear_together() {
+        let cache = pods();
+        for number in 1..=5000 {
+            put_pod(&cache, &format!("n/p{number}"), 0, number);
+        }
+        std::thread::scope(|scope| {
+            scope.spawn(|| cache.catch_up_with(Vec::new(), 6000));
+            while cache.changed_at() != 6000 {
+                std::thread::yield_now();
+            }
+            assert_eq!(cache.object_count(), 0);
+        });
     }
 
     #[test]

@@ -169,12 +169,11 @@ impl<'a> UrlParts<'a> {
             }
             _ => ("", rest),
         };
-        // A URL such as `mailto:a` is opaque, and not decoded.
-        let path = if scheme.is_empty() || rest.starts_with('/') { rest } else { "" };
-        if let Some(escape) = invalid_escape(path).or_else(|| invalid_escape(fragment)) {
-            return bad(&format!("invalid URL escape {}", api_machinery::field::go_quote(&escape)));
-        }
         let Some(rest) = rest.strip_prefix("//") else {
+            // A URL such as `mailto:a` is opaque, and not decoded.
+            if scheme.is_empty() || rest.starts_with('/') {
+                validate_escapes(rest)?;
+            }
             return Ok(UrlParts { scheme, query, ..UrlParts::default() });
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -214,12 +213,6 @@ fn validate_escapes(text: &str) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// The first `%` that two hexadecimal digits do not follow, with what does.
-fn invalid_escape(text: &str) -> Option<String> {
-    let mut escapes = text.match_indices('%').map(|(at, _)| text[at..].chars().take(3).collect::<String>());
-    escapes.find(|escape| escape.chars().filter(char::is_ascii_hexdigit).count() != 2)
 }
 
 fn is_scheme(text: &str) -> bool {

@@ -18,7 +18,7 @@ limitranges | create | {metadata: {uid: a-b}} | /spec | {} | /metadata/name | a-
 pods | create | {spec: {containers: [{resources: {limits: {memory: 1Gi}}}]}} | /spec/resources | {requests: {cpu: '0'}} | /status/qosClass | BestEffort
 pods | status | {status: {conditions: [{type: A, observedGeneration: 1}, {type: A, observedGeneration: 2}]}} | /status/conditions | [{type: A}, {type: A}] | /status/conditions/1/observedGeneration | 2
 pods | default | {} | /metadata/annotations | {pod.beta.kubernetes.io/init-containers: a, b: c} | /metadata/annotations | {b: c}
-podtemplates | default | {} | /template/metadata/annotations | {pod.alpha.kubernetes.io/init-containers: a, b: c} | /template/metadata/annotations | {b: c}
+podtemplates | default | {} | /template/metadata/annotations | {pod.alpha.kubernetes.io/init-containers: a} | /template/metadata/annotations | {pod.alpha.kubernetes.io/init-containers: a}
 pods | default | {} | /spec/containers/0/image | 'nginx:latest@sha256:1' | /spec/containers/0/imagePullPolicy | IfNotPresent
 pods | default | {} | /spec/containers/0/image | 'a.com:x/nginx' | /spec/containers/0/imagePullPolicy | IfNotPresent
 pods | default | {} | /spec/containers/0/image | 'a.com:5000/nginx' | /spec/containers/0/imagePullPolicy | Always

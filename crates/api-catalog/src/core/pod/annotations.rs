@@ -19,9 +19,10 @@ const INIT_CONTAINERS: [&str; 4] = [
     "pod.beta.kubernetes.io/init-containers",
 ];
 
-/// Removes the init container annotations from a pod or a template.
-pub(super) fn drop_obsolete(holder: &mut Value) {
-    if let Some(annotations) = at_mut(holder, &["metadata", "annotations"]).and_then(Value::as_object_mut) {
+/// Removes the init container annotations from a pod. Unlike upstream, templates keep them: changing a stored one would
+/// restart its pods.
+pub(super) fn drop_obsolete(pod: &mut Value) {
+    if let Some(annotations) = at_mut(pod, &["metadata", "annotations"]).and_then(Value::as_object_mut) {
         annotations.retain(|key, _| !INIT_CONTAINERS.contains(&key.as_str()));
     }
 }

@@ -41,7 +41,6 @@ pub fn template(template: &mut Value) {
         pod_spec(spec);
     }
     object_at(template, &["metadata"]);
-    super::annotations::drop_obsolete(template);
 }
 
 pub fn pod_spec(spec: &mut Value) {

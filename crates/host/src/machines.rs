@@ -1,9 +1,11 @@
 //! Lightweight machines built from Linux namespaces, identified by their init process. The caller decides what runs in
 //! them and how they are connected.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{WaitOptions, wait};
@@ -60,22 +62,41 @@ pub fn others_of(first: Identity) -> io::Result<Vec<Identity>> {
     Ok(all)
 }
 
-/// The network namespaces of these processes, except the host's.
-#[must_use]
-pub fn networks_of(processes: &[Identity]) -> BTreeSet<PathBuf> {
-    let mut networks: BTreeSet<PathBuf> =
-        processes.iter().filter_map(|process| namespace(*process, "net")).collect();
-    if let Ok(own) = std::fs::read_link("/proc/self/ns/net") {
-        networks.remove(&own);
+/// Network namespaces, by inode. They are held open: the kernel gives the inode of a destroyed namespace to the next new
+/// one, whoever creates it.
+#[derive(Debug)]
+pub struct Networks(BTreeMap<u64, File>);
+
+impl Networks {
+    /// The network namespaces of those of the processes that still run, except the host's.
+    pub fn of(processes: &[Identity]) -> io::Result<Networks> {
+        let mut held = BTreeMap::new();
+        for process in processes {
+            match File::open(network_path(*process)) {
+                // After an exit, the PID may be another process's.
+                _ if !process.alive() => {}
+                Ok(file) => drop(held.insert(file.metadata()?.ino(), file)),
+                // It is exiting.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        held.remove(&std::fs::metadata("/proc/self/ns/net")?.ino());
+        Ok(Networks(held))
     }
-    networks
+
+    /// The processes in these namespaces, which are then released.
+    pub fn into_processes(self) -> io::Result<Vec<Identity>> {
+        let mut all = find(|_| true)?;
+        all.retain(|process| {
+            network_path(*process).metadata().is_ok_and(|found| self.0.contains_key(&found.ino()))
+        });
+        Ok(all)
+    }
 }
 
-/// The processes in these network namespaces.
-pub fn in_networks(networks: &BTreeSet<PathBuf>) -> io::Result<Vec<Identity>> {
-    let mut all = find(|_| true)?;
-    all.retain(|process| namespace(*process, "net").is_some_and(|network| networks.contains(&network)));
-    Ok(all)
+fn network_path(process: Identity) -> PathBuf {
+    format!("/proc/{}/ns/net", process.pid).into()
 }
 
 fn namespace(process: Identity, kind: &str) -> Option<PathBuf> {
@@ -95,5 +116,52 @@ pub fn reap() -> io::Result<()> {
             Ok(None) | Err(rustix::io::Errno::CHILD) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// A process in a new network namespace; `None` without the privilege.
+    async fn isolated(log: &Path) -> Option<Identity> {
+        let process = Daemon::new("unshare", log).args(["--net", "sleep", "60"]).spawn().ok()?;
+        while process.arguments().first().is_none_or(|program| program != "sleep") {
+            if !process.alive() {
+                return None;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Some(process)
+    }
+
+    #[tokio::test]
+    async fn a_later_network_namespace_is_not_taken_for_an_earlier_one() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let log = directory.path().join("log");
+        let Some(first) = isolated(&log).await else {
+            assert!(
+                std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
+                "cannot create a network namespace"
+            );
+            eprintln!("SKIPPED: cannot create a network namespace; run as root");
+            return;
+        };
+        let open = || Networks::of(&[first]).expect("the namespace opens");
+        assert_eq!(open().into_processes().expect("/proc is readable"), [first]);
+        let networks = open();
+        first.kill().expect("killed");
+        first.exited().await.expect("it exits");
+        let mut later = Vec::new();
+        for _ in 0..10 {
+            // The kernel destroys a namespace in the background.
+            tokio::time::sleep(Duration::from_millis(30)).await;
+            later.push(isolated(&log).await.expect("a process"));
+        }
+        let found = networks.into_processes().expect("/proc is readable");
+        later.iter().for_each(|process| process.kill().expect("killed"));
+        assert_eq!(found, []);
     }
 }

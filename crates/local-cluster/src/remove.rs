@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use host::cgroup::Hierarchy;
+use host::machines::Networks;
 use host::mount::{LinuxMounts, unmount_under};
 use host::process::Identity;
 
@@ -18,7 +19,7 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     // Nodes and switch first, so that their parents reap them. Then the rest: a parent may have started another node
     // meanwhile.
     let first = processes(layout, |words| words.get(1).is_some_and(|word| word == "cluster"))?;
-    let networks = host::machines::networks_of(&first);
+    let networks = Networks::of(&first).context("cannot open the nodes' network namespaces")?;
     end(&first).await?;
     // A parent may fork between the search and its own end, so search until nothing is left.
     loop {
@@ -29,7 +30,7 @@ pub async fn remove(layout: &Layout) -> Result<()> {
         end(&rest).await?;
     }
     // Commands that were entering a node when their parent was killed.
-    end(&host::machines::in_networks(&networks).context("cannot read /proc")?).await?;
+    end(&networks.into_processes().context("cannot read /proc")?).await?;
     remove_cgroups(layout).await?;
     // Also if cluster.json is damaged.
     if layout.description_file().exists() && layout.description().map_or(true, |known| known.internet) {

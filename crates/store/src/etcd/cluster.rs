@@ -214,7 +214,8 @@ impl Cluster {
     {
         let mut attempts = Attempts::new(self, limit);
         let (mut pending, mut waited_for) = (FuturesUnordered::new(), Vec::new());
-        while !attempts.left().is_zero() {
+        // At least once, also with no time left, so that the error names a member.
+        while attempts.errors.is_empty() || !attempts.left().is_zero() {
             let member = self.preferred();
             // A small request may have been lost with a leader. A large one is more likely still being served.
             if !large || !waited_for.contains(&&member.address) {
@@ -333,6 +334,17 @@ impl<'a> Attempts<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_read_with_no_time_left_names_a_member() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
+        let options = EtcdOptions::new(vec![endpoint.clone()], "test");
+        let cluster = Cluster::new(&options, RangeRequest::default()).expect("a member");
+        let read = cluster.read::<_, RangeResponse>(Duration::ZERO, RANGE, RangeRequest::default(), false);
+        let Err(failure) = read.await else { panic!("the member is silent") };
+        assert!(failure.message().contains(&endpoint), "{}", failure.message());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_unresponsive_member_is_tried_last() {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
@@ -149,6 +150,22 @@ pub fn api_version(stored: &[u8]) -> Option<&str> {
     let rest = metadata(stored)?.1.strip_prefix(b",\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     std::str::from_utf8(&rest[..end]).ok()
+}
+
+/// Where a stored object has its `apiVersion` and `kind`, each with the comma before it, in order. Ranges are empty at the
+/// end of the object for members that it lacks. Nothing behind them is read, and `spec` and `status` sort behind both.
+pub fn type_members(stored: &[u8]) -> [Range<usize>; 2] {
+    let (mut ranges, mut found) = ([stored.len()..stored.len(), stored.len()..stored.len()], 0);
+    crate::scan::Cursor::new(stored).members(|key, cursor| {
+        let comma = cursor.position() - key.len() - 2;
+        cursor.skip()?;
+        if comma > 0 && matches!(key, br#""apiVersion""# | br#""kind""#) {
+            ranges[found] = comma..cursor.position();
+            found += 1;
+        }
+        (found < ranges.len()).then_some(())
+    });
+    ranges
 }
 
 /// The object at a revision as one buffer.

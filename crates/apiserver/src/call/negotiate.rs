@@ -12,9 +12,9 @@ pub struct Accept {
     /// The version of `meta.k8s.io` for the transformation.
     pub meta_version: &'static str,
     pub gzip: bool,
-    /// The client offered protobuf for a built-in kind. It gets JSON if it accepts that too, but expects list items as
-    /// protobuf has them: without `apiVersion` and `kind`.
-    pub untyped_items: bool,
+    /// The client offered protobuf for a built-in kind. It gets JSON if it accepts that too, but expects the items of a
+    /// metadata list as protobuf has them: without `apiVersion` and `kind`.
+    pub offers_protobuf: bool,
 }
 
 impl Accept {
@@ -24,7 +24,7 @@ impl Accept {
         transform: Transform::None,
         meta_version: "v1",
         gzip: false,
-        untyped_items: false,
+        offers_protobuf: false,
     };
 
     /// Chooses among the representations that an endpoint offers.
@@ -34,13 +34,13 @@ impl Accept {
         // Only v1 has protobuf field numbers.
         let meta_version =
             if chosen.version == "v1beta1" && chosen.format != Media::Protobuf { "v1beta1" } else { "v1" };
-        let untyped_items = offer.protobuf && header.contains(negotiate::PROTOBUF);
+        let offers_protobuf = offer.protobuf && header.contains(negotiate::PROTOBUF);
         Ok(Accept {
             format: chosen.format,
             transform: chosen.transform,
             meta_version,
             gzip: gzip(headers),
-            untyped_items,
+            offers_protobuf,
         })
     }
 }

@@ -68,8 +68,8 @@ pub async fn list(
         let is_untyped = call.custom.is_none() && call.accept.transform == Transform::None;
         let mut values = objects.iter().map(|object| {
             let mut value = items.value(object);
-            if let Some(fields) = value.as_object_mut().filter(|_| is_untyped) {
-                fields.retain(|key, _| key != "kind" && key != "apiVersion");
+            if is_untyped {
+                table::remove_type(&mut value);
             }
             value
         });

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::protobuf::Protobuf;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::Items;
-use super::{type_meta, yaml};
+use super::yaml;
 use crate::memory::MemoryBudgets;
 use crate::watch::Cached;
 
@@ -46,8 +46,6 @@ pub struct ListEncoder {
     format: Media,
     items: Items,
     memory: Arc<MemoryBudgets>,
-    /// Whether JSON items go without `apiVersion` and `kind`.
-    pub untyped_items: bool,
     /// For large items, with the time that their encoding depends on.
     pub sharing: Option<(Sharing, i64)>,
     /// For protobuf items that need no decoding.
@@ -59,16 +57,7 @@ pub struct ListEncoder {
 impl ListEncoder {
     pub fn new(format: Media, items: Items, memory: Arc<MemoryBudgets>) -> ListEncoder {
         let buffers = BufferPool::default();
-        ListEncoder {
-            format,
-            items,
-            memory,
-            untyped_items: false,
-            sharing: None,
-            protobuf: None,
-            buffers,
-            is_first: true,
-        }
+        ListEncoder { format, items, memory, sharing: None, protobuf: None, buffers, is_first: true }
     }
 
     /// Whether items are encoded without being decoded.
@@ -144,11 +133,7 @@ impl ListEncoder {
                 if !self.is_first {
                     out.extend_from_slice(b",");
                 }
-                let start = out.len();
                 self.items.write_json(object, out);
-                if self.untyped_items {
-                    type_meta::remove(out, start);
-                }
             }
             Media::Yaml => {
                 let item = Value::Array(vec![self.items.value(object)]);

@@ -79,7 +79,6 @@ pub async fn list(
     let total: usize = page.objects.iter().map(|object| object.size() + 64).sum();
     let items = table::items(&responder.clock, call);
     let mut encoder = ListEncoder::new(call.accept.format, items, responder.memory.clone());
-    encoder.untyped_items = call.accept.untyped_items;
     encoder.protobuf = responder.protobuf(call);
     if total > MAX_UNCHUNKED_BYTES {
         return Box::pin(long_list(responder, call, page, encoder, total)).await;

@@ -12,7 +12,6 @@ mod list;
 mod protobuf;
 mod shared;
 mod table;
-mod type_meta;
 mod warning_limits;
 pub mod websocket;
 mod yaml;

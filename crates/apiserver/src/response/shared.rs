@@ -65,7 +65,7 @@ impl SharedEncodings {
             accept.format,
             accept.transform,
             accept.meta_version,
-            accept.untyped_items,
+            accept.offers_protobuf,
             super::table::include(call),
         );
         Sharing { encodings: self.clone(), form: form.into() }

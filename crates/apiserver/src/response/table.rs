@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::clock::Clock;
-use api_machinery::negotiate::Transform;
+use api_machinery::negotiate::{Media, Transform};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::table::{self, IncludeObject, RowWriter};
@@ -80,6 +80,8 @@ pub struct Items {
     /// The field of the list that holds them.
     pub field: &'static str,
     shown: ItemForm,
+    /// Whether they go without `apiVersion` and `kind`.
+    is_untyped: bool,
     /// For JSON rows, with their resource and the time of their ages.
     rows: Option<(RowWriter, Arc<Resource>, Timestamp)>,
 }
@@ -92,7 +94,7 @@ enum ItemForm {
 
 impl Items {
     pub fn stored() -> Items {
-        Items { field: "items", shown: ItemForm::Stored, rows: None }
+        Items { field: "items", shown: ItemForm::Stored, is_untyped: false, rows: None }
     }
 
     /// Whether items are the stored objects as they are.
@@ -102,11 +104,15 @@ impl Items {
 
     pub fn value(&self, object: &Cached) -> Value {
         let stored = || object.value().map(Arc::unwrap_or_clone).unwrap_or_default();
-        match &self.shown {
+        let mut value = match &self.shown {
             ItemForm::Stored => stored(),
             ItemForm::Metadata => table::partial_metadata(&stored(), "v1"),
             ItemForm::Made(shown) => shown(object),
+        };
+        if self.is_untyped {
+            remove_type(&mut value);
         }
+        value
     }
 
     pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
@@ -116,19 +122,41 @@ impl Items {
             return out.extend_from_slice(&row);
         }
         match &self.shown {
+            ItemForm::Stored if self.is_untyped => object.write_untyped_json(out),
             ItemForm::Stored => object.write_json(out),
+            ItemForm::Metadata if self.is_untyped => {
+                out.extend_from_slice(br#"{"metadata":"#);
+                object.write_metadata(out);
+                out.extend_from_slice(b"}");
+            }
             ItemForm::Metadata => write_metadata(object, out),
-            ItemForm::Made(shown) => write(out, &shown(object)),
+            ItemForm::Made(_) => write(out, &self.value(object)),
         }
     }
 }
 
+/// Removes `apiVersion` and `kind`.
+pub fn remove_type(item: &mut Value) {
+    if let Some(fields) = item.as_object_mut() {
+        fields.retain(|key, _| key != "kind" && key != "apiVersion");
+    }
+}
+
 pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
+    // As upstream, the items of a built-in list do not repeat their type. The protobuf encoder needs it, and omits it.
+    let is_untyped = match call.accept.transform {
+        _ if call.accept.format == Media::Protobuf => false,
+        Transform::None => call.resource.defined.is_none(),
+        Transform::Table => false,
+        Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+            call.accept.offers_protobuf
+        }
+    };
     if is_plain(call) {
-        return Items::stored();
+        return Items { is_untyped, ..Items::stored() };
     }
     if is_metadata(call) {
-        return Items { field: "items", shown: ItemForm::Metadata, rows: None };
+        return Items { field: "items", shown: ItemForm::Metadata, is_untyped, rows: None };
     }
     let (call, now) = (call.clone(), clock.now());
     let rows = row_writer(&call).map(|rows| (rows, call.resource.clone(), now));
@@ -145,7 +173,7 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
             }
         }
     };
-    Items { field, shown: ItemForm::Made(Box::new(shown)), rows }
+    Items { field, shown: ItemForm::Made(Box::new(shown)), is_untyped, rows }
 }
 
 pub fn is_plain(call: &ResourceCall) -> bool {

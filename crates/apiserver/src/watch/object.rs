@@ -3,8 +3,8 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Range;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::resource::Resource;
@@ -79,6 +79,8 @@ pub struct Cached {
     pub revision: u64,
     index: OnceLock<Box<Index>>,
     content: Mutex<Weak<Value>>,
+    /// The positions of `apiVersion` and `kind`, each as 24 bits of offset and 8 of length; zero until the first JSON list.
+    type_members: AtomicU64,
     /// Set by the first protobuf list that has it.
     pub(crate) protobuf: OnceLock<Box<ProtobufMessage>>,
     /// Set once it is superseded.
@@ -129,6 +131,7 @@ impl Cached {
             revision,
             index: OnceLock::new(),
             content: Mutex::new(Weak::new()),
+            type_members: AtomicU64::new(0),
             protobuf: OnceLock::new(),
             retained: OnceLock::new(),
         }
@@ -236,6 +239,37 @@ impl Cached {
         self.packed.append_to(out, prefix.len());
     }
 
+    /// Like [`Cached::write_json`], without `apiVersion` and `kind`. Only the first call looks for them.
+    pub fn write_untyped_json(&self, out: &mut BytesMut) {
+        let prefix = encode::PREFIX.as_bytes();
+        if !self.packed.starts_with(prefix) {
+            return self.write_json(out);
+        }
+        out.reserve(self.size() + MAX_REVISION_BYTES);
+        let [first, second] = self.type_members();
+        if self.revision == 0 {
+            return self.packed.append_except(out, &[first, second]);
+        }
+        self.written(encode::splice_into(out, prefix, self.revision), out);
+        self.packed.append_except(out, &[0..prefix.len(), first, second]);
+    }
+
+    fn type_members(&self) -> [Range<usize>; 2] {
+        let known = self.type_members.load(Relaxed);
+        if known != 0 {
+            return [(known >> 32) as u32, known as u32].map(|bits| {
+                let start = (bits >> 8) as usize;
+                start..start + (bits & 0xff) as usize
+            });
+        }
+        let found = encode::type_members(&self.bytes());
+        if found.iter().all(|range| range.start < 1 << 24 && range.len() < 1 << 8) {
+            let bits = |range: &Range<usize>| ((range.start << 8) | range.len()) as u64;
+            self.type_members.store((bits(&found[0]) << 32) | bits(&found[1]), Relaxed);
+        }
+        found
+    }
+
     /// Appends its metadata as clients see it; only of what is stored.
     pub fn write_metadata(&self, out: &mut BytesMut) {
         if let Some(placeholder) = self.placeholder() {
@@ -297,5 +331,35 @@ impl PartialOrd for Entry {
 impl Ord for Entry {
     fn cmp(&self, other: &Entry) -> Ordering {
         self.0.key.cmp(&other.0.key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_untyped_item_lacks_only_its_own_version_and_kind() {
+        let long = format!(r#","apiVersion":"{}","kind":"K""#, "v".repeat(300));
+        for (members, kept) in [
+            (r#","apiVersion":"v1","kind":"K""#, ""),
+            (
+                r#","apiVersion":"v1","count":1,"kind":"K","spec":{"kind":"b"}"#,
+                r#","count":1,"spec":{"kind":"b"}"#,
+            ),
+            (r#","data":"\",\"kind\":\"K","kind":"K","apiVersion":"v1""#, r#","data":"\",\"kind\":\"K""#),
+            (r#","kind":"K","spec":{}"#, r#","spec":{}"#),
+            (long.as_str(), ""),
+            ("", ""),
+        ] {
+            for (revision, member) in [(0, ""), (7, r#""resourceVersion":"7","#)] {
+                let stored = format!(r#"{{"metadata":{{"kind":"a"}}{members}}}"#);
+                let (object, mut out) = (Cached::new("a", stored.into(), revision), BytesMut::new());
+                object.write_untyped_json(&mut out);
+                object.write_untyped_json(&mut out);
+                let expected = format!(r#"{{"metadata":{{{member}"kind":"a"}}{kept}}}"#);
+                assert_eq!(String::from_utf8_lossy(&out), expected.repeat(2));
+            }
+        }
     }
 }

@@ -179,11 +179,12 @@ async fn protobuf_clients_can_write_back_what_they_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_offer_protobuf_get_list_items_without_a_kind() {
+async fn the_items_of_built_in_lists_have_no_kind() {
     let fixture = Fixture::new().await;
     fill(&fixture, 2, "x").await;
-    let mut expected = fixture.must("GET", MAPS, None).await["items"][0].take();
+    let mut expected = fixture.must("GET", &format!("{MAPS}/m0000"), None).await;
     expected.as_object_mut().expect("an object").retain(|key, _| key != "kind" && key != "apiVersion");
+    assert_eq!(fixture.must("GET", MAPS, None).await["items"][0], expected);
     let partial = ";as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
     for (form, expected) in [("", expected.clone()), (partial, json!({"metadata": expected["metadata"]}))] {
         let mut list = request("GET", MAPS, None);

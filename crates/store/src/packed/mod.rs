@@ -5,6 +5,7 @@
 mod delta;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes};
@@ -85,6 +86,25 @@ impl Packed {
             let skipped = skip.min(piece.len());
             skip -= skipped;
             out.put_slice(&piece[skipped..]);
+            true
+        });
+    }
+
+    /// Appends the value without these ranges of it, which are in order and do not overlap.
+    pub fn append_except(&self, out: &mut impl BufMut, mut gaps: &[Range<usize>]) {
+        let mut offset = 0;
+        self.pieces(|piece| {
+            let (end, mut from) = (offset + piece.len(), 0);
+            while let Some((gap, later)) = gaps.split_first().filter(|(gap, _)| gap.start < end) {
+                out.put_slice(&piece[from..gap.start.saturating_sub(offset).max(from)]);
+                from = gap.end.min(end).saturating_sub(offset).max(from);
+                if gap.end > end {
+                    break;
+                }
+                gaps = later;
+            }
+            out.put_slice(&piece[from..]);
+            offset = end;
             true
         });
     }
@@ -232,6 +252,11 @@ pub(crate) mod tests {
             let mut rest = Vec::new();
             packed.append_to(&mut rest, length);
             assert!(rest == value[length..] && packed.starts_with(&value[..length]));
+        }
+        for at in 0..40 {
+            let mut rest = Vec::new();
+            packed.append_except(&mut rest, &[0..at, at + 3..at + 9, at + 9..value.len() - at]);
+            assert!(rest == [&value[at..at + 3], &value[value.len() - at..]].concat(), "{at}");
         }
         assert!(!packed.is(&replica(1, 1)) && !packed.is(&value[..100]));
         assert!(!packed.starts_with(&[&value[..], b"}"].concat()));

@@ -37,6 +37,18 @@ SKEWED_FIELDS: dict[str, list[Location]] = {
     "CSINode": [("status",), ("field3",)],
     "HorizontalPodAutoscaler": [("metadata", "generation")],
 }
+# Internal errors of the stock server whose cause is the same in every kind. A panic has no message, and is listed by kind.
+STOCK_FAILURES = [
+    (re.compile(pattern), cause)
+    for pattern, cause in [
+        (r"^map: map\[.*\] does not contain declared merge key: \w+$", "a patched list item without its merge key"),
+        (r"^merging an object in json but data type is not struct, instead is: map$", "a patched list inside a map"),
+        (
+            r"^failed to create manager for existing fields: .* an element that omits all key fields",
+            "a stored list item without its key",
+        ),
+    ]
+]
 POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)")
 SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
 # Go prints a list or map that was sent empty as such, and an absent one as null. Skiff's normal form has only absent ones.
@@ -118,6 +130,10 @@ def errors(response: Response) -> set[str]:
 
 def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     ours, theirs = errors(skiff), errors(stock)
+    if skiff.ok and stock.code == 500:
+        for pattern, cause in STOCK_FAILURES:
+            if pattern.search(message := stock.body.get("message", "")):
+                return [Difference(f"accepted the stock server fails on {cause}", str(skiff.code), f"500 {message}")]
     if skiff.ok != stock.ok:
         category = "accepted" if skiff.ok else "refused"
         return [

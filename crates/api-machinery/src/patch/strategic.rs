@@ -97,7 +97,7 @@ type Fields = Map<String, Value>;
 
 fn merge_object(mut fields: Fields, patch: &Fields, schema: Option<View<'_>>) -> Result<Fields, PatchError> {
     match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
-        Some("replace") => return Ok(without_directives(patch)),
+        Some("replace") => return Ok(without_directives(patch, Nulls::Keep)),
         Some("delete") => return Ok(Fields::new()),
         Some("merge") | None => {}
         Some(_) => return Err(PatchError::BadDirective(patch[DIRECTIVE].to_string())),
@@ -144,7 +144,8 @@ fn merge_field(
         (Some(Value::Array(old)), Value::Array(new)) if merges(inner) => {
             Value::Array(merge_list(old, new, key, inner)?)
         }
-        (_, new) => clean(new),
+        (Some(Value::Array(_)), Value::Array(_)) => clean(change, Nulls::Keep),
+        (_, new) => clean(new, Nulls::Drop),
     };
     fields.insert(key.to_owned(), merged);
     Ok(())
@@ -217,9 +218,8 @@ fn set_order(
         }
         (None, None) => return Ok(()),
         (Some(old), None) => old.clone(),
-        (None, Some(new)) => clean_list(new),
         (Some(old), Some(new)) if merges(inner) => merge_list(old.clone(), new, name, inner)?,
-        (Some(_), Some(new)) => clean_list(new),
+        (_, Some(new)) => clean_list(new, Nulls::Keep),
     };
     let merged = in_order(merged, &positions(order, key)?, &positions(old.iter().flatten(), key)?, key)?;
     fields.insert(name.to_owned(), Value::Array(merged));
@@ -316,7 +316,7 @@ fn merge_objects(
         }
     }
     if replace {
-        return Ok(changes.into_iter().map(clean).collect());
+        return Ok(changes.into_iter().map(|item| clean(item, Nulls::Keep)).collect());
     }
     let mut merged = Vec::with_capacity(old.len());
     for item in old {
@@ -336,7 +336,7 @@ fn merge_objects(
             }
             _ => {
                 known.insert(id, merged.len());
-                merged.push(clean(change));
+                merged.push(clean(change, Nulls::Keep));
             }
         }
     }
@@ -376,25 +376,34 @@ fn in_order(
     }
 }
 
-/// A value that is new to the object: without directives, and without nulls, which only remove.
-fn clean(value: &Value) -> Value {
+/// What becomes of the nulls in a value that is not merged. Upstream drops them only from a field that the object lacks.
+/// Elsewhere they are decoded as zero values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Nulls {
+    Keep,
+    Drop,
+}
+
+/// A value that is new to the object, without directives.
+fn clean(value: &Value, nulls: Nulls) -> Value {
     match value {
-        Value::Object(fields) => Value::Object(without_directives(fields)),
-        Value::Array(items) => Value::Array(clean_list(items)),
+        Value::Object(fields) => Value::Object(without_directives(fields, nulls)),
+        Value::Array(items) => Value::Array(clean_list(items, nulls)),
         scalar => scalar.clone(),
     }
 }
 
-fn clean_list(items: &[Value]) -> Vec<Value> {
+fn clean_list(items: &[Value], nulls: Nulls) -> Vec<Value> {
     let kept = items
         .iter()
         .filter(|item| !matches!(item.get(DIRECTIVE).and_then(Value::as_str), Some("delete" | "replace")));
-    kept.map(clean).collect()
+    kept.map(|item| clean(item, nulls)).collect()
 }
 
-fn without_directives(fields: &Fields) -> Fields {
-    let kept = fields.iter().filter(|(key, value)| !is_directive(key) && !value.is_null());
-    kept.map(|(key, value)| (key.clone(), clean(value))).collect()
+fn without_directives(fields: &Fields, nulls: Nulls) -> Fields {
+    let kept =
+        fields.iter().filter(|(key, value)| !is_directive(key) && (nulls == Nulls::Keep || !value.is_null()));
+    kept.map(|(key, value)| (key.clone(), clean(value, nulls))).collect()
 }
 
 #[cfg(test)]

@@ -97,6 +97,11 @@ fn objects_and_scalars() {
             json!({"selector": {"b": "2", "c": null}}),
             json!({"selector": {"b": "2", "c": null}}),
         ),
+        (
+            json!({"raw": {"a": [1]}}),
+            json!({"raw": {"a": [{"b": null}], "c": [{"b": null}]}}),
+            json!({"raw": {"a": [{"b": null}], "c": [{}]}}),
+        ),
         (json!({"raw": {"a": [1], "b": 1}}), json!({"raw": {"a": [2]}}), json!({"raw": {"a": [2], "b": 1}})),
     ]);
 }
@@ -120,7 +125,7 @@ fn lists_of_objects() {
         (
             two.clone(),
             json!({"containers": [{"name": "c", "ports": null}]}),
-            json!({"containers": [{"name": "c"}, {"name": "a", "image": "1", "args": ["x"]}, {"name": "b", "image": "1"}]}),
+            json!({"containers": [{"name": "c", "ports": null}, {"name": "a", "image": "1", "args": ["x"]}, {"name": "b", "image": "1"}]}),
         ),
         (
             two.clone(),

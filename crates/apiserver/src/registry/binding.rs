@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::changes;
 use super::context::{MAX_ATTEMPTS, Registry};
+use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use super::states::States;
 use crate::admission::topology_labels;
@@ -49,6 +50,7 @@ pub async fn bind(
             kind.0
         )));
     }
+    warnings.extend(owner_references::deduplicate(&mut binding, Stage::Request));
     let name = match (call.info.name.as_str(), meta::name(&binding)) {
         ("", name) => name.to_owned(),
         (requested, "") => requested.to_owned(),

@@ -216,13 +216,13 @@ fn node_ports(spec: &mut Value, old: &Value) {
         items(spec, "ports").map(|port| number(&port["nodePort"])).filter(|port| *port != 0).collect()
     };
     let may_have = |spec: &Value| matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER);
-    let mut taken = numbers(spec);
+    let taken = numbers(spec);
     if needs_node_port(old) && needs_node_port(spec) {
         let before = items(old, "ports").map(|port| (text(port, "name"), number(&port["nodePort"])));
         let before = std::collections::BTreeMap::from_iter(before);
         for port in each_mut(spec, "ports").filter(|port| number(&port["nodePort"]) == 0) {
             let found = before.get(text(port, "name")).copied().unwrap_or(0);
-            if found != 0 && taken.insert(found) {
+            if found != 0 && !taken.contains(&found) {
                 set(port, "nodePort", found);
             }
         }

@@ -1,9 +1,9 @@
-//! Tests of the IP families that a Service gets.
+//! Tests of the IP families and node ports that a Service gets.
 
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
 
-use super::settle_families;
+use super::{prepare_update, settle_families};
 
 const V4: &[&str] = &["IPv4"];
 const BOTH: &[&str] = &["IPv4", "IPv6"];
@@ -173,4 +173,15 @@ fn services_that_change() {
 
 fn merged(old: &Value, change: Value) -> Value {
     api_machinery::patch::merge::apply(old, &change)
+}
+
+#[test]
+fn an_update_keeps_a_node_port_that_two_protocols_share() {
+    let service = |node_port: i64| {
+        let ports = ["TCP", "UDP"].map(|name| json!({"name": name, "protocol": name, "nodePort": node_port}));
+        json!({"spec": {"type": "NodePort", "ports": ports}})
+    };
+    let (mut new, old) = (service(0), service(30_053));
+    prepare_update(&mut new, &old);
+    assert_eq!(new["spec"]["ports"], old["spec"]["ports"]);
 }

@@ -34,16 +34,18 @@ fn interval(fragment: &str, completions: i64) -> Result<(i64, i64), String> {
     }
 }
 
-/// The first index that two parsed sets share.
-pub(super) fn overlap(mut one: &[(i64, i64)], mut other: &[(i64, i64)]) -> Option<i64> {
-    while let (Some(a), Some(b)) = (one.first(), other.first()) {
+/// The first index that two sets share. Malformed intervals are skipped.
+pub(super) fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
+    let [mut one, mut other] = [one, other]
+        .map(|text| text.split(',').filter_map(move |part| interval(part, completions).ok()).peekable());
+    loop {
+        let (a, b) = (*one.peek()?, *other.peek()?);
         if a.1 < b.0 {
-            one = &one[1..];
+            one.next();
         } else if b.1 < a.0 {
-            other = &other[1..];
+            other.next();
         } else {
             return Some(a.0.max(b.0));
         }
     }
-    None
 }

@@ -114,14 +114,50 @@ pub(crate) fn prepare_create(job: &mut Value) {
 }
 
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
+const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 
 fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str); 4] {
-    [
-        ("controller-uid", uid),
-        ("job-name", name),
-        (CONTROLLER_UID, uid),
-        ("batch.kubernetes.io/job-name", name),
-    ]
+    [("controller-uid", uid), ("job-name", name), (CONTROLLER_UID, uid), (JOB_NAME, name)]
+}
+
+/// Unless the selector is manual, it and the template's labels are the generated ones.
+fn generated_selector(job: &Value, has_prefixed_labels: bool, e: &mut Errors) {
+    let spec = At::named("spec", &job["spec"]);
+    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    if spec.get("manualSelector").flag() || !selector.is_set() {
+        return;
+    }
+    let metadata = template.get("metadata");
+    let labels = metadata.get("labels");
+    let mut expected = generated_labels(meta::uid(job), meta::name(job)).to_vec();
+    expected.retain(|(key, _)| has_prefixed_labels || !key.contains('/'));
+    for &(key, value) in &expected {
+        match labels.key(key).value() {
+            None => labels.key(key).required(e, &format!("must be '{value}'")),
+            Some(found) if found == value => {}
+            Some(_) => labels.key(key).invalid_as(e, labels.value().cloned(), format!("must be '{value}'")),
+        }
+    }
+    let value_of = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
+    if LabelSelector::from_object(selector.value()).is_ok_and(|parsed| !parsed.matches_with(value_of)) {
+        selector.invalid(e, "`selector` not auto-generated");
+    }
+}
+
+pub(crate) fn validate_create(job: &Value, e: &mut Errors) {
+    generated_selector(job, true, e);
+}
+
+/// A Job keeps the selector and labels that it was stored with. It needs the prefixed labels only if it had them.
+fn generated_selector_update(new: &Value, old: &Value, e: &mut Errors) {
+    let (spec, before) = (&new["spec"], &old["spec"]);
+    let labels = &before["template"]["metadata"]["labels"];
+    if spec["selector"] != before["selector"]
+        || spec["template"]["metadata"]["labels"] != *labels
+        || before["manualSelector"] == true
+    {
+        generated_selector(new, labels[CONTROLLER_UID].is_string() && labels[JOB_NAME].is_string(), e);
+    }
 }
 
 pub(crate) fn validate(job: &Value, e: &mut Errors) {
@@ -132,22 +168,6 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
     let labels = metadata.get("labels");
     let parsed = LabelSelector::from_object(selector.value());
     let manual = spec.get("manualSelector").flag();
-    if !manual && selector.is_set() {
-        let expected = generated_labels(meta::uid(job), meta::name(job));
-        for (key, value) in expected {
-            match labels.key(key).value() {
-                None => labels.key(key).required(e, &format!("must be '{value}'")),
-                Some(found) if found == value => {}
-                Some(_) => {
-                    labels.key(key).invalid_as(e, labels.value().cloned(), format!("must be '{value}'"))
-                }
-            }
-        }
-        let value_of = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
-        if parsed.as_ref().is_ok_and(|parsed| !parsed.matches_with(value_of)) {
-            selector.invalid(e, "`selector` not auto-generated");
-        }
-    }
     super::job_spec::validate(&spec, e);
     // Without a UID, the selector has not been generated yet.
     if selector.is_set() || manual || !meta::uid(job).is_empty() {
@@ -174,6 +194,7 @@ const IMMUTABLE_FIELDS: [&str; 6] =
     ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy", "selector"];
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+    generated_selector_update(new, old, e);
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
     for field in IMMUTABLE_FIELDS {
@@ -190,7 +211,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     let suspended = before.get("suspend").flag() && !started;
     let (template, template_before) = (spec.get("template"), before.get("template"));
     let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
-    if !check::unchanged(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
+    if !check::equivalent(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
         template.invalid(e, check::IMMUTABLE);
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
         if !status.get("startTime").is_set() && !never_started {
             status.get("startTime").required(e, "startTime is required for finished job");
         }
-        if !seen.is_empty() {
+        if !uncounted.get("succeeded").is_empty() || !uncounted.get("failed").is_empty() {
             uncounted.invalid(e, "must be empty for finished job");
         }
     }
@@ -133,21 +133,14 @@ fn index_sets(spec: &At, status: &At, e: &mut Errors) {
     let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
     let per_index = spec.get("backoffLimitPerIndex").is_set();
     if let Some(completions) = spec.get("completions").int() {
-        let [done, lost] = [&completed, &failed].map(|set| indexes::parse(set.text(), completions));
-        if let Err(problem) = &done {
+        if let Err(problem) = indexes::parse(completed.text(), completions) {
             completed.invalid(e, format!("error parsing completedIndexes: {problem}"));
         }
-        match (done, lost) {
-            (_, Err(problem)) if per_index => {
-                failed.invalid(e, format!("error parsing failedIndexes: {problem}"))
-            }
-            (Ok(done), Ok(lost)) => {
-                if let Some(index) = indexes::overlap(&done, &lost) {
-                    failed
-                        .invalid(e, format!("failedIndexes and completedIndexes overlap at index: {index}"));
-                }
-            }
-            _ => {}
+        if per_index && let Err(problem) = indexes::parse(failed.text(), completions) {
+            failed.invalid(e, format!("error parsing failedIndexes: {problem}"));
+        }
+        if let Some(index) = indexes::overlap(completed.text(), failed.text(), completions) {
+            failed.invalid(e, format!("failedIndexes and completedIndexes overlap at index: {index}"));
         }
     }
     if !completed.is_empty() && spec.get("completionMode").text() != "Indexed" {

@@ -42,6 +42,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 default: job::default,
                 section: Some(&crate::core::pod::section::TEMPLATE),
                 validate: job::validate,
+                validate_create: job::validate_create,
                 validate_update: job::validate_update,
                 validate_status_update: job_status::validate,
                 prepare_create: job::prepare_create,

@@ -186,8 +186,9 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
         } else {
             super::name(&claim.get("request"), names::is_dns1123_label, e);
             let prefix = format!("{name}/");
-            let part_is_named =
-                seen.range(prefix.clone()..).next().is_some_and(|key| key.starts_with(&prefix));
+            // The first slash ends the name of an entry.
+            let part_is_named = !name.contains('/')
+                && seen.range(prefix.clone()..).next().is_some_and(|key| key.starts_with(&prefix));
             if !seen.insert(both.clone()) || request.is_empty() && part_is_named {
                 claim.duplicate_as(e, both);
             }

@@ -301,7 +301,8 @@ fn ratio(limit: &At, name: &str, e: &mut Errors) {
         let millis = |amount: Quantity| (amount.nanos() / 1_000_000) as f64;
         let most = millis(max) / millis(min);
         if millis(ratio) / 1000.0 > most {
-            at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is greater than max/min = {most:.6}"));
+            let most = format!("{most:.6}").replace("inf", "Inf");
+            at.invalid_as(e, ratio.to_string(), format!("ratio {ratio} is greater than max/min = {most}"));
         }
     }
 }

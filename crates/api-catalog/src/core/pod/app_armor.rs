@@ -10,6 +10,7 @@ use crate::fill::{at, each_mut, object_at, set, text};
 
 pub(crate) const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 pub(crate) const DEPRECATED: &str = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
+const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// The `appArmorProfile` that the value of an annotation stands for, if it is a valid one.
 pub(crate) fn profile_of(annotation: &str) -> Option<Value> {
@@ -59,7 +60,7 @@ pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
 }
 
 fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &mut Errors) {
-    let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list));
+    let lists = LISTS.map(|list| spec.get(list));
     let mut positions = None;
     for (key, annotation) in annotations.entries() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
@@ -96,7 +97,7 @@ fn validate_annotations(annotations: &At, spec: &At, against_fields: bool, e: &m
     }
 }
 
-pub(super) fn validate_update(new: &At, old: &At, spec: &At, e: &mut Errors) {
+pub(super) fn validate_update(new: &At, old: &At, spec: &At, old_spec: &At, e: &mut Errors) {
     let errors = e.len();
     for (key, before) in old.entries().filter(|(key, _)| key.starts_with(PREFIX)) {
         if new.key(key).value() != before.value() {
@@ -108,7 +109,10 @@ pub(super) fn validate_update(new: &At, old: &At, spec: &At, e: &mut Errors) {
             added.forbidden(e, "may not add AppArmor annotations");
         }
     }
-    if e.len() > errors {
+    let is_renamed =
+        |list: &str| spec.get(list).positions_by_name() != old_spec.get(list).positions_by_name();
+    let is_annotated = new.entries().any(|(key, _)| key.starts_with(PREFIX));
+    if e.len() > errors || is_annotated && LISTS.into_iter().any(is_renamed) {
         validate_annotations(new, spec, false, e);
     }
 }

@@ -20,11 +20,11 @@ fn prepare(new: &mut Value, old: &Value) {
 }
 
 fn added(new: &Value, old: &Value, e: &mut Errors) {
-    validate::pod(new, e);
     let (root, before) = (At::root(new), At::root(old));
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(e, "static pods do not support ephemeral containers");
     }
+    validate::pod(new, e);
     let (spec, before) = (root.get("spec"), before.get("spec"));
     let (list, known) = (spec.get("ephemeralContainers"), before.get("ephemeralContainers"));
     // Of several containers with one name, the last counts.

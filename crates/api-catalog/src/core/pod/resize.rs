@@ -59,7 +59,6 @@ fn same_containers(spec: &At, before: &At, e: &mut Errors) -> bool {
 }
 
 fn resized(new: &Value, old: &Value, e: &mut Errors) {
-    validate::pod(new, e);
     let (root, before) = (At::root(new), At::root(old));
     if meta::annotation(old, super::annotations::MIRROR).is_some() {
         return root.forbidden(e, "static pods cannot be resized");
@@ -67,6 +66,7 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
     if old["spec"]["os"]["name"] == "windows" {
         return root.forbidden(e, "windows pods cannot be resized");
     }
+    validate::pod(new, e);
     let (spec, before) = (root.get("spec"), before.get("spec"));
     // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
     let class = status::qos_class(&old["spec"]);

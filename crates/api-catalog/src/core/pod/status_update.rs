@@ -115,7 +115,7 @@ fn addresses(list: &At, e: &mut Errors) {
         // Upstream names the entry, not its `ip`.
         let name = format!("{}[{index}]", list.path());
         check::ip(&At::named(&name, &entry["ip"]), e);
-        families.extend(check::parse_ip(text(entry, "ip")).map(|ip| ip.is_ipv4()));
+        families.extend(check::parse_sloppy_ip(text(entry, "ip")).map(|ip| ip.to_canonical().is_ipv4()));
     }
     if list.len() > 1 && families.len() != list.len() {
         list.invalid(e, "may specify no more than one IP for each IP family");

@@ -40,7 +40,7 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
 pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
     let (metadata, before) = (new.get("metadata"), old.get("metadata"));
     let (annotations, before) = (metadata.get("annotations"), before.get("annotations"));
-    super::app_armor::validate_update(&annotations, &before, &new.get("spec"), e);
+    super::app_armor::validate_update(&annotations, &before, &new.get("spec"), &old.get("spec"), e);
     let (mirror, mirror_before) = (annotations.key(MIRROR), before.key(MIRROR));
     match (mirror.is_set(), mirror_before.is_set()) {
         (true, false) => mirror.forbidden(e, "may not add mirror pod annotation"),

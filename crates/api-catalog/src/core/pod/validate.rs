@@ -19,10 +19,7 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let annotations = metadata.get("annotations");
     super::annotations::validate(&annotations, &spec, e);
-    pod_spec(&spec, Some(metadata.get("name").text()), e);
-    if annotations.key(MIRROR).is_set() && !spec.get("resourceClaims").is_empty() {
-        root.forbidden(e, "static pods do not support resource claims");
-    }
+    pod_spec(&spec, Some(&root), e);
     if spec.get("serviceAccountName").is_empty() {
         volumes::no_tokens(&spec.get("volumes"), e);
     }
@@ -102,10 +99,17 @@ const REST: &Table = &[
     ("overhead", Rule::Check(overhead)),
 ];
 
-/// A template has no `pod_name`, and may leave to its pods what they get as defaults.
-fn pod_spec(spec: &At, pod_name: Option<&str>, e: &mut Errors) {
+/// A template has no `pod`, and may leave to its pods what they get as defaults.
+fn pod_spec(spec: &At, pod: Option<&At>, e: &mut Errors) {
+    let pod_name = pod.map(|pod| pod.get("metadata").get("name").text());
     let valid_volumes = volumes::volumes(&spec.get("volumes"), pod_name, e);
-    resource_claims(&spec.get("resourceClaims"), e);
+    let claims = spec.get("resourceClaims");
+    match pod {
+        Some(pod) if !claims.is_empty() && pod.get("metadata").get("annotations").key(MIRROR).is_set() => {
+            pod.forbidden(e, "static pods do not support resource claims");
+        }
+        _ => resource_claims(&claims, e),
+    }
     containers::all(spec, &valid_volumes, e);
     pod_resources::validate(spec, e);
     host_ports(spec, pod_name.is_none(), e);

@@ -377,7 +377,7 @@ pub(crate) fn no_backsteps(path: &At, e: &mut Errors) {
 
 pub(crate) fn mounts(container: &At, volumes: &Volumes, e: &mut Errors) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
-    let (names, paths) = (texts(&devices, "name"), texts(&devices, "devicePath"));
+    let (names, paths) = names_and_paths(&devices, "devicePath");
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
@@ -401,8 +401,11 @@ pub(crate) fn mounts(container: &At, volumes: &Volumes, e: &mut Errors) {
     devices_of(&devices, volumes, &mounts, e);
 }
 
-fn texts<'v>(list: &At<'_, 'v>, field: &str) -> BTreeSet<&'v str> {
-    list.array().iter().map(|item| text(item, field)).collect()
+/// The names and paths of mounts or devices. Of several with one name, the path of the last counts.
+fn names_and_paths<'v>(list: &At<'_, 'v>, path: &str) -> (BTreeSet<&'v str>, BTreeSet<&'v str>) {
+    let by_name: BTreeMap<&'v str, &'v str> =
+        list.array().iter().map(|item| (text(item, "name"), text(item, path))).collect();
+    by_name.into_iter().unzip()
 }
 
 /// Service account token projections need a service account.
@@ -473,7 +476,7 @@ fn propagation(mounts: &At, mount: &At, container: &At, e: &mut Errors) {
 }
 
 fn devices_of(devices: &At, volumes: &Volumes, mounts: &At, e: &mut Errors) {
-    let (mounted, mount_paths) = (texts(mounts, "name"), texts(mounts, "mountPath"));
+    let (mounted, mount_paths) = names_and_paths(mounts, "mountPath");
     let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
     for device in devices.items() {
         let (name, path) = (device.get("name"), device.get("devicePath"));

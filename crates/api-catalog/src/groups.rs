@@ -383,6 +383,10 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
             },
             validate: validate_slice,
             validate_update: |new, old, e| {
+                // Unchanged endpoints are not validated, even against another address type.
+                if !e.is_empty() && new["endpoints"] == old["endpoints"] {
+                    e.retain(|error| !error.field.starts_with("endpoints"));
+                }
                 let (new, old) = (At::root(new), At::root(old));
                 check::immutable(&new.get("addressType"), &old.get("addressType"), e);
             },

@@ -17,6 +17,7 @@ mod check;
 mod core;
 pub mod custom;
 mod dra;
+pub mod empty_fields;
 mod entry;
 mod explanations;
 pub mod fill;

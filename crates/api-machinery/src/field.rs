@@ -252,6 +252,11 @@ impl Errors {
         Errors::default()
     }
 
+    /// Removes the errors that `keep` does not select.
+    pub fn retain(&mut self, keep: impl FnMut(&FieldError) -> bool) {
+        self.0.retain(keep);
+    }
+
     /// Adds an error.
     pub fn push(&mut self, error: FieldError) {
         if self.1 > MAX_COLLECTED_BYTES {

@@ -9,6 +9,7 @@ pub mod correlate;
 pub mod cron;
 pub mod decode;
 pub mod duration;
+pub mod empty_fields;
 pub mod encode;
 pub mod entropy;
 pub mod field;

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde_json::{Map, Value};
 
+use crate::empty_fields::EmptyFields;
 use crate::quantity::Quantity;
 use crate::resource::Resource;
 use crate::schema::{Field, Format, Kind, NodeId, Presence, View, find_field};
@@ -32,9 +33,12 @@ pub fn with_defaults(resource: &Resource, value: &mut Value) {
 }
 
 /// Like [`object`], but an empty list or map without `omitempty` does not become null yet. Upstream records field managers
-/// in this form, so the sender of such a list owns it.
-pub fn decoded(resource: &Resource, object: &mut Value) {
-    run(resource, object, Stage::Decoded);
+/// in this form, so the sender of such a list owns it. Returns the fields of a built-in object that were empty.
+pub fn decoded(resource: &Resource, object: &mut Value) -> EmptyFields {
+    let mut normalizer =
+        Normalizer { records: resource.defined.is_none(), ..Normalizer::new(Stage::Decoded) };
+    normalizer.object(resource, object);
+    normalizer.empty
 }
 
 /// Like [`with_defaults`], for the form of [`decoded`].
@@ -50,13 +54,8 @@ enum Stage {
 }
 
 fn run(resource: &Resource, object: &mut Value, stage: Stage) -> bool {
-    let schema = resource.schema.view();
-    let mut normalizer = Normalizer { stage, changed: false };
-    if resource.defined.is_none() {
-        normalizer.value(object, schema);
-    } else if let Some(metadata) = schema.field("metadata") {
-        normalizer.metadata(object, schema, metadata.id);
-    }
+    let mut normalizer = Normalizer::new(stage);
+    normalizer.object(resource, object);
     normalizer.changed
 }
 
@@ -75,21 +74,49 @@ fn run_with_defaults(resource: &Resource, value: &mut Value, stage: Stage) {
 struct Normalizer {
     stage: Stage,
     changed: bool,
+    /// Whether `empty` is filled in.
+    records: bool,
+    empty: EmptyFields,
 }
 
 impl Normalizer {
+    fn new(stage: Stage) -> Normalizer {
+        Normalizer { stage, changed: false, records: false, empty: EmptyFields::default() }
+    }
+
+    fn object(&mut self, resource: &Resource, object: &mut Value) {
+        let schema = resource.schema.view();
+        if resource.defined.is_none() {
+            self.value(object, schema);
+        } else if let Some(metadata) = schema.field("metadata") {
+            self.metadata(object, schema, metadata.id);
+        }
+    }
+
     fn value(&mut self, value: &mut Value, schema: View<'_>) {
         match (schema.kind(), &mut *value) {
             (Kind::Object(fields), Value::Object(object)) => self.fields(object, fields, schema),
             (Kind::Map(inner), Value::Object(entries)) => {
-                entries.values_mut().for_each(|entry| self.element(entry, schema.arena.view(*inner)));
+                for (key, entry) in entries {
+                    let start = self.empty.count();
+                    self.element(entry, schema.arena.view(*inner));
+                    self.empty.nest(start, key);
+                }
             }
             (Kind::Array(inner), Value::Array(items)) => {
-                items.iter_mut().for_each(|item| self.element(item, schema.arena.view(*inner)));
+                for (index, item) in items.iter_mut().enumerate() {
+                    let start = self.empty.count();
+                    self.element(item, schema.arena.view(*inner));
+                    self.empty.nest(start, index);
+                }
             }
             (Kind::Any, _) => match (schema.decoded_as(), value) {
                 (Some(inner), Value::Array(items)) => {
-                    items.iter_mut().for_each(|item| self.value(item, inner))
+                    for (index, item) in items.iter_mut().enumerate() {
+                        let start = self.empty.count();
+                        self.value(item, inner);
+                        self.empty.nest(start, index);
+                    }
                 }
                 (Some(inner), value) => self.value(value, inner),
                 (None, _) => {}
@@ -103,9 +130,9 @@ impl Normalizer {
         }
     }
 
-    /// An item of a list or an entry of a map, where null is the zero value.
+    /// An item of a list or an entry of a map, where null is the zero value. That of a list is null itself.
     fn element(&mut self, value: &mut Value, schema: View<'_>) {
-        if value.is_null() {
+        if value.is_null() && !matches!(schema.kind(), Kind::Array(_)) {
             *value = zero(schema);
             self.changed |= !value.is_null();
         }
@@ -118,7 +145,13 @@ impl Normalizer {
             let keep = find_field(fields, name).is_some_and(|field| {
                 let inner = schema.arena.view(field.node);
                 written += u32::from(inner.presence().is_written());
-                self.field(value, inner, field.required)
+                if self.records && is_empty_collection(value, inner) {
+                    self.empty.push(name, value.clone());
+                }
+                let start = self.empty.count();
+                let keep = self.field(value, inner, field.required);
+                self.empty.nest(start, name);
+                keep
             });
             if !keep {
                 dropped.push(name.clone());
@@ -188,6 +221,38 @@ impl Normalizer {
                 }
             }
             _ => {}
+        }
+    }
+}
+
+/// Whether Go decodes the value as a slice or map that is empty and not nil.
+fn is_empty_collection(value: &Value, schema: View<'_>) -> bool {
+    match value {
+        Value::Array(items) => items.is_empty() && matches!(schema.kind(), Kind::Array(_)),
+        Value::Object(entries) => entries.is_empty() && matches!(schema.kind(), Kind::Map(_)),
+        Value::String(text) => text.is_empty() && schema.format() == Format::Byte,
+        _ => false,
+    }
+}
+
+/// Whether two values in their normal form are equal apart from the notation of quantities, such as `1Ki` and `1024`.
+pub fn is_equivalent(one: &Value, other: &Value, schema: Option<View<'_>>) -> bool {
+    let Some(schema) = schema else { return one == other };
+    match (one, other) {
+        (Value::Object(one), Value::Object(other)) => {
+            let is_same = |((name, one), (other_name, other)): ((&String, &Value), (&String, &Value))| {
+                name == other_name && (one == other || is_equivalent(one, other, schema.field(name)))
+            };
+            one.len() == other.len() && one.iter().zip(other).all(is_same)
+        }
+        (Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len()
+                && one.iter().zip(other).all(|(a, b)| is_equivalent(a, b, schema.items()))
+        }
+        _ if one == other => true,
+        _ => {
+            *schema.kind() == Kind::Quantity
+                && Quantity::from_json(one).is_some_and(|one| Some(one) == Quantity::from_json(other))
         }
     }
 }

@@ -334,6 +334,8 @@ pub enum Propagation {
 pub struct Rules {
     /// Applies defaults that the schema cannot express. Runs after schema defaults, on every write.
     pub default: fn(&mut Value),
+    /// The error of upstream's conversion to its internal type, which is part of decoding.
+    pub conversion_error: fn(&Value) -> Option<String>,
     /// Checks a new object, or the new state of an updated one.
     pub validate: fn(&Value, &mut Errors),
     /// Checks what only a new object may not have; `validate` runs too.
@@ -442,6 +444,7 @@ impl Default for Rules {
     fn default() -> Rules {
         Rules {
             default: |_| {},
+            conversion_error: |_| None,
             validate: |_, _| {},
             validate_create: |_, _| {},
             validate_update: |_, _, _| {},

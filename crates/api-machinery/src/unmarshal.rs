@@ -111,7 +111,8 @@ pub fn not_an_object(value: &Value, go_type: &str) -> String {
         Value::String(_) => "string",
         Value::Number(_) => "number",
         Value::Bool(_) => "bool",
-        Value::Null | Value::Object(_) => "null",
+        Value::Object(_) => "object",
+        Value::Null => "null",
     };
     format!("json: cannot unmarshal {found} into Go value of type {go_type}")
 }

@@ -183,7 +183,8 @@ fn unsupported(schema: &At, place: Context, e: &mut Errors) {
         schema.get("default").forbidden(e, &format!("must not be set {reason}"));
     }
     for field in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
-        if schema.get(field).is_set() {
+        let may_be_empty = matches!(field, "patternProperties" | "definitions");
+        if schema.get(field).is_set() && !(may_be_empty && schema.get(field).is_empty()) {
             schema.get(field).forbidden(e, &format!("{field} is not supported"));
         }
     }

@@ -89,6 +89,16 @@ pub(crate) fn prepare_create(object: &mut Value) {
 /// Counts the changes of `spec.template`. Clients may choose its first value only.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
+pub(crate) fn conversion_error(object: &Value) -> Option<String> {
+    let text = meta::annotation(object, TEMPLATE_GENERATION)?;
+    let why = match text.parse::<i64>().err()?.kind() {
+        std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => "value out of range",
+        _ => "invalid syntax",
+    };
+    Some(format!("strconv.ParseInt: parsing {}: {why}", api_machinery::field::go_quote(text)))
+}
+
+/// For what does not pass [`conversion_error`]: an apply, and the changes of webhooks.
 pub(crate) fn validate_template_generation(object: &Value, e: &mut Errors) {
     let root = At::root(object);
     if meta::annotation(object, TEMPLATE_GENERATION).is_some_and(|value| value.parse::<i64>().is_err()) {

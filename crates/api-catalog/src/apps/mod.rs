@@ -52,6 +52,7 @@ fn daemon_set(apps: &GroupVersion) -> Resource {
         columns: daemon_set::table(),
         rules: Rules {
             default: daemon_set::default,
+            conversion_error: daemon_set::conversion_error,
             section: Some(&pod::section::TEMPLATE),
             validate: daemon_set::validate,
             validate_update: validate_selector_update,

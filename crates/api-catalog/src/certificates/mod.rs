@@ -167,7 +167,7 @@ fn validate(request: &Value, e: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
     if let Err(why) = parse(spec.get("request").text()) {
-        spec.get("request").invalid_text(e, why);
+        spec.get("request").invalid(e, why);
     }
     let usages = spec.get("usages");
     usages.must_be_set(e);

@@ -99,7 +99,8 @@ pub(crate) fn template_metadata(metadata: &At, e: &mut Errors) {
     }
     labels(&metadata.get("labels"), e);
     for (field, value) in metadata.entries() {
-        if !matches!(field, "annotations" | "labels") && !value.is_empty() {
+        let is_set = !value.is_empty() || value.value().is_some_and(Value::is_array);
+        if is_set && !matches!(field, "annotations" | "labels") {
             metadata.get(if field == "uid" { "uID" } else { field }).forbidden(e, "cannot be set");
         }
     }
@@ -146,6 +147,11 @@ pub(crate) fn equivalent(new: Option<&Value>, old: Option<&Value>) -> bool {
 /// Equality of values that were derived from objects: absent, null and empty are equal.
 pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
     equal(new, old, true)
+}
+
+/// As [`same`], but a map that the request sent empty differs from an absent one.
+pub(crate) fn identical(new: Option<&Value>, old: Option<&Value>) -> bool {
+    same(new, old) && (old.is_some() || !new.is_some_and(Value::is_object))
 }
 
 fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -> bool {

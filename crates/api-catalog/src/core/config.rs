@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::at::At;
-use crate::check::{embedded_json, immutable, same};
+use crate::check::{embedded_json, identical, immutable};
 use crate::fill::{Fill, fill, get, remove, set};
 use crate::print;
 
@@ -70,7 +70,7 @@ fn frozen(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
         new.get("immutable").forbidden(e, "field is immutable when `immutable` is set");
     }
     for field in fields {
-        if !same(new.get(field).value(), get(old, field)) {
+        if !identical(new.get(field).value(), get(old, field)) {
             new.get(field).forbidden(e, "field is immutable when `immutable` is set");
         }
     }

@@ -132,6 +132,7 @@ fn namespace(v1: &GroupVersion) -> Resource {
             prepare_create: namespace::prepare_create,
             prepare_update: namespace::prepare_update,
             prepare_status: namespace::prepare_status,
+            parts: &[namespace::FINALIZE],
             name: api_machinery::names::dns_label_name,
             ..Rules::default()
         },

@@ -1,6 +1,7 @@
 //! Namespaces: their finalizer, phase and name label.
 
 use api_machinery::field::Errors;
+use api_machinery::resource::{Part, keep_status};
 use api_machinery::{meta, names};
 use serde_json::{Value, json};
 
@@ -44,21 +45,34 @@ pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
     api_machinery::resource::copy_field(new, old, "spec");
 }
 
+/// `/finalize` changes the spec and the metadata.
+pub(crate) const FINALIZE: Part = Part {
+    name: "finalize",
+    prepare: keep_status,
+    validate: |new, _, e| {
+        for finalizer in At::root(new).get("spec").get("finalizers").items() {
+            finalizer.all_invalid(e, finalizer_problems(finalizer.text()));
+        }
+    },
+};
+
 pub(crate) fn validate(object: &Value, e: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
     for finalizer in spec.get("finalizers").items() {
-        let mut messages = names::is_qualified_name(finalizer.text());
-        if !finalizer.text().contains('/')
-            && ![FINALIZER, "orphan", "foregroundDeletion"].contains(&finalizer.text())
-        {
-            messages.push("name is neither a standard finalizer name nor is it fully qualified".to_owned());
-        }
         // Upstream names the list, not the item.
-        for message in messages {
+        for message in finalizer_problems(finalizer.text()) {
             spec.get("finalizers").invalid_as(e, finalizer.text(), message);
         }
     }
+}
+
+fn finalizer_problems(name: &str) -> Vec<String> {
+    let mut messages = names::is_qualified_name(name);
+    if !name.contains('/') && ![FINALIZER, "orphan", "foregroundDeletion"].contains(&name) {
+        messages.push("name is neither a standard finalizer name nor is it fully qualified".to_owned());
+    }
+    messages
 }
 
 /// A namespace is terminating if and only if it is being deleted.

@@ -22,7 +22,7 @@ const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     for field in fields {
-        if !check::same(new.get(field).value(), old.get(field).value()) {
+        if !check::identical(new.get(field).value(), old.get(field).value()) {
             new.get(field).forbidden(e, &format!("updates to {field} are forbidden."));
         }
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use api_catalog::catalog;
+use api_catalog::{catalog, empty_fields};
 use api_machinery::field::Errors;
 use api_machinery::resource::{Resource, Storage};
 use api_machinery::{meta, normalize};
@@ -75,10 +75,11 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
     let view = requested.view_of;
     let (mut object, resource) = stored(object);
     let rules = &resource.rules;
-    normalize::object(&resource, &mut object);
+    let empty = normalize::decoded(&resource, &mut object);
     normalize::with_defaults(&resource, &mut object);
     let mut errors = Errors::new();
     if case.updates.is_empty() {
+        object = empty_fields::for_validation(&resource, &empty, &object).unwrap_or(object);
         if resource.storage == Storage::Stored {
             meta::validate_meta(&object, resource.namespaced(), rules.name, &mut errors);
             meta::validate_owners_of_finalizers(&object, &mut errors);
@@ -99,8 +100,9 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
         set(&mut new, pointer, value.clone());
     }
     let (mut new, _) = stored(new);
-    normalize::object(&resource, &mut new);
+    let empty = normalize::decoded(&resource, &mut new);
     normalize::with_defaults(&resource, &mut new);
+    new = empty_fields::for_validation(&resource, &empty, &new).unwrap_or(new);
     meta::set_text(&mut new, "resourceVersion", "1");
     meta::set_text(&mut object, "resourceVersion", "1");
     meta::validate_meta_update(&new, &object, &mut errors);

@@ -395,7 +395,8 @@ pub fn apply(
     if let Some(last) = &last {
         versions::prune(&mut object, last, unstripped, &managed, write);
     }
-    let changes = Changes::between(Some(before), &object, write);
+    let mut changes = Changes::between(Some(before), &object, write);
+    keep_emptied(&mut changes.removed);
     let converted = Converted::of(&managed, live, &object, write);
     let in_other = converted.as_ref().map(Converted::changes);
     let differs = !changes.taken.is_empty() || !changes.removed.is_empty();
@@ -419,6 +420,17 @@ pub fn apply(
     let json = managed.encode();
     last_applied::keep_up(&mut object, applied, write);
     Ok(Applied { object, tracked: Tracked { json, changed } })
+}
+
+/// Upstream leaves a null where pruning empties a field, so another manager of the field itself keeps it.
+fn keep_emptied(removed: &mut FieldSet<'_>) {
+    for (element, below) in &mut removed.inner {
+        if !below.member {
+            keep_emptied(below);
+        } else if matches!(element, Element::Field(_)) && !below.inner.is_empty() {
+            below.member = false;
+        }
+    }
 }
 
 /// An ApplyConfiguration mutation that cannot be merged.

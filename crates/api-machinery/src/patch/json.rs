@@ -46,7 +46,7 @@ pub enum PatchError {
 
 impl From<PatchError> for ApiError {
     fn from(error: PatchError) -> ApiError {
-        // Upstream sends only this message; the cause is added to help the user.
+        // Upstream sends only this message; the cause is for the errors of webhooks and policies.
         let message = "the server rejected our request due to an error in our request";
         let cause = Cause {
             reason: "UnexpectedServerResponse".to_owned(),
@@ -113,8 +113,12 @@ impl Patch {
     /// Also returns the operations' unknown and duplicate fields.
     pub fn read(bytes: impl AsRef<[u8]>) -> Result<(Patch, Vec<String>), ApiError> {
         let decoded = decode::json(bytes.as_ref(), Some(OPERATIONS.view()))?;
-        let Value::Array(operations) = decoded.value else {
-            return Err(ApiError::bad_request("error decoding patch: a JSON patch is a list of operations"));
+        let operations = match decoded.value {
+            Value::Array(operations) => operations,
+            other => {
+                let why = crate::unmarshal::not_an_object(&other, "[]handlers.jsonPatchOp");
+                return Err(ApiError::bad_request(format!("error decoding patch: {why}")));
+            }
         };
         if operations.len() > MAX_OPERATIONS {
             return Err(ApiError::too_large(format_args!(

@@ -15,8 +15,6 @@ pub enum Lens {
     Main,
     Status,
     Scale(ScalePaths),
-    /// `/finalize` of a namespace: `spec.finalizers` only.
-    Finalize,
     /// A subresource by which a part of the object is changed, by its name.
     Part(&'static str),
 }
@@ -26,7 +24,6 @@ impl Lens {
         match subresource {
             "" => Ok(Lens::Main),
             "status" => Ok(Lens::Status),
-            "finalize" => Ok(Lens::Finalize),
             "scale" => {
                 resource.subresources.scale.clone().map(Lens::Scale).ok_or_else(ApiError::no_such_path)
             }
@@ -67,11 +64,23 @@ impl Lens {
         object
     }
 
+    /// Resets what clients may not change through this subresource.
+    pub fn prepare(&self, resource: &Resource, new: &mut Value, old: &Value) {
+        match self {
+            Lens::Status => (resource.rules.prepare_status)(new, old),
+            Lens::Main | Lens::Scale(_) => (resource.rules.prepare_update)(new, old),
+            Lens::Part(name) => {
+                if let Some(part) = resource.part(name) {
+                    (part.prepare)(new, old);
+                }
+            }
+        }
+    }
+
     /// The object after the client changed its view of it.
     pub fn put(&self, view: Value, old: &Value) -> Result<Value, ApiError> {
         match self {
             Lens::Main | Lens::Status | Lens::Part(_) => Ok(view),
-            Lens::Finalize => Ok(with_finalizers(&view, old)),
             Lens::Scale(paths) => with_scale(&view, old, paths),
         }
     }
@@ -135,6 +144,11 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
             .filter(|replicas| i32::try_from(*replicas).is_ok())
             .ok_or_else(|| invalid("must be a 32-bit integer".to_owned()))?,
     };
+    // Upstream marks the missing replicas of a custom resource with this number.
+    if replicas == i64::from(i32::MIN) && !is_built_in(old) {
+        let field = paths.spec_replicas.replace('/', ".");
+        return Err(ApiError::bad_request(format!("the spec replicas field {field:?} cannot be empty")));
+    }
     // The validation of a custom resource reports this at its own path.
     if replicas < 0 && is_built_in(old) {
         return Err(invalid("must be greater than or equal to 0".to_owned()));
@@ -165,21 +179,6 @@ fn set_pointer(object: &mut Value, pointer: &str, value: Value) {
         place = &mut place[field];
     }
     *place = value;
-}
-
-fn with_finalizers(view: &Value, old: &Value) -> Value {
-    let mut new = old.clone();
-    meta::set_text(&mut new, "resourceVersion", meta::resource_version(view));
-    if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
-        match view
-            .pointer("/spec/finalizers")
-            .filter(|list| list.as_array().is_some_and(|list| !list.is_empty()))
-        {
-            Some(list) => spec.insert("finalizers".to_owned(), list.clone()),
-            None => spec.remove("finalizers"),
-        };
-    }
-    new
 }
 
 #[cfg(test)]
@@ -215,6 +214,8 @@ mod tests {
         scale["spec"]["replicas"] = json!(-1);
         assert_eq!(lens.put(scale.clone(), &object).expect_err("negative").code(), 422);
         assert_eq!(lens.put(scale.clone(), &custom).expect("validated later")["spec"]["replicas"], -1);
+        scale["spec"]["replicas"] = json!(i32::MIN);
+        assert_eq!(lens.put(scale.clone(), &custom).expect_err("taken for missing").code(), 400);
         scale["spec"]["replicas"] = json!("5");
         assert_eq!(lens.put(scale, &object).expect_err("text").code(), 422);
     }

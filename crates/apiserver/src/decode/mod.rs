@@ -7,6 +7,7 @@ pub mod redact;
 use std::sync::Arc;
 
 use api_machinery::decode::{self, DecodeError, Decoded, Format};
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::field::Errors;
 use api_machinery::negotiate::PROTOBUF;
 use api_machinery::resource::Resource;
@@ -99,9 +100,10 @@ fn format(body: &Body) -> Result<Format, ApiError> {
 pub fn object(
     call: &ResourceCall,
     body: &Body,
+    old: Option<&Value>,
     validation: FieldValidation,
     warnings: &mut Vec<String>,
-) -> Result<Value, ApiError> {
+) -> Result<(Value, EmptyFields), ApiError> {
     let resource = &*call.resource;
     let unrecognized = |error| {
         let quoted = (!redact::is_secret(resource)).then_some(&*body.bytes);
@@ -119,7 +121,7 @@ pub fn object(
     }
     check_kind(resource, &mut value)?;
     let (kind, version) = (&resource.kind, &resource.version);
-    let value = typed(resource, value).map_err(|why| {
+    let (value, empty) = typed(resource, value, old).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
     warnings.extend(validation.evaluate(findings, kind, version)?);
@@ -129,13 +131,35 @@ pub fn object(
             default(resource, object);
         }
     });
-    Ok(call.to_stored(value))
+    Ok(to_stored(call, (value, empty)))
+}
+
+/// Converts a decoded object to the stored resource. The fields of a view have other paths there.
+pub fn to_stored(call: &ResourceCall, (value, empty): (Value, EmptyFields)) -> (Value, EmptyFields) {
+    (call.to_stored(value), if call.is_view() { EmptyFields::default() } else { empty })
 }
 
 /// A pruned object as Go decodes it, or the error of its decoder. [`default`] completes the normal form.
-pub fn typed(resource: &Resource, mut value: Value) -> Result<Value, String> {
-    normalize::decoded(resource, &mut value);
-    unmarshal::error(resource, &value).map_or(Ok(value), Err)
+pub fn typed(
+    resource: &Resource,
+    mut value: Value,
+    old: Option<&Value>,
+) -> Result<(Value, EmptyFields), String> {
+    let empty = normalize::decoded(resource, &mut value);
+    let conversion_error = resource.rules.conversion_error;
+    // An earlier release may have stored what does not convert.
+    let is_new = |why: &String| old.and_then(conversion_error).as_ref() != Some(why);
+    let error = unmarshal::error(resource, &value).or_else(|| conversion_error(&value).filter(is_new));
+    error.map_or(Ok((value, empty)), Err)
+}
+
+/// The result of a server-side apply. Upstream does not prune the nulls of a custom resource from it before validation.
+pub fn applied(resource: &Resource, value: Value) -> Result<(Value, EmptyFields), ApiError> {
+    let nulls = resource.defined.is_some().then(|| EmptyFields::nulls(&value, resource.schema.view()));
+    let (mut value, _) = pruned(resource, value)?;
+    let empty = normalize::decoded(resource, &mut value);
+    types(resource, &value)?;
+    Ok((value, nulls.unwrap_or(empty)))
 }
 
 /// A changed object: pruned and checked as a decoded one is.

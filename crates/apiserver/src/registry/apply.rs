@@ -99,8 +99,8 @@ fn wanted(
     let done = owner
         .apply(live, applied, force)
         .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
-    let object = decode::structured(&call.stored, done.object, FieldValidation::Ignore, &mut Vec::new())?;
-    Ok(DesiredObject { object, owners: Some(done.tracked) })
+    let (object, empty) = decode::applied(&call.stored, done.object)?;
+    Ok(DesiredObject { object, empty, owners: Some(done.tracked) })
 }
 
 /// Reads the applied object. It stays in the version of the request.

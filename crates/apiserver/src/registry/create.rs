@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use api_catalog::empty_fields;
 use api_machinery::apply::Tracked;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::{meta, normalize};
@@ -34,13 +36,21 @@ const GENERATED_SUFFIX_LENGTH: usize = 5;
 #[derive(Debug)]
 pub struct DesiredObject {
     pub object: Value,
+    /// The fields that the request sent empty.
+    pub empty: EmptyFields,
     /// Its `managedFields`, if the request is an apply.
     pub owners: Option<Tracked>,
 }
 
 impl From<Value> for DesiredObject {
     fn from(object: Value) -> DesiredObject {
-        DesiredObject { object, owners: None }
+        (object, EmptyFields::default()).into()
+    }
+}
+
+impl From<(Value, EmptyFields)> for DesiredObject {
+    fn from((object, empty): (Value, EmptyFields)) -> DesiredObject {
+        DesiredObject { object, empty, owners: None }
     }
 }
 
@@ -68,9 +78,9 @@ pub async fn create(
         Some(prepared) => (prepared, Reservation::default()),
         None => {
             let before = warnings.len();
-            let object = decode::object(call, body, options.field_validation, warnings)?;
-            let defaults = intake::reserve_defaults(registry, call, &object).await?;
-            let prepared = Arc::new(prepare_object(call, &owner, object.into(), warnings)?);
+            let sent = decode::object(call, body, None, options.field_validation, warnings)?;
+            let defaults = intake::reserve_defaults(registry, call, &sent.0).await?;
+            let prepared = Arc::new(prepare_object(call, &owner, sent.into(), warnings)?);
             if is_shareable && warnings.len() == before && meta::name(&prepared.object).is_empty() {
                 registry.creates.add(request, &prepared);
             }
@@ -102,7 +112,7 @@ fn prepare_object(
     wanted: DesiredObject,
     warnings: &mut Vec<String>,
 ) -> Result<PreparedObject, ApiError> {
-    let DesiredObject { mut object, owners } = wanted;
+    let DesiredObject { mut object, empty, owners } = wanted;
     let has_revision = names_revision(&object);
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     let had_labels = meta::labels(&object).is_some();
@@ -111,7 +121,7 @@ fn prepare_object(
     // No field manager owns what the kind's strategy or admission sets.
     let owners = owners.unwrap_or_else(|| owner.track(None, &object));
     prepare(call, &mut object);
-    Ok(PreparedObject { object, owners, default_labels, has_revision })
+    Ok(PreparedObject { object, empty, owners, default_labels, has_revision })
 }
 
 /// Admits and stores an object. It starts again while the name that was generated is taken.
@@ -135,9 +145,11 @@ async fn create_prepared(
         attempts += 1;
         let may_retry = attempts < MAX_NAME_ATTEMPTS && meta::name(&prepared.object).is_empty();
         let spare = may_retry.then(|| prepared.clone());
-        let PreparedObject { mut object, owners, default_labels, mut has_revision } =
+        let PreparedObject { mut object, mut empty, owners, default_labels, mut has_revision } =
             Arc::unwrap_or_clone(prepared);
         if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
+            // A patch is applied to JSON, which omits them.
+            empty = EmptyFields::default();
             has_revision |= names_revision(&object);
             warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
             wipe_and_default(call, &mut object)?;
@@ -155,8 +167,11 @@ async fn create_prepared(
         decode::default(&call.stored, &mut object);
         warnings.extend((call.stored.rules.derive.on_create)(&mut object));
         date_conditions(&mut object);
+        empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
         let name = meta::name(&object).to_owned();
-        match (create_named(registry, &admission, object, &owners, has_revision, warnings).await?, spare) {
+        let made =
+            create_named(registry, &admission, (object, &empty), &owners, has_revision, warnings).await?;
+        match (made, spare) {
             (Some(made), _) => return Ok(made),
             (None, _) if !is_generated => return Err(ApiError::already_exists(group, plural, &name)),
             (None, Some(spare)) => prepared = spare,
@@ -273,14 +288,14 @@ async fn is_taken(
 async fn create_named(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
-    mut attempt: Value,
+    (mut attempt, empty): (Value, &EmptyFields),
     owners: &Tracked,
     has_revision: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
     allocation::settle(&registry.allocator, call, None, &mut attempt)?;
-    validate::created(registry, admission, &attempt).await?;
+    validate::created(registry, admission, &attempt, empty).await?;
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::clock::rfc3339;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
 use api_machinery::status::{ApiError, Cause};
@@ -125,6 +126,7 @@ async fn mark_disrupted(
         // No field manager owns the condition.
         Ok(DesiredObject {
             object: with_disruption_target(pod.clone(), now),
+            empty: EmptyFields::default(),
             owners: Some(owner.track(Some(pod), pod)),
         })
     };

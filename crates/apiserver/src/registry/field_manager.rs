@@ -41,7 +41,7 @@ impl<'a> FieldManager<'a> {
             Lens::Status if stored.rules.status_resets.is_empty() => Part::Status,
             Lens::Status => Part::StatusExcept(stored.rules.status_resets),
             Lens::Main if !stored.rules.managed_spec => Part::Metadata,
-            Lens::Main | Lens::Finalize if stored.subresources.status => Part::ButStatus,
+            Lens::Main | Lens::Part("finalize") if stored.subresources.status => Part::ButStatus,
             _ => Part::Whole,
         };
         let (requested, other) = match call.is_view() {

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::sync::{Mutex, PoisonError};
 
 use api_machinery::decode::Format;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::field::{Errors, Path, go_value};
 use api_machinery::meta;
 use api_machinery::outline::{Outline, Section};
@@ -98,9 +99,9 @@ impl Edit for Patching<'_> {
         _: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
         let mut found = Vec::new();
-        let view = self.read.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
+        let (view, empty) = self.read.patched(self.call, self.lens, self.lens.view(old), &mut found)?;
         *self.unknown.lock().unwrap_or_else(PoisonError::into_inner) = found;
-        self.lens.put(view, old).map(DesiredObject::from)
+        Ok((self.lens.put(view, old)?, empty).into())
     }
 }
 
@@ -115,7 +116,7 @@ impl Patch {
                 if let (Ok(_), Some(limit)) = (&read, exceeded) {
                     return Err(memory::too_many_values(limit));
                 }
-                read.map(|(patch, findings)| (Patch::Json(patch), findings))
+                read.map(|(patch, findings)| (Patch::Json(patch), findings)).map_err(without_cause)
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
             // Custom resources have no patch strategies.
@@ -140,11 +141,16 @@ impl Patch {
 
     fn apply(&self, current: &Value, schema: &SchemaRef) -> Result<Value, ApiError> {
         match self {
-            Patch::Json(patch) => patch.apply(current),
+            Patch::Json(patch) => patch.apply(current).map_err(without_cause),
             Patch::Merge(patch) => Ok(api_machinery::patch::merge::apply(current, patch)),
             Patch::Strategic(patch) => api_machinery::patch::strategic::apply(current, patch, schema.view()),
         }
     }
+}
+
+/// Upstream does not tell a client why its JSON patch does not apply.
+fn without_cause(error: ApiError) -> ApiError {
+    if error.reason() == Reason::Invalid { error.with_details(Details::default()) } else { error }
 }
 
 impl ParsedPatch {
@@ -155,10 +161,10 @@ impl ParsedPatch {
         lens: &Lens,
         view: Cow<'_, Value>,
         warnings: &mut Vec<String>,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<(Value, EmptyFields), ApiError> {
         if let Lens::Scale(_) = lens {
             self.evaluate(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
-            return self.patch.apply(&view, &SchemaRef::any());
+            return Ok((self.patch.apply(&view, &SchemaRef::any())?, EmptyFields::default()));
         }
         let shown = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
         let schema = &call.resource.schema;
@@ -174,8 +180,8 @@ impl ParsedPatch {
         let (pruned, unknown) = decode::pruned(&call.resource, patched)?;
         let findings = self.findings.iter().cloned().chain(unknown).collect();
         self.evaluate(call, findings, &shown, schema, warnings)?;
-        match decode::typed(&call.resource, pruned) {
-            Ok(patched) => Ok(call.to_stored(patched)),
+        match decode::typed(&call.resource, pruned, Some(&*shown)) {
+            Ok(patched) => Ok(decode::to_stored(call, patched)),
             Err(why) => Err(self.invalid(call, &shown, schema, why)),
         }
     }

@@ -1,5 +1,6 @@
 //! PUT: replaces an object, or the part of it that a subresource shows.
 
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::meta;
 use api_machinery::outline::{Outline, Section};
 use api_machinery::status::ApiError;
@@ -52,7 +53,7 @@ pub async fn replace(
         Err(error) if error.code() == 404 && error.message() == call.not_found().message() => {
             // An error in the body comes first.
             warnings.truncate(before);
-            let sent = replacement.decode(None, warnings)?;
+            let sent = replacement.decode(None, None, warnings)?;
             if lens != Lens::Main || !call.stored.rules.allow_create_on_update {
                 return Err(error);
             }
@@ -64,21 +65,28 @@ pub async fn replace(
 
 impl Replacement<'_> {
     /// The sent object, without the parts that it has in common with what `stored` withholds.
-    fn decode(&self, stored: Option<&Outline>, warnings: &mut Vec<String>) -> Result<Value, ApiError> {
+    fn decode(
+        &self,
+        old: Option<&Value>,
+        stored: Option<&Outline>,
+        warnings: &mut Vec<String>,
+    ) -> Result<(Value, EmptyFields), ApiError> {
         let common = self.sent.clone().zip(stored).map(|(mut sent, stored)| {
             sent.intersect(stored);
             sent
         });
-        let object = match common.filter(|common| !common.is_whole()) {
+        let sent = match common.filter(|common| !common.is_whole()) {
             // With any finding the update is repeated with the whole body, which reports it as requested.
             Some(common) => {
                 let reduced = self.body.with_bytes(common.reduced().into());
-                decode::object(self.call, &reduced, FieldValidation::Strict, warnings)?
+                decode::object(self.call, &reduced, old, FieldValidation::Strict, warnings)?
             }
-            None if self.lens.is_whole() => decode::object(self.call, self.body, self.validation, warnings)?,
-            None => decode::untyped(self.body)?,
+            None if self.lens.is_whole() => {
+                decode::object(self.call, self.body, old, self.validation, warnings)?
+            }
+            None => (decode::untyped(self.body)?, EmptyFields::default()),
         };
-        check_name(self.call, &object).map(|()| object)
+        check_name(self.call, &sent.0).map(|()| sent)
     }
 }
 
@@ -105,7 +113,8 @@ impl Edit for Replacement<'_> {
         outline: Option<&Outline>,
         warnings: &mut Vec<String>,
     ) -> Result<DesiredObject, ApiError> {
-        self.lens.put(self.decode(outline, warnings)?, old).map(DesiredObject::from)
+        let (view, empty) = self.decode(Some(old), outline, warnings)?;
+        Ok((self.lens.put(view, old)?, empty).into())
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::apply::Tracked;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::resource::Resource;
 use api_machinery::structural::FieldValidation;
 use serde_json::{Map, Value};
@@ -20,6 +21,7 @@ const MAX_DECODED_BYTES: usize = 256 << 10;
 #[derive(Clone, Debug)]
 pub struct PreparedObject {
     pub object: Value,
+    pub empty: EmptyFields,
     pub owners: Tracked,
     /// Its labels, if they are defaults.
     pub default_labels: Option<Map<String, Value>>,

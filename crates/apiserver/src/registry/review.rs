@@ -25,7 +25,7 @@ pub async fn review(
         return super::binding::bind(registry, call, body, warnings).await;
     }
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
-    let mut object = decode::object(call, body, options.field_validation, warnings)?;
+    let (mut object, _) = decode::object(call, body, None, options.field_validation, warnings)?;
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     create::wipe_and_default(call, &mut object)?;
     let owners = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);

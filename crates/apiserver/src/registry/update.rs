@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
+use api_catalog::empty_fields;
 use api_machinery::apply::Tracked;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::outline::{Outline, Section};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
@@ -143,7 +145,7 @@ pub async fn create_instead(
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Reply, ApiError> {
-    let DesiredObject { mut object, owners } = wanted;
+    let DesiredObject { mut object, empty, owners } = wanted;
     if names_revision(&object) {
         return Err(call.not_found());
     }
@@ -156,7 +158,7 @@ pub async fn create_instead(
     let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
     authz::require(&*registry.gate, &call.user, &create).await?;
     meta::set_name(&mut object, &call.info.name);
-    let wanted = DesiredObject { object, owners };
+    let wanted = DesiredObject { object, empty, owners };
     let made = create::create_object(registry, call, wanted, options, warnings).await?;
     Ok(Reply::object(made.into()).with_code(StatusCode::CREATED))
 }
@@ -222,7 +224,7 @@ impl Change<'_> {
         match self.lens {
             Lens::Status => Some((section, section.status_is_independent)),
             Lens::Main | Lens::Scale(_) => Some((section, section.update_is_independent?)),
-            Lens::Part(_) | Lens::Finalize => None,
+            Lens::Part(_) => None,
         }
     }
 
@@ -258,7 +260,9 @@ impl Change<'_> {
     }
 
     /// The `managedFields` after the update; `None` if that needs the withheld ones decoded.
-    fn track(&self, base: &Base<'_>, new: &Value, old: &Value) -> Option<Tracked> {
+    fn track(&self, base: &Base<'_>, (new, empty): (&Value, &EmptyFields), old: &Value) -> Option<Tracked> {
+        let compared = empty_fields::for_field_manager(&self.call.stored, empty, new);
+        let new = &*compared;
         let sends_list =
             || self.call.info.subresource.is_empty() && !new["metadata"]["managedFields"].is_null();
         match base.outline.as_ref().and_then(Outline::managed_fields) {
@@ -282,9 +286,10 @@ impl Change<'_> {
             },
             None => registry.converter.value(self.call, base.stored).await?,
         };
-        let DesiredObject { object: mut new, mut owners } =
+        let DesiredObject { object: mut new, empty, mut owners } =
             edit.apply(&old, base.outline.as_ref(), warnings)?;
         let _defaults = intake::reserve_defaults(registry, self.call, &new).await?;
+        let empty = empty_fields::new_since(&empty, &old);
         // A patch applies to what its client has read; everything after that compares normal forms.
         let old = decode::stored(&self.call.stored, old);
         // An apply need not repeat the name.
@@ -296,11 +301,16 @@ impl Change<'_> {
         if !is_patch {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Request));
         }
-        // A manager owns what it sent, not what the kind's strategy makes of it. A subresource owns only its own part.
-        if owners.is_none() && *self.lens == Lens::Main {
+        // A manager owns what it sent, not what the kind's strategy makes of it. `/status` and `/approval` own only their part.
+        let owns_sent = match self.lens {
+            Lens::Main => true,
+            Lens::Part(_) => self.call.stored.rules.managed_spec,
+            Lens::Status | Lens::Scale(_) => false,
+        };
+        if owners.is_none() && owns_sent {
             keep_metadata(&mut new, &old);
             normalize::decoded_with_defaults(&self.call.stored, &mut new);
-            owners = self.track(base, &new, &old);
+            owners = self.track(base, (&new, &empty), &old);
             if owners.is_none() {
                 return Ok(Attempt::NeedsWhole);
             }
@@ -309,11 +319,11 @@ impl Change<'_> {
             warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
         }
         self.prepare(&mut new, &old)?;
-        let Some(owners) = owners.or_else(|| self.track(base, &new, &old)) else {
+        let Some(owners) = owners.or_else(|| self.track(base, (&new, &empty), &old)) else {
             return Ok(Attempt::NeedsWhole);
         };
         meta::metadata_mut(&mut new).remove("managedFields");
-        self.finish(registry, warnings, (base, old), new, &owners).await
+        self.finish(registry, warnings, (base, old), (new, empty), &owners).await
     }
 
     /// Another revision than the stored is a conflict, if the client names one.
@@ -350,25 +360,18 @@ impl Change<'_> {
         let resource = &*self.call.stored;
         create::set_namespace_from_path(resource, &self.call.namespace, new)?;
         keep_metadata(new, old);
-        match self.lens {
-            Lens::Status => (resource.rules.prepare_status)(new, old),
-            Lens::Main | Lens::Scale(_) => (resource.rules.prepare_update)(new, old),
-            Lens::Part(name) => {
-                if let Some(part) = resource.part(name) {
-                    (part.prepare)(new, old);
-                }
-            }
-            Lens::Finalize => {}
-        }
+        self.lens.prepare(resource, new, old);
         decode::default(resource, new);
         Ok(())
     }
 
     /// Increments the generation if the spec has changed. This follows mutating admission, which may undo a change.
-    fn count_generation(&self, new: &mut Value, old: &Value) {
+    fn count_generation(&self, new: &mut Value, old: &Value, empty: &EmptyFields) {
         let resource = &*self.call.stored;
         let counted = resource.has_generation && *self.lens != Lens::Status;
-        if counted && spec_changed(resource, new, old) {
+        if counted
+            && (spec_changed(resource, new, old) || empty_fields::change_generation(resource, empty, new))
+        {
             // The kind's own rules may have counted this change already.
             meta::set_generation(new, meta::generation(new).max(meta::generation(old) + 1));
         }
@@ -379,7 +382,7 @@ impl Change<'_> {
         let mut warnings = match self.lens {
             Lens::Main | Lens::Scale(_) => (resource.rules.warnings.object)(new, Some(old)),
             Lens::Status => (resource.rules.warnings.status)(new),
-            Lens::Part(_) | Lens::Finalize => Vec::new(),
+            Lens::Part(_) => Vec::new(),
         };
         if matches!(self.lens, Lens::Main | Lens::Part(_)) {
             warnings.extend(field_support::api::warnings(&resource.group, &resource.kind, new));
@@ -403,13 +406,15 @@ impl Change<'_> {
         &self,
         registry: &Registry,
         admission: &AdmissionAttributes<'_>,
-        (new, old): (&mut Value, &Value),
+        (new, empty, old): (&mut Value, &mut EmptyFields, &Value),
         base: &Base<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
         if self.admit {
             if registry.admission.mutate(admission, Some(&mut *new), warnings).await? {
+                // A patch is applied to JSON, which omits them.
+                *empty = EmptyFields::default();
                 self.prepare(new, old)?;
                 warnings.extend(owner_references::deduplicate(new, Stage::Admission));
                 meta::metadata_mut(new).remove("managedFields");
@@ -419,7 +424,7 @@ impl Change<'_> {
                 decode::default(resource, new);
             }
         }
-        self.count_generation(new, old);
+        self.count_generation(new, old, empty);
         (resource.rules.derive.on_update)(new, old, &registry.clock.now_rfc3339());
         allocation::settle(&registry.allocator, self.call, Some(old), new)
     }
@@ -449,16 +454,16 @@ impl Change<'_> {
         registry: &Registry,
         warnings: &mut Vec<String>,
         (base, before): (&Base<'_>, Arc<Value>),
-        mut new: Value,
+        (mut new, mut empty): (Value, EmptyFields),
         owners: &Tracked,
     ) -> Result<Attempt, ApiError> {
         let (call, old, stored) = (self.call, &*before, base.stored);
         let admission = self.admission(base, old);
-        self.mutate(registry, &admission, (&mut new, old), base, warnings).await?;
+        self.mutate(registry, &admission, (&mut new, &mut empty, old), base, warnings).await?;
         if !self.is_independent(base, &new, old) {
             return Ok(Attempt::NeedsWhole);
         }
-        warnings.extend(validate::updated(registry, &admission, self.lens, &new, old).await?);
+        warnings.extend(validate::updated(registry, &admission, self.lens, (&new, &empty), old).await?);
         type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
@@ -555,8 +560,13 @@ fn spec_changed(resource: &Resource, new: &Value, old: &Value) -> bool {
         "metadata" | "apiVersion" | "kind" => false,
         key => key != "status" || status_counts,
     };
-    let (new, old) = (new.iter(), old.iter());
-    new.filter(|(key, _)| relevant(key)).ne(old.filter(|(key, _)| relevant(key)))
+    let differs = |key: &String| match (new.get(key), old.get(key)) {
+        (Some(new), Some(old)) if new == old => false,
+        (Some(new), Some(old)) => !normalize::is_equivalent(new, old, resource.schema.view().field(key)),
+        _ => true,
+    };
+    let removed = old.keys().filter(|key| !new.contains_key(*key));
+    new.keys().chain(removed).any(|key| relevant(key) && differs(key))
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use api_catalog::empty_fields;
+use api_machinery::empty_fields::EmptyFields;
 use api_machinery::field::{Errors, FieldError, Path};
 use api_machinery::names::NameRule;
 use api_machinery::resource::{MetadataValidation, Rules};
@@ -23,7 +25,14 @@ pub async fn created(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     object: &Value,
+    empty: &EmptyFields,
 ) -> Result<(), ApiError> {
+    let resource = &*admission.call.stored;
+    let mut sent = empty_fields::for_validation(resource, empty, object);
+    if let Some(sent) = &mut sent {
+        (resource.rules.prepare_create)(sent);
+    }
+    let object = sent.as_ref().unwrap_or(object);
     let validate = |object: &Value| errors_of_create(admission.call, object);
     verdict(registry, admission, object, validate(object), &validate).await
 }
@@ -33,9 +42,15 @@ pub async fn updated(
     registry: &Registry,
     admission: &AdmissionAttributes<'_>,
     lens: &Lens,
-    new: &Value,
+    (new, empty): (&Value, &EmptyFields),
     old: &Value,
 ) -> Result<Vec<String>, ApiError> {
+    let resource = &*admission.call.stored;
+    let mut sent = empty_fields::for_validation(resource, empty, new);
+    if let Some(sent) = &mut sent {
+        lens.prepare(resource, sent, old);
+    }
+    let new = sent.as_ref().unwrap_or(new);
     let (errors, warnings) = findings_of_update(admission.call, lens, new, old);
     let validate = |new: &Value| findings_of_update(admission.call, lens, new, old).0;
     verdict(registry, admission, new, errors, &validate).await.map(|()| warnings)
@@ -142,7 +157,6 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
                 errors.extend(without_known(found, || violations(rules.validate, old)));
             }
         }
-        Lens::Finalize => errors.extend(new_violations(rules.validate, new, old)),
     }
     let warnings =
         call.resource.defined.as_ref().map(|defined| defined.validate(new, Some(old), &mut errors));

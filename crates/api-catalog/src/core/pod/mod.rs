@@ -65,6 +65,9 @@ pub(crate) fn selectable() -> Vec<Selectable> {
         "status.nominatedNodeName",
     ]);
     fields.push(selectable_flag("spec.hostNetwork"));
+    fields.push(Selectable { field: "spec.host".into(), ..Selectable::plain("spec.nodeName") });
+    // Upstream accepts it, and gives it no value.
+    fields.push(Selectable { pointers: Vec::new(), ..Selectable::plain("status.podIPs") });
     fields
 }
 

@@ -177,6 +177,13 @@ fn is_headless(spec: &At) -> bool {
 
 /// The primary IP and family are immutable. A secondary one may be added, or removed by changing the policy.
 pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
+    // An address that the Service has is valid at any index.
+    let known: Vec<String> = old.get("clusterIPs").texts().map(api_machinery::field::go_quote).collect();
+    e.retain(|error| {
+        let is_malformed =
+            error.field.starts_with("spec.clusterIPs[") && error.detail.starts_with("must be a valid IP");
+        !is_malformed || error.value.as_ref().is_none_or(|value| !known.contains(value))
+    });
     if [new, old].iter().any(|spec| spec.get("type").text() == EXTERNAL_NAME) {
         return;
     }

@@ -77,7 +77,10 @@ fn errors() {
             "error decoding patch: operation needs a JSON pointer as \"path\"",
         ),
         (json!([{"op": "add", "path": "/a"}]), "error decoding patch: operation \"add\" needs a value"),
-        (json!({"op": "add"}), "error decoding patch: a JSON patch is a list of operations"),
+        (
+            json!({"op": "add"}),
+            "error decoding patch: json: cannot unmarshal object into Go value of type []handlers.jsonPatchOp",
+        ),
         (json!([1]), "error decoding patch: an operation is an object"),
     ];
     for (patch, expected) in cases {

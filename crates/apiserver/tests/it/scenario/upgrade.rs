@@ -48,3 +48,18 @@ async fn subresources_ignore_stored_violations_too() {
         assert_eq!(code, expected, "{status}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_empty_list_that_is_sent_back_is_no_change() {
+    let fixture = Fixture::new().await;
+    let path = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    let policy = json!({"metadata": {"name": "p"}, "spec": {"ingress": [{}]}});
+    let mut policy = fixture.must("POST", &format!("{path}?dryRun=All"), Some(&policy)).await;
+    policy["spec"]["ingress"][0]["ports"] = json!([]);
+    let txn =
+        Txn::new().put("/registry/networkpolicies/default/p", encode::stored(&policy).expect("encoded"));
+    fixture.store.commit(txn).await.expect("written");
+    let path = format!("{path}/p");
+    let stored = fixture.must("GET", &path, None).await;
+    assert_eq!(fixture.must("PUT", &path, Some(&stored)).await, stored);
+}

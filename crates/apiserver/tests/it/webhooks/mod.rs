@@ -257,7 +257,10 @@ async fn failure_policy_ignore_admits_the_request() {
 async fn invalid_patches_fail_the_request_under_any_failure_policy() {
     let receiver = Receiver::start().await;
     for (way, want) in [
-        ("no-patch", "Internal error occurred: error decoding patch: a JSON patch is a list of operations"),
+        (
+            "no-patch",
+            "Internal error occurred: error decoding patch: json: cannot unmarshal object into Go value of type []handlers.jsonPatchOp",
+        ),
         (
             "bad-patch",
             "Internal error occurred: remove operation does not apply: doc is missing path: \"/spec/nothing/here\": missing value",

@@ -142,8 +142,6 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
             )
             for error in sorted(ours | theirs)
         ]
-    if any("strconv.ParseInt" in error for error in theirs) and any("must be an integer" in error for error in ours):
-        return [Difference(f"error~ the stock server fails to convert a {kind}", str(sorted(ours)), str(sorted(theirs)))]
     if skiff.code != stock.code:
         reason = min(theirs, default="")
         text = signature("code", kind, reason) + f" ({skiff.code} for {stock.code})"

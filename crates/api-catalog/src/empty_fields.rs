@@ -1,0 +1,130 @@
+//! The rules in which upstream tells a list or map that a request sent empty from an absent one.
+//!
+//! Objects are in their normal form, which has neither. Each function gives one stage of a write the fields that it needs.
+
+use std::borrow::Cow;
+
+use api_machinery::empty_fields::EmptyFields;
+use api_machinery::meta;
+use api_machinery::resource::Resource;
+use api_machinery::schema::{Kind, ListType, Presence, View};
+use serde_json::Value;
+
+/// The keywords that the root of a CRD's schema may not have with a status subresource, and that can be empty.
+const NOT_AT_ROOT: [&str; 7] =
+    ["allOf", "anyOf", "definitions", "enum", "oneOf", "patternProperties", "x-kubernetes-list-map-keys"];
+const METADATA_LISTS: [&str; 3] = ["finalizers", "managedFields", "ownerReferences"];
+
+/// Without the fields that are empty in the stored object too. An earlier release stored them, and clients send them back.
+pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
+    empty.filter(stored, &|path, parent| match field(path, parent) {
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(entries) => !entries.is_empty(),
+        _ => true,
+    })
+}
+
+/// The object as validation sees it; `None` if that is its normal form.
+pub fn for_validation(resource: &Resource, empty: &EmptyFields, object: &Value) -> Option<Value> {
+    let validated = missing(empty, object, &|path, _| match path {
+        _ if resource.defined.is_some() => true,
+        // Controllers copy these from templates, in which an earlier release stored them.
+        ["spec", "volumes" | "resources" | "securityContext", ..] if meta::controller(object).is_some() => {
+            false
+        }
+        _ => is_validated(&resource.kind, path),
+    });
+    (!validated.is_empty()).then(|| {
+        let mut object = object.clone();
+        validated.restore(&mut object);
+        object
+    })
+}
+
+fn is_validated(kind: &str, path: &[&str]) -> bool {
+    match (kind, path) {
+        ("CustomResourceDefinition", [.., "dependencies"])
+        | ("CertificateSigningRequest", ["spec", "request"])
+        | ("ConfigMap", ["binaryData"])
+        | ("Secret", ["data"])
+        | ("StorageClass", ["parameters"])
+        | (_, [.., "ephemeralContainers", _, "ports" | "resizePolicy" | "restartPolicyRules"])
+        | (_, [.., "ephemeralContainers", _, "resources", _])
+        | (_, [.., "spec", "resources", "claims"])
+        | (_, [.., "spec", "securityContext", "supplementalGroups"])
+        | (_, ["spec", "template", "metadata", "labels"]) => true,
+        ("CustomResourceDefinition", ["spec", "versions", _, "schema", "openAPIV3Schema", keyword]) => {
+            NOT_AT_ROOT.contains(keyword)
+        }
+        ("ResourceClaimTemplate", ["spec", "metadata", list])
+        | (_, [.., "volumeClaimTemplate", "metadata", list]) => METADATA_LISTS.contains(list),
+        _ => false,
+    }
+}
+
+/// Restores a new pod's overhead, which admission refuses unless the RuntimeClass has replaced it.
+pub fn restore_for_admission(resource: &Resource, empty: &EmptyFields, object: &mut Value) {
+    if resource.kind == "Pod" && resource.defined.is_none() {
+        missing(empty, object, &|path, _| matches!(path, ["spec", "overhead"])).restore(object);
+    }
+}
+
+/// Whether the fields are a change that the generation counts, although the stored object does not show it.
+pub fn change_generation(resource: &Resource, empty: &EmptyFields, object: &Value) -> bool {
+    let counted = match (&*resource.group, &*resource.kind) {
+        ("networking.k8s.io", "NetworkPolicy") => "spec",
+        (
+            "admissionregistration.k8s.io",
+            "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration",
+        ) => "webhooks",
+        _ => return false,
+    };
+    !missing(empty, object, &|path, _| path[0] == counted && !is_bytes(path)).is_empty()
+}
+
+/// The updated object as field management compares it with the stored one.
+pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &'a Value) -> Cow<'a, Value> {
+    let changes = missing(empty, object, &|path, parent| {
+        // Defaulting gives the stored limits of containers empty maps as well.
+        let is_defaulted = matches!(path, ["spec", "limits", _, "default" | "defaultRequest"])
+            && parent["type"] == "Container";
+        !is_defaulted && !is_bytes(path) && is_a_change(resource.schema.view(), path)
+    });
+    // Only an absent one is defaulted before its manager is recorded.
+    let undefaulted = empty.filter(object, &|path, _| matches!(path, ["status", "allocatable"]));
+    if changes.is_empty() && undefaulted.is_empty() {
+        return Cow::Borrowed(object);
+    }
+    let mut object = object.clone();
+    changes.restore(&mut object);
+    undefaulted.remove(&mut object);
+    Cow::Owned(object)
+}
+
+/// Whether the field is inside an atomic list, which upstream compares as Go values, or is written even if it is empty.
+fn is_a_change(mut schema: View<'_>, path: &[&str]) -> bool {
+    for step in path {
+        if matches!(schema.kind(), Kind::Array(_)) && schema.list_type() == ListType::Atomic {
+            return true;
+        }
+        let Some(inner) = schema.items().or(schema.field(step)) else { return false };
+        schema = inner;
+    }
+    schema.presence() == Presence::Always
+}
+
+/// Upstream stores empty bytes as such, so sending them again is no change.
+fn is_bytes(path: &[&str]) -> bool {
+    matches!(path, [.., "caBundle"])
+}
+
+/// The selected fields that nothing has set since, and whose parents are still there.
+fn missing(empty: &EmptyFields, object: &Value, select: &dyn Fn(&[&str], &Value) -> bool) -> EmptyFields {
+    empty.filter(object, &|path, parent| {
+        parent.is_object() && field(path, parent).is_null() && select(path, parent)
+    })
+}
+
+fn field<'a>(path: &[&str], parent: &'a Value) -> &'a Value {
+    &parent[path.last().copied().unwrap_or_default()]
+}

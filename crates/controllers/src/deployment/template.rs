@@ -25,6 +25,9 @@ pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
+static POD_TEMPLATES: LazyLock<&Resource> =
+    LazyLock::new(|| api_catalog::catalog().get("", "v1", "podtemplates").expect("a built-in resource"));
+
 fn without_hash_label(template: &PodTemplateSpec) -> Value {
     let mut template = template.clone();
     if let Some(labels) = template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
@@ -36,8 +39,6 @@ fn without_hash_label(template: &PodTemplateSpec) -> Value {
 /// The template as the API server would store it now. An earlier release stored zero values, and they stay in a ReplicaSet
 /// or ControllerRevision after the next write has dropped them from its owner.
 fn normal_form(template: &PodTemplateSpec) -> Value {
-    static POD_TEMPLATES: LazyLock<&Resource> =
-        LazyLock::new(|| api_catalog::catalog().get("", "v1", "podtemplates").expect("a built-in resource"));
     let mut object = json!({});
     object["template"] = without_hash_label(template);
     normalize::with_defaults(&POD_TEMPLATES, &mut object);
@@ -96,7 +97,14 @@ pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Opt
     let equal = |template: &PodTemplateSpec| identical(template, wanted) || normal_form(template) == *normal;
     let mut order: Vec<usize> = (0..sets.len()).collect();
     order.sort_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])));
-    order.into_iter().find(|index| sets[*index].spec.template.as_ref().is_some_and(equal))
+    // Another notation of a quantity is no new generation, and starts no rollout.
+    let equivalent = |template: &PodTemplateSpec| {
+        normalize::is_equivalent(&normal_form(template), &normal, Some(POD_TEMPLATES.schema.view()))
+    };
+    let find = |matches: &dyn Fn(&PodTemplateSpec) -> bool| {
+        order.iter().copied().find(|index| sets[*index].spec.template.as_ref().is_some_and(matches))
+    };
+    find(&equal).or_else(|| find(&equivalent))
 }
 
 /// Sorts older sets first.
@@ -203,6 +211,17 @@ mod tests {
     fn of_equal_replica_sets_the_one_rolled_out_last_stays() {
         let sets = [set(with_zero_values(), 1), set(rewritten(), 2)];
         assert_eq!(find_new(&deployment(rewritten()), &sets), Some(1));
+    }
+
+    #[test]
+    fn another_notation_of_a_quantity_is_the_same_template_unless_a_set_has_it() {
+        let limited = |memory: &str| {
+            template(json!({"containers": [{"name": "c", "resources": {"limits": {"memory": memory}}}]}))
+        };
+        let sets = [set(limited("1024"), 1), set(limited("1Ki"), 2)];
+        assert_eq!(find_new(&deployment(limited("1024")), &sets[1..]), Some(0));
+        assert_eq!(find_new(&deployment(limited("1024")), &sets), Some(0));
+        assert_eq!(find_new(&deployment(limited("1025")), &sets), None);
     }
 
     #[test]

@@ -22,7 +22,8 @@ pub fn error(resource: &Resource, object: &Value) -> Option<String> {
     }
 }
 
-fn first_error(value: &Value, schema: View<'_>) -> Option<String> {
+/// Why Go cannot decode a value into the type of `schema`, if it cannot.
+pub fn first_error(value: &Value, schema: View<'_>) -> Option<String> {
     let mut errors = Errors::new();
     structural::validate(value, schema, Checks::BUILT_IN, &mut errors);
     let first = errors.iter().next()?;

@@ -25,6 +25,10 @@ pub const SCHEMA_LIMIT: u64 = 100_000_000;
 const MAX_NAMED_EXPRESSIONS: usize = 4;
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 const MAX_DEPTH: usize = 100;
+/// The errors for rules on a value that has no CEL type: when they are compiled, and when a default is validated.
+const UNTYPED: &str = "internal error: failed to construct type information for x-kubernetes-validations rules: unable \
+                       to convert structural schema to CEL declarations";
+const UNTYPED_DEFAULT: &str = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
 
 /// The rules of a schema.
 #[derive(Debug, Default)]
@@ -37,6 +41,8 @@ struct Level {
     declared: Option<Arc<Schema>>,
     type_name: String,
     rules: Vec<Rule>,
+    /// Why rules are missing from `rules`. Only for [`Purpose::Default`].
+    failures: Vec<String>,
     properties: BTreeMap<String, Level>,
     inner: Option<Box<Level>>,
     /// The map keys of a correlatable list.
@@ -63,7 +69,7 @@ impl Rules {
 
 /// Compiles all rules of the schema at `path`. Invalid rules are reported in `errors` and left out.
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
-    let mut compiler = Compiler::new(errors, false);
+    let mut compiler = Compiler::new(errors, Purpose::New);
     let level = compiler.level(schema, true, Some(1), path, 0);
     let (total, mut costs) = (compiler.total, compiler.costs);
     if total > SCHEMA_LIMIT {
@@ -82,12 +88,33 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
 /// Compiles the rules of a stored schema. A rule with a conversion that always fails is kept: earlier releases stored
 /// such rules, and leaving one out would accept the objects that it refuses.
 pub fn load(schema: &Json) -> Rules {
-    Rules(Compiler::new(&mut Errors::new(), true).level(schema, true, Some(1), &Path::root(), 0))
+    Rules(Compiler::new(&mut Errors::new(), Purpose::Stored).level(schema, true, Some(1), &Path::root(), 0))
 }
 
 /// Whether expressions see values of a schema at all.
 fn is_seen(schema: &Json) -> bool {
     schema["type"].is_string() || schema["x-kubernetes-int-or-string"] == Json::Bool(true)
+}
+
+fn embedded(schema: &Json) -> bool {
+    schema["x-kubernetes-embedded-resource"] == Json::Bool(true)
+}
+
+fn map_keys(schema: &Json) -> Vec<String> {
+    let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
+    let keys = keys.filter(|_| schema["x-kubernetes-list-type"] == "map").filter_map(Json::as_str);
+    keys.map(str::to_owned).collect()
+}
+
+/// The variables of a rule on a value of the type `declared`.
+fn environment(declared: &Arc<Schema>, optional_old: bool) -> Environment {
+    let old = if optional_old {
+        let optional = Schema::of(Type::optional(declared.ty.clone()));
+        Arc::new(Schema { inner: Some(Arc::clone(declared)), ..optional })
+    } else {
+        Arc::clone(declared)
+    };
+    Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old)
 }
 
 fn excess(name: &str, cost: u64, limit: u64) -> String {
@@ -105,9 +132,33 @@ fn excess(name: &str, cost: u64, limit: u64) -> String {
     )
 }
 
+/// Why a schema's rules are compiled.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    /// To validate the schema.
+    New,
+    /// To validate objects.
+    Stored,
+    /// To validate a default, which upstream does before it validates the rules.
+    Default,
+}
+
+/// How a schema node relates to the rules on it and above it.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    /// There are none.
+    Outside,
+    Typed,
+    /// The node, or one between it and the outermost rule, has no CEL type.
+    Untyped,
+}
+
 struct Compiler<'e> {
     errors: &'e mut Errors,
-    is_stored: bool,
+    purpose: Purpose,
+    scope: Scope,
+    /// The failures of the level that is being compiled.
+    failures: Vec<String>,
     total: u64,
     /// The cost and path of each expensive expression.
     costs: Vec<(u64, String)>,
@@ -116,8 +167,15 @@ struct Compiler<'e> {
 }
 
 impl<'e> Compiler<'e> {
-    fn new(errors: &'e mut Errors, is_stored: bool) -> Compiler<'e> {
-        Compiler { errors, is_stored, total: 0, costs: Vec::new(), uncorrelatable: None }
+    fn new(errors: &'e mut Errors, purpose: Purpose) -> Compiler<'e> {
+        let (scope, failures) = (Scope::Outside, Vec::new());
+        Compiler { errors, purpose, scope, failures, total: 0, costs: Vec::new(), uncorrelatable: None }
+    }
+
+    fn note_failure(&mut self, detail: String) {
+        if self.purpose == Purpose::Default {
+            self.failures.push(detail);
+        }
     }
 
     /// `count` is how often the level can be in an object, if the schema bounds that.
@@ -129,7 +187,8 @@ impl<'e> Compiler<'e> {
         path: &Path<'_>,
         depth: usize,
     ) -> Option<Level> {
-        if depth >= MAX_DEPTH || !is_seen(schema) {
+        // Upstream compiles the rules below a node without a type, but does not evaluate them.
+        if depth >= MAX_DEPTH || (self.purpose == Purpose::Stored && !is_seen(schema)) {
             return None;
         }
         let mut rules = Vec::new();
@@ -137,12 +196,22 @@ impl<'e> Compiler<'e> {
         let given = schema["x-kubernetes-validations"].as_array().filter(|given| !given.is_empty());
         // Types are worked out where rules need them only: that is a walk over all below.
         let declared = given.and_then(|_| declare(schema, root));
-        if let Some(declared) = &declared {
+        let outer = self.scope;
+        self.scope = match outer {
+            _ if given.is_some() && declared.is_none() => Scope::Untyped,
+            Scope::Typed if !is_seen(schema) => Scope::Untyped,
+            Scope::Outside if given.is_some() => Scope::Typed,
+            _ => outer,
+        };
+        if given.is_some() && self.scope == Scope::Untyped {
+            self.errors.internal(&list, UNTYPED);
+            self.note_failure(UNTYPED_DEFAULT.to_owned());
+        } else if let Some(declared) = &declared {
             for (index, rule) in given.into_iter().flatten().enumerate() {
                 rules.extend(self.rule(rule, schema, declared, count, &list.index(index)));
             }
         }
-        let embedded = |inner: &Json| inner["x-kubernetes-embedded-resource"] == Json::Bool(true);
+        let failures = std::mem::take(&mut self.failures);
         let mut properties = BTreeMap::new();
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
             let at = path.child("properties");
@@ -163,14 +232,13 @@ impl<'e> Compiler<'e> {
                 self.uncorrelatable = outside;
             }
         }
-        if rules.is_empty() && properties.is_empty() && inner.is_none() {
+        self.scope = outer;
+        if rules.is_empty() && failures.is_empty() && properties.is_empty() && inner.is_none() {
             return None;
         }
         let type_name = schema["type"].as_str().unwrap_or_default().to_owned();
-        let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
-        let keys = keys.filter(|_| schema["x-kubernetes-list-type"] == "map").filter_map(Json::as_str);
-        let keys = keys.map(str::to_owned).collect();
-        Some(Level { declared, type_name, rules, properties, inner: inner.map(Box::new), keys })
+        let (inner, keys) = (inner.map(Box::new), map_keys(schema));
+        Some(Level { declared, type_name, rules, failures, properties, inner, keys })
     }
 
     fn rule(
@@ -186,41 +254,41 @@ impl<'e> Compiler<'e> {
             self.errors.required(&path.child("rule"), "rule is not specified");
             return None;
         }
-        // As upstream, a rule with an invalid path is not compiled.
+        // As upstream, a rule with an invalid path or message is evaluated only for a default.
+        let is_lenient = self.purpose == Purpose::Default;
         let mut field_path = None;
         if let Some(text) = rule["fieldPath"].as_str().filter(|text| !text.is_empty()) {
             field_path = crate::field_path::resolve(schema, text);
-            if field_path.is_none() {
+            if field_path.is_none() && !is_lenient {
                 self.errors.invalid(&path.child("fieldPath"), text, "must be a valid path");
                 return None;
             }
         }
         let optional_old = rule["optionalOldSelf"] == Json::Bool(true);
-        let old = if optional_old {
-            Arc::new(Schema {
-                inner: Some(Arc::clone(declared)),
-                ..Schema::of(Type::optional(declared.ty.clone()))
-            })
-        } else {
-            Arc::clone(declared)
-        };
-        let environment = Environment::new().with("self", Arc::clone(declared)).with("oldSelf", old);
-        let Some(program) = self.program(&environment, (rule, source), &Type::Bool, &path.child("rule"))
-        else {
-            self.transition(rule, false, path);
-            return None;
+        let environment = environment(declared, optional_old);
+        let program = match self.program(&environment, source, &Type::Bool) {
+            Ok(program) => program,
+            Err(why) => {
+                self.note_failure(format!("rule compile error: {why}"));
+                // Errors show the whole rule, as upstream's do.
+                self.errors.invalid(&path.child("rule"), rule.clone(), why);
+                self.transition(rule, false, path);
+                return None;
+            }
         };
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
         self.spend(&program, times, "estimated rule cost", &path.child("rule"));
         let at = path.child("messageExpression");
         let message_source = rule["messageExpression"].as_str().filter(|source| !source.is_empty());
-        let message_expression =
-            message_source.and_then(|source| self.program(&environment, (rule, source), &Type::String, &at));
+        let message_expression = message_source.and_then(|source| {
+            let compiled = self.program(&environment, source, &Type::String);
+            compiled.map_err(|why| self.errors.invalid(&at, rule.clone(), why)).ok()
+        });
         if let Some(program) = &message_expression {
             self.spend(program, 1, "estimated messageExpression cost", &at);
         }
         self.transition(rule, program.uses("oldSelf"), path);
-        if message_source.is_some() && message_expression.is_none() {
+        if message_source.is_some() && message_expression.is_none() && !is_lenient {
             return None;
         }
         Some(Rule {
@@ -255,32 +323,22 @@ impl<'e> Compiler<'e> {
         }
     }
 
-    /// Errors show the whole rule, as upstream's do.
-    fn program(
-        &mut self,
-        environment: &Environment,
-        (rule, source): (&Json, &str),
-        ty: &Type,
-        path: &Path<'_>,
-    ) -> Option<Program> {
+    /// Compiles a rule, whose type is `bool`, or a message.
+    fn program(&self, environment: &Environment, source: &str, ty: &Type) -> Result<Program, String> {
+        let is_rule = *ty == Type::Bool;
         match environment.compile(source) {
             Ok(program) if program.result() == ty => {
-                let Some(error) = program.instantiation_error().filter(|_| !self.is_stored) else {
-                    return Some(program);
+                let Some(error) = program.instantiation_error().filter(|_| self.purpose != Purpose::Stored) else {
+                    return Ok(program);
                 };
-                let what = if *ty == Type::Bool { "program" } else { "messageExpression" };
-                self.errors.invalid(path, rule.clone(), format!("{what} instantiation failed: {error}"));
+                let what = if is_rule { "program" } else { "messageExpression" };
+                Err(format!("{what} instantiation failed: {error}"))
             }
-            Ok(_) if *ty == Type::Bool => {
-                self.errors.invalid(path, rule.clone(), "cel expression must evaluate to a bool")
-            }
-            Ok(_) => self.errors.invalid(path, rule.clone(), "messageExpression must evaluate to a string"),
-            Err(error) => {
-                let what = if *ty == Type::Bool { "compilation" } else { "messageExpression compilation" };
-                self.errors.invalid(path, rule.clone(), format!("{what} failed: {error}"));
-            }
+            Ok(_) if is_rule => Err("cel expression must evaluate to a bool".to_owned()),
+            Ok(_) => Err("messageExpression must evaluate to a string".to_owned()),
+            Err(error) if is_rule => Err(format!("compilation failed: {error}")),
+            Err(error) => Err(format!("messageExpression compilation failed: {error}")),
         }
-        None
     }
 
     fn spend(&mut self, program: &Program, times: u64, name: &str, path: &Path<'_>) {
@@ -306,11 +364,26 @@ pub struct Findings {
 
 /// Evaluates the rules over an object, and over what it was before if there was one.
 pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) -> Findings {
-    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET };
+    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: true };
     let pair = CorrelatedValue { new, old, nearest: None };
     // If evaluation stops early, an error says why.
     rules.0.as_ref().and_then(|level| run.level(level, pair, path));
     run.findings
+}
+
+/// Evaluates the rules of `schema` over its default: as an update that keeps it, then as a new value. A rule that does
+/// not compile is an error of the default. `is_resource` says whether the value has a kind and metadata.
+pub fn validate_default(schema: &Json, is_resource: bool, default: &Json, path: &Path<'_>) -> Errors {
+    let mut reported_later = Errors::new();
+    let mut compiler = Compiler::new(&mut reported_later, Purpose::Default);
+    let Some(level) = compiler.level(schema, is_resource, Some(1), path, 0) else { return Errors::new() };
+    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET, ratchets: false };
+    for old in [Some(default), None] {
+        if run.findings.errors.is_empty() {
+            run.level(&level, CorrelatedValue { new: default, old, nearest: None }, path);
+        }
+    }
+    run.findings.errors
 }
 
 /// A value and its correlated old value.
@@ -339,6 +412,8 @@ impl<'a> CorrelatedValue<'a> {
 struct RuleEvaluator {
     findings: Findings,
     budget: u64,
+    /// Whether a rule that fails for an unchanged value is only a warning.
+    ratchets: bool,
 }
 
 /// `None` stops the evaluation of further rules.
@@ -348,6 +423,9 @@ impl RuleEvaluator {
     fn level(&mut self, level: &Level, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
         if pair.new.is_null() {
             return Some(());
+        }
+        for failure in &level.failures {
+            self.findings.errors.invalid(path, level.type_name.as_str(), failure.as_str());
         }
         for rule in &level.rules {
             self.rule(rule, level, pair, path)?;
@@ -421,7 +499,7 @@ impl RuleEvaluator {
             Some(message) => message,
             None => rule.message.clone().unwrap_or_else(|| format!("failed rule: {}", rule.source)),
         };
-        self.fail(rule, shown, detail, !transition && pair.is_unchanged(), path);
+        self.fail(rule, shown, detail, self.ratchets && !transition && pair.is_unchanged(), path);
         Some(())
     }
 

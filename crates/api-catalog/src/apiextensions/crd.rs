@@ -8,7 +8,7 @@ use api_machinery::field::Errors;
 use api_machinery::names;
 use serde_json::Value;
 
-use super::{conversion, version};
+use super::{conversion, schema, version};
 use crate::at::At;
 use crate::check;
 
@@ -76,7 +76,8 @@ fn validate(definition: &Value, old: Option<&Value>, e: &mut Errors) {
     conversion::validate(&definition["spec"]["conversion"], was.map(|was| &was["conversion"]), e);
     stored_versions(&root, e);
     let unknown = spec.get("preserveUnknownFields");
-    if unknown.flag() && versions.array().iter().any(|version| has_default(&version["schema"])) {
+    let has_default = |version: &Value| schema::has_default(&At::root(&version["schema"]["openAPIV3Schema"]));
+    if unknown.flag() && versions.array().iter().any(has_default) {
         unknown.invalid(e, "must be false in order to use defaults in the schema");
     }
     let conversion = spec.get("conversion");
@@ -88,16 +89,6 @@ fn validate(definition: &Value, old: Option<&Value>, e: &mut Errors) {
                        instead";
         unknown.invalid(e, instead);
     }
-}
-
-/// Whether the schema has a `default`. A property of that name does not count.
-fn has_default(schema: &Value) -> bool {
-    schema.as_object().into_iter().flatten().any(|(field, inner)| match field.as_str() {
-        "default" => true,
-        "properties" => inner.as_object().into_iter().flatten().any(|(_, schema)| has_default(schema)),
-        "openAPIV3Schema" | "items" | "additionalProperties" => has_default(inner),
-        _ => false,
-    })
 }
 
 fn group(group: &At, e: &mut Errors) {

@@ -4,7 +4,7 @@
 
 use api_machinery::field::{Errors, FieldError, Path};
 use cel::rules;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::structural;
 use crate::at::At;
@@ -35,7 +35,7 @@ pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
     if unsupported.is_none() {
         structural::validate(&schema, &mut of_structure);
         if of_structure.is_empty() {
-            defaults(&schema, &mut of_structure);
+            custom::validate_defaults(&schema, &mut of_structure);
         }
     }
     let mut of_nodes = Errors::new();
@@ -55,7 +55,7 @@ fn rule_errors(schema: &Value, path: &str, of_nodes: &Errors) -> Vec<FieldError>
     let mut errors = Errors::new();
     rules::compile(schema, &Path::new(path), &mut errors);
     let is_sound = |error: &FieldError| {
-        let node = error.field.rsplit_once(".x-kubernetes-validations[").map_or(path, |(node, _)| node);
+        let node = error.field.rsplit_once(".x-kubernetes-validations").map_or(path, |(node, _)| node);
         !of_nodes.iter().any(|wrong| wrong.field.starts_with(node))
     };
     errors.into_vec().into_iter().filter(is_sound).collect()
@@ -97,6 +97,18 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
         let name = if keyword == "$schema" { "schema" } else { keyword };
         return Some(format!("OpenAPIV3Schema '{name}' is not supported"));
     }
+    let first_in = |wanted: &str| {
+        let mut found = None;
+        below(schema, &mut |inner, field| {
+            if field == wanted && found.is_none() {
+                found = unsupported_keyword(inner);
+            }
+        });
+        found
+    };
+    if let Some(why) = ["not", "allOf", "anyOf", "oneOf"].into_iter().find_map(first_in) {
+        return Some(why);
+    }
     if schema.get("x-kubernetes-preserve-unknown-fields").value() == Some(&Value::Bool(false)) {
         return Some(
             "internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned(),
@@ -105,8 +117,13 @@ pub(super) fn unsupported_keyword(schema: &At) -> Option<String> {
     if !schema.get("items").array().is_empty() {
         return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".to_owned());
     }
-    let mut found = None;
-    below(schema, &mut |inner, _| found = found.take().or_else(|| unsupported_keyword(inner)));
+    ["items", "properties", "additionalProperties"].into_iter().find_map(first_in)
+}
+
+/// Whether a schema or one below it has a default.
+pub(super) fn has_default(schema: &At) -> bool {
+    let mut found = schema.get("default").is_set();
+    below(schema, &mut |inner, _| found = found || has_default(inner));
     found
 }
 
@@ -254,6 +271,9 @@ fn lists(schema: &At, e: &mut Errors) {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", list.text());
         items.get("nullable").forbidden(e, &detail);
     }
+    if list.text() == "map" {
+        keys_are_present(&keys, &items, e);
+    }
 }
 
 fn set_items(items: &At, e: &mut Errors) {
@@ -276,11 +296,16 @@ fn keyed_items(keys: &At, items: &At, e: &mut Errors) {
     if !items.is_set() {
         return items.required(e, "must have a schema if x-kubernetes-list-type is map");
     }
+    if items.object().is_none() {
+        // Upstream shows its internal type.
+        let shown = json!({"Schema": null, "JSONSchemas": items.value()});
+        return items.invalid_as(e, shown, "must only have a single schema if x-kubernetes-list-type is map");
+    }
     let kind = items.get("type");
     if kind.text() != "object" {
         return kind.invalid_text(e, "must be object if parent array's x-kubernetes-list-type is map");
     }
-    let (properties, required) = (items.get("properties"), items.get("required"));
+    let properties = items.get("properties");
     let mut seen = Vec::new();
     for key in keys.texts() {
         let property = properties.key(key);
@@ -295,6 +320,14 @@ fn keyed_items(keys: &At, items: &At, e: &mut Errors) {
             keys.invalid(e, "must not contain duplicate entries");
         }
         seen.push(key);
+    }
+}
+
+/// Every item of a map list has a value for each key.
+fn keys_are_present(keys: &At, items: &At, e: &mut Errors) {
+    let (properties, required) = (items.get("properties"), items.get("required"));
+    for key in keys.texts() {
+        let property = properties.key(key);
         let known = required.texts().any(|name| name == key) || property.get("default").is_set();
         if property.is_set() && !known {
             let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
@@ -325,7 +358,7 @@ fn validations(schema: &At, e: &mut Errors) {
         }
         let expression = rule.get("messageExpression");
         if !expression.is_empty() && expression.text().trim().is_empty() {
-            expression.required(e, "must be non-empty if specified");
+            expression.required(e, "messageExpression must be non-empty if specified");
         }
         let (reason, path) = (rule.get("reason"), rule.get("fieldPath"));
         if reason.is_set() && !REASONS.contains(&reason.text()) {
@@ -343,13 +376,4 @@ fn validations(schema: &At, e: &mut Errors) {
             path.invalid(e, "must be a valid path");
         }
     }
-}
-
-/// Defaults must be valid against their schema and have no unknown fields.
-fn defaults(schema: &At, e: &mut Errors) {
-    let default = schema.get("default");
-    if let (Some(schema), Some(value)) = (schema.value(), default.value()) {
-        custom::validate_default(schema, value, &Path::new(&default.path()), e);
-    }
-    below(schema, &mut |inner, _| defaults(inner, e));
 }

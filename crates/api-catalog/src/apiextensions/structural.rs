@@ -56,7 +56,7 @@ fn flag(schema: &At, extension: &str) -> bool {
 
 fn invariants(schema: &At, level: Level, e: &mut Errors) {
     let (kind, items, properties) = (schema.get("type"), schema.get("items"), schema.get("properties"));
-    if kind.text() == "array" && !items.is_set() {
+    if kind.text() == "array" && items.object().is_none() {
         items.required(e, "must be specified");
     }
     if items.object().is_some() {
@@ -80,7 +80,7 @@ fn invariants(schema: &At, level: Level, e: &mut Errors) {
         }
     }
     values_of(schema, exception(schema), level, e);
-    type_is_said(schema, level, e);
+    type_is_declared(schema, level, e);
     if embedded && values.is_set() {
         values.forbidden(e, "must not be used if x-kubernetes-embedded-resource is set");
     }
@@ -94,7 +94,7 @@ fn invariants(schema: &At, level: Level, e: &mut Errors) {
     }
 }
 
-fn type_is_said(schema: &At, level: Level, e: &mut Errors) {
+fn type_is_declared(schema: &At, level: Level, e: &mut Errors) {
     let kind = schema.get("type");
     if flag(schema, "embedded-resource") && kind.text() != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
@@ -130,10 +130,9 @@ fn metadata(properties: &At, level: Level, e: &mut Errors) {
     if level != Level::Root || !metadata.is_set() {
         return;
     }
-    let said = metadata.object().into_iter().flatten();
-    let more = said.clone().any(|(field, value)| {
-        let harmless = matches!(field.as_str(), "type" | "default" | "properties");
-        !harmless && !matches!(value, Value::Null | Value::Bool(false)) && value != ""
+    let more = metadata.entries().any(|(keyword, value)| {
+        let harmless = matches!(keyword, "type" | "default" | "properties" | "example" | "externalDocs");
+        !harmless && (is_specified(keyword, &value) || (keyword == "additionalProperties" && value.is_set()))
     });
     let names = metadata.get("properties");
     let others = names.entries().any(|(name, _)| !matches!(name, "name" | "generateName"));
@@ -143,25 +142,28 @@ fn metadata(properties: &At, level: Level, e: &mut Errors) {
     }
 }
 
+/// Whether a keyword has another value than the zero value of upstream's type.
+fn is_specified(keyword: &str, value: &At) -> bool {
+    // These are pointers upstream.
+    if matches!(keyword, "default" | "x-kubernetes-list-type" | "x-kubernetes-map-type") {
+        return value.is_set();
+    }
+    (!value.is_empty() || value.object().is_some()) && value.value() != Some(&Value::Bool(false))
+}
+
 /// Where a junctor may hold the int-or-string pattern, although it sets `type`.
-#[derive(Clone, Copy, Default, PartialEq)]
-enum Exception {
-    #[default]
-    None,
-    AnyOf,
-    FirstAllOf,
+#[derive(Clone, Copy, Default)]
+struct Exception {
+    any_of: bool,
+    first_all_of: bool,
 }
 
 fn exception(schema: &At) -> Exception {
     let pattern = json!([{"type": "integer"}, {"type": "string"}]);
     let all = schema.get("allOf");
-    if schema.get("anyOf").value() == Some(&pattern) {
-        Exception::AnyOf
-    } else if all.index(0).get("anyOf").value() == Some(&pattern) {
-        Exception::FirstAllOf
-    } else {
-        Exception::None
-    }
+    let any_of = schema.get("anyOf").value() == Some(&pattern);
+    let first_all_of = all.index(0).get("anyOf").value() == Some(&pattern);
+    Exception { any_of, first_all_of }
 }
 
 /// The value validations: junctors and `pattern`.
@@ -169,16 +171,15 @@ fn values_of(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     for junctor in JUNCTORS {
         let all = schema.get(junctor);
         for (index, one) in all.items().enumerate() {
-            match (exception, junctor, index) {
-                (Exception::AnyOf, "anyOf", _) => {}
-                (Exception::FirstAllOf, "allOf", 0) => nested(&one, Exception::AnyOf, level, e),
-                _ => nested(&one, Exception::None, level, e),
+            if junctor != "anyOf" || !exception.any_of {
+                let any_of = exception.first_all_of && (junctor, index) == ("allOf", 0);
+                nested(&one, Exception { any_of, first_all_of: false }, level, e);
             }
         }
     }
     let not = schema.get("not");
     if not.is_set() {
-        nested(&not, Exception::None, level, e);
+        nested(&not, Exception::default(), level, e);
     }
     let pattern = schema.get("pattern");
     if let Err(why) = Pattern::new(pattern.text()) {
@@ -207,22 +208,19 @@ fn nested(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     values_of(schema, exception, level, e);
     let items = schema.get("items");
     if items.object().is_some() {
-        nested(&items, Exception::None, level, e);
+        nested(&items, Exception::default(), level, e);
     }
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
-        nested(&property, Exception::None, Level::Field, e);
+        nested(&property, Exception::default(), Level::Field, e);
         if name == "metadata" {
             property.forbidden(e, "must not be specified in a nested context");
         }
     }
     for (field, detail) in FORBIDDEN {
-        let said = schema.get(field);
-        // These two are pointers upstream, so an empty string is set.
-        let is_pointer = matches!(field, "x-kubernetes-list-type" | "x-kubernetes-map-type");
-        let is_set = !said.is_empty() || said.object().is_some() || (is_pointer && said.is_set());
-        if is_set && said.value() != Some(&Value::Bool(false)) {
-            said.forbidden(e, detail);
+        let value = schema.get(field);
+        if is_specified(field, &value) {
+            value.forbidden(e, detail);
         }
     }
 }

@@ -17,12 +17,14 @@ const MAX_WARNING_BYTES: usize = 256;
 /// A per-version field: its name, its error path when it is equal in all versions, and its validator.
 type Part = (&'static str, &'static str, fn(&At, &Value, &mut Errors));
 
-const PARTS: [Part; 4] = [
+const PARTS: [Part; 3] = [
     ("schema", "spec.validation", schema::validate),
     ("subresources", "spec.subresources", |at, _, e| subresources(at, e)),
     ("additionalPrinterColumns", "spec.additionalPrinterColumns", |at, _, e| columns(at, e)),
-    ("selectableFields", "spec.selectableFields", selectable_fields),
 ];
+const SELECTABLE: Part = ("selectableFields", "spec.selectableFields", selectable_fields);
+const SELECTABLE_WITHOUT_SCHEMA: Part =
+    (SELECTABLE.0, SELECTABLE.1, |fields, _, e| selectable_fields(fields, &Value::Null, e));
 
 /// Validates all versions. Fields that equal those in `old` are skipped.
 pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
@@ -51,6 +53,14 @@ pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
     for part in PARTS {
         each(versions, old, part, e);
     }
+    // Upstream looks for the schema of selectable fields only at their own level, in the version or at the top of
+    // `spec`. A stored CRD that has them at different levels may keep that.
+    let stored = old.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    if are_apart(versions.array()) && !are_apart(stored) {
+        each(versions, None, SELECTABLE_WITHOUT_SCHEMA, e);
+    } else {
+        each(versions, old, SELECTABLE, e);
+    }
     if !unique {
         versions.invalid(e, "must contain unique version names");
     }
@@ -59,9 +69,20 @@ pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
     }
 }
 
+/// Whether a field is equal in all versions.
+fn is_shared(versions: &[Value], field: &str) -> bool {
+    versions.iter().all(|version| version[field] == versions[0][field])
+}
+
+/// Whether there are selectable fields, and either they or the schema are shared, but not both.
+fn are_apart(versions: &[Value]) -> bool {
+    versions.iter().any(|version| version["selectableFields"].is_array())
+        && is_shared(versions, "selectableFields") != is_shared(versions, "schema")
+}
+
 fn each(versions: &At, old: Option<&Value>, (field, top, check): Part, e: &mut Errors) {
     let all = versions.array();
-    let alike = all.iter().all(|version| version[field] == all[0][field]);
+    let alike = is_shared(all, field);
     for (version, value) in versions.items().zip(all) {
         let before = old.and_then(Value::as_array).into_iter().flatten();
         let before =

@@ -32,16 +32,35 @@ pub(super) struct RareChecks {
     pub required: Box<[Box<str>]>,
     pub enumeration: Box<[Value]>,
     pub numbers: Option<Box<Numbers>>,
-    pub max_length: Option<u32>,
-    pub min_length: Option<u32>,
-    pub max_items: Option<u32>,
-    pub min_items: Option<u32>,
-    pub max_properties: Option<u32>,
-    pub min_properties: Option<u32>,
+    pub max_length: Option<i32>,
+    pub min_length: Option<i32>,
+    pub max_items: Option<i32>,
+    pub min_items: Option<i32>,
+    pub max_properties: Option<i32>,
+    pub min_properties: Option<i32>,
     pub pattern: Option<Box<LazyPattern>>,
     pub format: Option<&'static Format>,
     pub unique_items: bool,
+    /// `additionalProperties` is false.
+    pub closed: bool,
     pub combined: Option<Box<Junctors>>,
+    /// Only in the validations of a default.
+    pub literal: Option<Box<LiteralType>>,
+}
+
+/// `type` and `format` as they are written. Upstream validates a default before it drops unknown formats, and without
+/// regard to `x-kubernetes-int-or-string`.
+#[derive(Debug)]
+pub(super) struct LiteralType {
+    pub name: Box<str>,
+    pub format: Box<str>,
+}
+
+/// What is validated against a schema.
+#[derive(Clone, Copy, PartialEq)]
+enum Subject {
+    Object,
+    Default,
 }
 
 /// The validations of numbers.
@@ -100,8 +119,8 @@ pub(super) struct Types(u8);
 const TYPES: [&str; 6] = ["integer", "string", "number", "boolean", "array", "object"];
 
 impl Types {
-    fn of(schema: &Value) -> Types {
-        if flag(schema, "x-kubernetes-int-or-string") {
+    fn of(schema: &Value, subject: Subject) -> Types {
+        if subject == Subject::Object && flag(schema, "x-kubernetes-int-or-string") {
             return Types(0b11);
         }
         let name = schema["type"].as_str().unwrap_or_default();
@@ -127,22 +146,26 @@ impl Types {
 
 impl Check {
     pub fn read(schema: &Value) -> Check {
-        Check::at(schema, 0)
+        Check::at(schema, Subject::Object, 0)
     }
 
-    fn at(schema: &Value, depth: usize) -> Check {
+    pub fn read_for_default(schema: &Value) -> Check {
+        Check::at(schema, Subject::Default, 0)
+    }
+
+    fn at(schema: &Value, subject: Subject, depth: usize) -> Check {
         if depth > MAX_DEPTH {
             return Check::default();
         }
-        let below = |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, depth + 1)));
+        let below = |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, subject, depth + 1)));
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let more = RareChecks::at(schema, depth);
+        let more = RareChecks::at(schema, subject, depth);
         Check {
-            types: Types::of(schema),
+            types: Types::of(schema, subject),
             nullable: flag(schema, "nullable"),
             embedded: flag(schema, "x-kubernetes-embedded-resource"),
             properties: properties
-                .map(|(name, inner)| (name.as_str().into(), Check::at(inner, depth + 1)))
+                .map(|(name, inner)| (name.as_str().into(), Check::at(inner, subject, depth + 1)))
                 .collect(),
             values: below(&schema["additionalProperties"]),
             items: below(&schema["items"]),
@@ -163,16 +186,22 @@ impl Check {
     pub fn format(&self) -> Option<&'static Format> {
         self.more.as_ref().and_then(|more| more.format)
     }
+
+    pub fn literal(&self) -> Option<&LiteralType> {
+        self.more.as_ref().and_then(|more| more.literal.as_deref())
+    }
 }
 
 impl RareChecks {
-    fn at(schema: &Value, depth: usize) -> RareChecks {
+    fn at(schema: &Value, subject: Subject, depth: usize) -> RareChecks {
         let texts = |name: &str| -> Box<[Box<str>]> {
             let texts = schema[name].as_array().into_iter().flatten().filter_map(Value::as_str);
             texts.map(Box::from).collect()
         };
         // Larger limits are saturated: no value can reach them.
-        let count = |name: &str| schema[name].as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let count = |name: &str| schema[name].as_i64().map(|count| i32::try_from(count.max(-1)).unwrap_or(i32::MAX));
+        let [name, format] = ["type", "format"].map(|keyword| schema[keyword].as_str().unwrap_or_default());
+        let is_default = subject == Subject::Default;
         let list = match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => List::Set,
             Some("map") => List::Map(texts("x-kubernetes-list-map-keys")),
@@ -188,16 +217,15 @@ impl RareChecks {
             min_length: count("minLength"),
             pattern: pattern
                 .map(|source| Box::new(LazyPattern { source: source.into(), compiled: OnceLock::new() })),
-            format: formats::find(
-                schema["format"].as_str().unwrap_or_default(),
-                schema["type"].as_str().unwrap_or_default(),
-            ),
+            format: formats::find(format, if is_default { "string" } else { name }),
             max_items: count("maxItems"),
             min_items: count("minItems"),
             unique_items: flag(schema, "uniqueItems"),
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
-            combined: Junctors::of(schema, depth),
+            closed: schema["additionalProperties"] == Value::Bool(false),
+            combined: Junctors::of(schema, subject, depth),
+            literal: is_default.then(|| Box::new(LiteralType { name: name.into(), format: format.into() })),
         }
     }
 
@@ -208,7 +236,8 @@ impl RareChecks {
         let of_objects =
             !self.required.is_empty() || self.max_properties.is_some() || self.min_properties.is_some();
         let of_all = !self.enumeration.is_empty() || self.format.is_some() || self.combined.is_some();
-        of_numbers || of_texts || of_items || of_objects || of_all || self.list != List::Atomic
+        let others = self.closed || self.literal.is_some() || self.list != List::Atomic;
+        of_numbers || of_texts || of_items || of_objects || of_all || others
     }
 }
 
@@ -229,17 +258,17 @@ impl Numbers {
 }
 
 impl Junctors {
-    fn of(schema: &Value, depth: usize) -> Option<Box<Junctors>> {
+    fn of(schema: &Value, subject: Subject, depth: usize) -> Option<Box<Junctors>> {
         let all = |name: &str| -> Box<[Check]> {
             let alternatives = schema[name].as_array().into_iter().flatten();
-            alternatives.map(|schema| Check::at(schema, depth + 1)).collect()
+            alternatives.map(|schema| Check::at(schema, subject, depth + 1)).collect()
         };
         let not = &schema["not"];
         let combined = Junctors {
             all_of: all("allOf"),
             any_of: all("anyOf"),
             one_of: all("oneOf"),
-            not: not.is_object().then(|| Check::at(not, depth + 1)),
+            not: not.is_object().then(|| Check::at(not, subject, depth + 1)),
         };
         let Junctors { all_of, any_of, one_of, not } = &combined;
         let says = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();

@@ -5,6 +5,7 @@
 //! checked here.
 
 mod check;
+mod defaults;
 mod formats;
 mod objects;
 mod openapi;
@@ -15,7 +16,7 @@ mod versions;
 
 use std::sync::Arc;
 
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::Errors;
 use api_machinery::resource::{
     Cell, Column, Defined, Resource, Rules, ScalePaths, Scope, Selectable, Storage, Subresources, Text,
     Verbs, drop_status, keep_status,
@@ -23,6 +24,7 @@ use api_machinery::resource::{
 use bytes::Bytes;
 use serde_json::Value;
 
+pub(crate) use defaults::validate_defaults;
 pub use scheme::Scheme;
 pub use versions::compare;
 
@@ -112,32 +114,6 @@ fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition
     // Collecting reuses the much larger allocation of the resources.
     versions.shrink_to_fit();
     Ok(Definition { versions, storage })
-}
-
-/// Checks that a default is valid against its schema and has no unknown fields.
-pub(crate) fn validate_default(schema: &Value, default: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let arena = structure::part(schema, crate::schemas::arena());
-    let mut pruned = default.clone();
-    if !api_machinery::structural::prune(&mut pruned, arena.view(structure::ROOT)).is_empty() {
-        return errors.invalid(path, default.clone(), "must not have unknown fields");
-    }
-    let check = check::Check::read(schema);
-    let mut wrong = Vec::new();
-    validate::validate_value(&check, default, None, path, &mut wrong);
-    // Upstream validates a default on its own, so paths in details are relative to it.
-    let place = path.to_string();
-    for error in &mut wrong {
-        if let Some(rest) = error.detail.strip_prefix(&place) {
-            error.detail = rest.trim_start_matches('.').to_owned();
-        }
-    }
-    errors.extend(wrong);
-    objects::lists(&check, default, path, errors);
-    objects::embedded(&check, default, path, errors);
-    if errors.is_empty() {
-        let rules = cel::rules::compile(schema, &Path::root(), &mut Errors::new());
-        errors.extend(cel::rules::validate(&rules, default, None, path).errors.into_vec());
-    }
 }
 
 fn text(from: &Value, field: &str, name: &'static str) -> Result<Text, Error> {

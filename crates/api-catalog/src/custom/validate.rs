@@ -81,7 +81,8 @@ impl Validator<'_> {
     }
 
     fn types(&mut self, check: &Check, value: &Value, path: &Path<'_>) -> MatchScore {
-        if check.types.is_any() || (value.is_null() && check.nullable) {
+        let literal = check.literal();
+        if (check.types.is_any() && literal.is_none()) || (value.is_null() && check.nullable) {
             return 1;
         }
         let (name, format) = match value {
@@ -98,12 +99,21 @@ impl Validator<'_> {
         if check.types.has(name) || as_integer || (name == "integer" && check.types.has("number")) {
             return 1;
         }
-        let (expected, actual) = match check.format() {
-            Some(wanted) if !matches!(value, Value::String(_) | Value::Array(_) | Value::Null) => {
-                (wanted.name.to_owned(), format)
-            }
-            _ => (check.types.names(), name),
+        let (names, wanted) = match literal {
+            Some(literal) => (literal.name.to_string(), &*literal.format),
+            None => (check.types.names(), check.format().map_or("", |format| format.name)),
         };
+        let is_numeric = check.types.has("integer") || check.types.has("number");
+        let (expected, actual) = match value {
+            _ if wanted.is_empty() || wanted == format => (names, name),
+            // Upstream leaves these to the format.
+            Value::String(_) | Value::Array(_) if literal.is_some() && !is_numeric => return 1,
+            Value::String(_) | Value::Array(_) | Value::Null => (names, name),
+            _ => (wanted.to_owned(), format),
+        };
+        if expected.is_empty() {
+            return 1;
+        }
         let shown = go_quote(actual);
         let detail = format!("{path} in body must be of type {expected}: {shown}");
         self.push(ErrorKind::TypeInvalid, path, Some(shown), detail);
@@ -212,7 +222,12 @@ impl Validator<'_> {
         let Some(more) = more else { return 1 };
         let length = || size(text.chars().count());
         if let Some(most) = more.max_length.filter(|most| size(text.len()) > *most && length() > *most) {
-            self.push(ErrorKind::TooLong, path, None, format!("may not be more than {most} bytes"));
+            let detail = match most {
+                ..0 => "value is too long".to_owned(),
+                1 => "may not be more than 1 byte".to_owned(),
+                _ => format!("may not be more than {most} bytes"),
+            };
+            self.push(ErrorKind::TooLong, path, None, detail);
         } else if let Some(least) = more.min_length.filter(|least| length() < *least) {
             self.invalid(path, go_quote(text), format!("should be at least {least} chars long"));
         } else if let Some(pattern) = &more.pattern {
@@ -239,11 +254,18 @@ impl Validator<'_> {
         let numbers = more.and_then(|more| more.numbers.as_deref());
         let Some(Numbers { maximum, minimum, multiple_of }) = numbers else { return 1 };
         let start = self.errors.len();
-        if let Some(factor) = *multiple_of
-            && !is_multiple(number, factor)
-        {
-            let factor = if factor < 1.0 { float(factor) } else { limit(number, factor) };
-            self.invalid(path, shown(number), format!("should be a multiple of {factor}"));
+        if let Some(factor) = *multiple_of {
+            // Upstream truncates the factor for a whole number, so that 1 is no multiple of 0.5. Only defaults are
+            // refused for that: custom resources with such values are stored.
+            let truncates = number.is_i64() && more.is_some_and(|more| more.literal.is_some());
+            if factor <= 0.0 || (truncates && factor < 1.0) {
+                let factor = limit(number, factor);
+                let detail = format!("factor MultipleOf declared for {path} must be positive: {factor}");
+                self.push(ErrorKind::Invalid, path, Some(factor), detail);
+            } else if !is_multiple(number, factor) {
+                let factor = if factor < 1.0 { float(factor) } else { limit(number, factor) };
+                self.invalid(path, shown(number), format!("should be a multiple of {factor}"));
+            }
         }
         if let Some(bound) = maximum.filter(|bound| exceeds(number, bound, 1)) {
             let than = if bound.exclusive { "less than" } else { "less than or equal to" };
@@ -281,9 +303,12 @@ impl Validator<'_> {
         agreement
     }
 
-    fn too_many(&mut self, count: u32, most: u32, path: &Path<'_>) {
-        let items = if most == 1 { "item" } else { "items" };
-        let detail = format!("must have at most {most} {items}");
+    fn too_many(&mut self, count: i32, most: i32, path: &Path<'_>) {
+        let detail = match most {
+            ..0 => "has too many items".to_owned(),
+            1 => "must have at most 1 item".to_owned(),
+            _ => format!("must have at most {most} items"),
+        };
         self.push(ErrorKind::TooMany, path, Some(count.to_string()), detail);
     }
 
@@ -298,17 +323,18 @@ impl Validator<'_> {
         let more = check.more.as_deref();
         if let Some(least) = more.and_then(|more| more.min_properties).filter(|least| count < *least) {
             self.invalid(path, count.to_string(), format!("should have at least {least} properties"));
-            return 0;
         }
         if let Some(most) = more.and_then(|more| more.max_properties).filter(|most| count > *most) {
             self.too_many(count, most, path);
-            return 0;
         }
         let mut agreement = 0;
         for (name, value) in fields {
             if let Some(inner) = check.property(name) {
                 let old = old.and_then(|old| old.get(name));
                 agreement += self.at(inner, value, old, &path.child(name));
+            } else if more.is_some_and(|more| more.closed) {
+                let detail = format!("{path}.{name} in body is a forbidden property");
+                self.push(ErrorKind::Invalid, path, Some(go_quote(name)), detail);
             }
         }
         for name in more.map(|more| &more.required[..]).unwrap_or_default() {
@@ -320,8 +346,8 @@ impl Validator<'_> {
     }
 }
 
-fn size(count: usize) -> u32 {
-    u32::try_from(count).unwrap_or(u32::MAX)
+fn size(count: usize) -> i32 {
+    i32::try_from(count).unwrap_or(i32::MAX)
 }
 
 struct Alternatives {

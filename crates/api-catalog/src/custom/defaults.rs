@@ -1,0 +1,124 @@
+//! Validation of the defaults in a CRD's schema. Each is validated on its own, against the node that declares it.
+//!
+//! As upstream does, this skips the defaults below `additionalProperties`.
+
+use api_machinery::field::{ErrorKind, Errors, FieldError, Path, aggregate};
+use api_machinery::unmarshal;
+use serde_json::{Value, json};
+
+use super::check::Check;
+use super::objects;
+use super::structure::{OBJECT_META, flag};
+use super::validate::validate_value;
+use crate::at::At;
+
+const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+/// The fields that every resource has.
+const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
+
+/// A step from a resource to a node of its schema.
+#[derive(Clone, Copy)]
+enum Step<'a> {
+    Property(&'a str),
+    Item,
+}
+
+/// Validates all defaults of a structural schema.
+pub(crate) fn validate_defaults(schema: &At, e: &mut Errors) {
+    walk(schema, &[], e);
+}
+
+/// `steps` lead from the nearest enclosing resource to `schema`.
+fn walk<'v>(schema: &At<'_, 'v>, steps: &[Step<'v>], e: &mut Errors) {
+    let Some(node) = schema.value().filter(|node| node.is_object()) else { return };
+    let steps = if flag(node, EMBEDDED) { &[] } else { steps };
+    let default = schema.get("default");
+    if let Some(value) = default.value() {
+        validate(node, steps, value, &Path::new(&default.path()), e);
+    }
+    let below = |step: Step<'v>| [steps, &[step]].concat();
+    walk(&schema.get("items"), &below(Step::Item), e);
+    let properties = schema.get("properties");
+    for (name, property) in properties.entries() {
+        walk(&property, &below(Step::Property(name)), e);
+    }
+}
+
+/// Each stage runs only if the one before it passes. Unknown fields do not count for that.
+fn validate(schema: &Value, steps: &[Step<'_>], default: &Value, path: &Path<'_>, e: &mut Errors) {
+    let is_resource = steps.is_empty();
+    let check = Check { embedded: is_resource, ..Check::read_for_default(schema) };
+    let mut errors = Errors::new();
+    if matches!(steps.first(), Some(Step::Property(name)) if META_FIELDS.contains(name)) {
+        if let Some(why) = metadata_error(steps, default) {
+            errors.invalid(path, default.clone(), format!("must result in valid metadata: {why}"));
+        }
+    } else {
+        if has_unknown_fields(schema, default, is_resource, false) {
+            e.invalid(path, default.clone(), "must not have unknown fields");
+        }
+        objects::embedded(&check, default, path, &mut errors);
+    }
+    if errors.is_empty() {
+        errors.extend(value_errors(&check, default, &path.to_string()));
+    }
+    if errors.is_empty() {
+        errors = cel::rules::validate_default(schema, is_resource, default, path);
+    }
+    e.extend(errors.into_vec());
+}
+
+/// Why a resource that has nothing but this default is invalid.
+fn metadata_error(steps: &[Step<'_>], default: &Value) -> Option<String> {
+    let mut object = steps.iter().rev().fold(default.clone(), |inner, step| match *step {
+        Step::Property(name) => json!({name: inner}),
+        Step::Item => json!([inner]),
+    });
+    for (field, value) in [("apiVersion", "validation/v1"), ("kind", "Validation")] {
+        crate::fill::set_if_absent(&mut object, field, value);
+    }
+    let (arena, metadata) = (crate::schemas::arena(), object.get("metadata"));
+    let undecodable = metadata
+        .zip(arena.definition(OBJECT_META))
+        .and_then(|(metadata, schema)| unmarshal::first_error(metadata, arena.view(schema)));
+    if let Some(why) = undecodable {
+        return Some(FieldError::new(ErrorKind::Invalid, &Path::new("metadata"), metadata, why).to_string());
+    }
+    let mut errors = Errors::new();
+    objects::embedded(&Check { embedded: true, ..Check::default() }, &object, &Path::root(), &mut errors);
+    (!errors.is_empty()).then(|| aggregate(&errors.into_vec()))
+}
+
+/// Whether pruning would change a value, whatever type the schema declares. The items of a list inherit `preserves`.
+fn has_unknown_fields(schema: &Value, value: &Value, is_resource: bool, preserves: bool) -> bool {
+    let preserves = preserves || flag(schema, "x-kubernetes-preserve-unknown-fields");
+    match value {
+        Value::Object(fields) => {
+            let mut pruned = fields.iter().filter(|(name, _)| !is_resource || !META_FIELDS.contains(&name.as_str()));
+            pruned.any(|(name, value)| match schema["properties"].get(name).or(schema.get("additionalProperties")) {
+                Some(inner) => has_unknown_fields(inner, value, flag(inner, EMBEDDED), false),
+                None => !preserves,
+            })
+        }
+        Value::Array(items) => {
+            let inner = &schema["items"];
+            items.iter().any(|item| has_unknown_fields(inner, item, flag(inner, EMBEDDED), preserves))
+        }
+        _ => false,
+    }
+}
+
+/// The errors of the value validations. Paths in their details are relative to the default, which is at `place`.
+fn value_errors(check: &Check, default: &Value, place: &str) -> Vec<FieldError> {
+    // Upstream puts a dot before the keys of a map, but not before properties.
+    let root = if check.values.is_some() { Path::new("") } else { Path::root() };
+    let mut errors = Vec::new();
+    validate_value(check, default, None, &root, &mut errors);
+    for error in errors.iter_mut().filter(|error| !error.is_omission()) {
+        error.field = match error.field.strip_prefix('.').unwrap_or(&error.field) {
+            "" | "<nil>" => place.to_owned(),
+            below => format!("{place}.{below}"),
+        };
+    }
+    errors
+}

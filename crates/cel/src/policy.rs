@@ -106,11 +106,11 @@ pub(crate) fn variable_name(variable: &Json) -> String {
     format!("{VARIABLES}{}", text(variable, "name"))
 }
 
-/// Compiles an expression whose type must be one of `wanted`, which `described` names.
+/// Compiles an expression whose type must be one of `wanted`, which `described` names. Errors show `shown`.
 fn compile(
     environment: &Environment,
     at: &Path<'_>,
-    text: &str,
+    (text, shown): (&str, &str),
     wanted: &[Type],
     described: &str,
     errors: &mut Errors,
@@ -120,8 +120,8 @@ fn compile(
             program.check_instantiation(at, errors);
             return Some(Expression { text: text.trim().to_owned(), program });
         }
-        Ok(program) => errors.invalid(at, text, format!("{described} but got {}", program.result())),
-        Err(error) => errors.invalid(at, text, format!("compilation failed: {error}")),
+        Ok(program) => errors.invalid(at, shown, format!("{described} but got {}", program.result())),
+        Err(error) => errors.invalid(at, shown, format!("compilation failed: {error}")),
     }
     None
 }
@@ -148,7 +148,7 @@ impl Policy {
             if source.trim().is_empty() {
                 continue;
             }
-            let compiled = compile(&full, &item.child("expression"), source, &[], "", errors);
+            let compiled = compile(&full, &item.child("expression"), (source, source), &[], "", errors);
             // An invalid variable is still declared, so that its uses are no further errors.
             let ty = compiled.as_ref().map_or(Type::Dyn, |compiled| compiled.program.result().clone());
             let name = variable_name(variable);
@@ -168,9 +168,9 @@ impl Policy {
                 let at = item.child("valueExpression");
                 let wanted = [Type::String, Type::Null];
                 let described = "must evaluate to one of [string null_type]";
-                let present = !source.trim().is_empty();
-                let compiled =
-                    present.then(|| compile(&full, &at, source, &wanted, described, errors)).flatten()?;
+                // Upstream compiles the trimmed text, and shows it as it was sent.
+                let trimmed = Some(source.trim()).filter(|trimmed| !trimmed.is_empty())?;
+                let compiled = compile(&full, &at, (trimmed, source), &wanted, described, errors)?;
                 Some((text(one, "key").to_owned(), compiled))
             })
             .collect();
@@ -281,11 +281,11 @@ fn validation(
     let (source, message) = (text(one, "expression"), text(one, "messageExpression"));
     let bool = "must evaluate to bool";
     let expression = (!source.trim().is_empty())
-        .then(|| compile(full, &path.child("expression"), source, &[Type::Bool], bool, errors))
+        .then(|| compile(full, &path.child("expression"), (source, source), &[Type::Bool], bool, errors))
         .flatten();
     let string = "must evaluate to string";
     let message_expression = (!message.trim().is_empty())
-        .then(|| compile(bare, &path.child("messageExpression"), message, &[Type::String], string, errors))
+        .then(|| compile(bare, &path.child("messageExpression"), (message, message), &[Type::String], string, errors))
         .flatten();
     let reason = Some(text(one, "reason")).filter(|reason| !reason.is_empty()).unwrap_or("Invalid");
     let message = text(one, "message").trim().to_owned();
@@ -300,13 +300,13 @@ fn mutation(making: &Environment, one: &Json, path: &Path<'_>, errors: &mut Erro
         "JSONPatch" => ("jsonPatch", false, mutation::patch_type(), "must evaluate to list(JSONPatch)"),
         _ => return None,
     };
-    let source = text(&one[field], "expression");
-    if source.trim().is_empty() {
+    let source = text(&one[field], "expression").trim();
+    if source.is_empty() {
         return None;
     }
     let child = path.child(field);
     let at = child.child("expression");
-    let expression = compile(making, &at, source, &[wanted], described, errors)?;
+    let expression = compile(making, &at, (source, source), &[wanted], described, errors)?;
     Some(Mutation { expression, merges })
 }
 

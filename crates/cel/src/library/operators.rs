@@ -194,8 +194,8 @@ fn moved_back<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn ordered<'a>(args: &[Value<'a>], test: fn(Ordering) -> bool) -> Outcome<'a> {
-    // Nothing is less or more than what is not a number.
-    Ok(Value::Bool(compare(&args[0], &args[1])?.is_some_and(test)))
+    let order = compare(&args[0], &args[1])?.ok_or_else(|| EvalError::failed("NaN values cannot be ordered"))?;
+    Ok(Value::Bool(test(order)))
 }
 
 /// The order of two values of one type or of two numbers.

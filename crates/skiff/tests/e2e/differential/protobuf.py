@@ -220,7 +220,7 @@ class Codec:
                 value.setdefault(field.name, {})[item.get("key", "")] = item.get("value", "")
             elif field.repeated:
                 value.setdefault(field.name, []).append(item)
-            elif item or field.pointer:
+            elif item or (field.pointer and field.type != BYTES):
                 value[field.name] = item
         return from_fields(message.rpartition(".")[2], value)
 

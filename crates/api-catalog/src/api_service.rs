@@ -49,7 +49,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                     fields.insert("status".to_owned(), local());
                 }
             },
-            name: names::path_segment_name,
+            // A `generateName` must be a valid name by itself.
+            name: |name, _| names::is_path_segment(name),
             allow_unconditional_update: false,
             ..Rules::default()
         },

@@ -285,7 +285,16 @@ fn validation(
         .flatten();
     let string = "must evaluate to string";
     let message_expression = (!message.trim().is_empty())
-        .then(|| compile(bare, &path.child("messageExpression"), (message, message), &[Type::String], string, errors))
+        .then(|| {
+            compile(
+                bare,
+                &path.child("messageExpression"),
+                (message, message),
+                &[Type::String],
+                string,
+                errors,
+            )
+        })
         .flatten();
     let reason = Some(text(one, "reason")).filter(|reason| !reason.is_empty()).unwrap_or("Invalid");
     let message = text(one, "message").trim().to_owned();

@@ -28,7 +28,8 @@ const MAX_DEPTH: usize = 100;
 /// The errors for rules on a value that has no CEL type: when they are compiled, and when a default is validated.
 const UNTYPED: &str = "internal error: failed to construct type information for x-kubernetes-validations rules: unable \
                        to convert structural schema to CEL declarations";
-const UNTYPED_DEFAULT: &str = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
+const UNTYPED_DEFAULT: &str =
+    "rule compiler initialization error: failed to convert to declType for CEL validation rules";
 
 /// The rules of a schema.
 #[derive(Debug, Default)]
@@ -328,7 +329,8 @@ impl<'e> Compiler<'e> {
         let is_rule = *ty == Type::Bool;
         match environment.compile(source) {
             Ok(program) if program.result() == ty => {
-                let Some(error) = program.instantiation_error().filter(|_| self.purpose != Purpose::Stored) else {
+                let Some(error) = program.instantiation_error().filter(|_| self.purpose != Purpose::Stored)
+                else {
                     return Ok(program);
                 };
                 let what = if is_rule { "program" } else { "messageExpression" };

@@ -268,10 +268,8 @@ fn service_path(path: &At, e: &mut Errors) {
     if !text.starts_with('/') {
         path.invalid(e, "must start with a '/'");
     }
-    // As upstream does, whatever the first character is.
-    let mut below = text.chars();
-    below.next();
-    let below = below.as_str();
+    // Upstream drops the first byte, whatever it is. The rest of a longer character is as invalid as all of it.
+    let below = text.get(1..).unwrap_or(text);
     for (index, segment) in below.strip_suffix('/').unwrap_or(below).split('/').enumerate() {
         if segment.is_empty() {
             path.invalid(e, format!("segment[{index}] may not be empty"));

@@ -244,20 +244,15 @@ fn validate_conditions(new: &Value, old: &Value, e: &mut Errors) {
         if !seen.insert(kind.text()) {
             kind.duplicate(e);
         }
+        if DECISIONS.contains(&kind.text()) && DECISIONS.iter().all(|decision| seen.contains(decision)) {
+            list.invalid_as(e, kind.text(), "Approved and Denied conditions are mutually exclusive");
+        }
         match kind.text() {
             "Approved" | "Denied" | "Failed" => {
                 check::required_one_of(&condition.get("status"), &["True"], e);
             }
             _ => check::required_one_of(&condition.get("status"), &["False", "True", "Unknown"], e),
         }
-    }
-    if seen.contains("Approved") && seen.contains("Denied") {
-        let second = list
-            .array()
-            .iter()
-            .map(|one| text(one, "type"))
-            .rfind(|kind| matches!(*kind, "Approved" | "Denied"));
-        list.invalid_as(e, second, "Approved and Denied conditions are mutually exclusive");
     }
     for kind in conditions(old).iter().map(|condition| text(condition, "type")) {
         if matches!(kind, "Approved" | "Denied" | "Failed") && !seen.contains(kind) {
@@ -288,16 +283,22 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
 
 fn certificates(certificate: &At, e: &mut Errors) {
     let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
-    if let Some(other) = blocks.iter().flatten().find(|block| block.tag() != "CERTIFICATE") {
-        let detail = format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(other.tag()));
-        return certificate.invalid_as(e, "<certificate data>", detail);
-    }
-    let good = blocks.is_some_and(|blocks| {
-        let certificate = |block: &pem::Pem| x509_parser::parse_x509_certificate(block.contents()).is_ok();
-        !blocks.is_empty() && blocks.iter().all(certificate)
-    });
-    if !good {
-        certificate.invalid_as(e, "<certificate data>", "must contain at least one CERTIFICATE PEM block");
+    let fault = |block: &pem::Pem| {
+        if block.tag() != "CERTIFICATE" {
+            return Some(format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(block.tag())));
+        }
+        if block.headers().iter().next().is_some() {
+            return Some("no PEM block headers are permitted".to_owned());
+        }
+        let is_malformed = x509_parser::parse_x509_certificate(block.contents()).is_err();
+        is_malformed.then(|| "x509: malformed certificate".to_owned())
+    };
+    let detail = match blocks.filter(|blocks| !blocks.is_empty()) {
+        Some(blocks) => blocks.iter().find_map(fault),
+        None => Some("must contain at least one CERTIFICATE PEM block".to_owned()),
+    };
+    if let Some(detail) = detail {
+        certificate.invalid_as(e, "<certificate data>", detail);
     }
 }
 

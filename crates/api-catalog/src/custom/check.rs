@@ -157,7 +157,8 @@ impl Check {
         if depth > MAX_DEPTH {
             return Check::default();
         }
-        let below = |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, subject, depth + 1)));
+        let below =
+            |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, subject, depth + 1)));
         let properties = schema["properties"].as_object().into_iter().flatten();
         let more = RareChecks::at(schema, subject, depth);
         Check {
@@ -199,7 +200,8 @@ impl RareChecks {
             texts.map(Box::from).collect()
         };
         // Larger limits are saturated: no value can reach them.
-        let count = |name: &str| schema[name].as_i64().map(|count| i32::try_from(count.max(-1)).unwrap_or(i32::MAX));
+        let count =
+            |name: &str| schema[name].as_i64().map(|count| i32::try_from(count.max(-1)).unwrap_or(i32::MAX));
         let [name, format] = ["type", "format"].map(|keyword| schema[keyword].as_str().unwrap_or_default());
         let is_default = subject == Subject::Default;
         let list = match schema["x-kubernetes-list-type"].as_str() {

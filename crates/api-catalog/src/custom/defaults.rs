@@ -94,10 +94,13 @@ fn has_unknown_fields(schema: &Value, value: &Value, is_resource: bool, preserve
     let preserves = preserves || flag(schema, "x-kubernetes-preserve-unknown-fields");
     match value {
         Value::Object(fields) => {
-            let mut pruned = fields.iter().filter(|(name, _)| !is_resource || !META_FIELDS.contains(&name.as_str()));
-            pruned.any(|(name, value)| match schema["properties"].get(name).or(schema.get("additionalProperties")) {
-                Some(inner) => has_unknown_fields(inner, value, flag(inner, EMBEDDED), false),
-                None => !preserves,
+            let mut pruned =
+                fields.iter().filter(|(name, _)| !is_resource || !META_FIELDS.contains(&name.as_str()));
+            pruned.any(|(name, value)| {
+                match schema["properties"].get(name).or(schema.get("additionalProperties")) {
+                    Some(inner) => has_unknown_fields(inner, value, flag(inner, EMBEDDED), false),
+                    None => !preserves,
+                }
             })
         }
         Value::Array(items) => {

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::entry::{GroupVersion, columns, computed, selectable, with_status};
-use crate::fill::{Fill, each_mut, fill, remove};
+use crate::fill::{Fill, at_mut, each_mut, fill, remove};
 use crate::print::since;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -69,7 +69,12 @@ fn claim(family: &GroupVersion) -> Resource {
         subresources: with_status(),
         columns: columns(&[("State", "string", 0, computed(state)), ("Age", "string", 0, Cell::Age)]),
         rules: Rules {
-            default: |claim| claim_defaults(claim.get_mut("spec")),
+            default: |claim| {
+                claim_defaults(claim.get_mut("spec"));
+                if let Some(devices) = at_mut(claim, &["status", "allocation", "devices"]) {
+                    each_mut(devices, "results").for_each(toleration_defaults);
+                }
+            },
             prepare_create: |claim| {
                 drop_status(claim);
                 drop_from_claim(claim.get_mut("spec"));
@@ -158,9 +163,14 @@ fn claim_defaults(spec: Option<&mut Value>) {
         if request["allocationMode"] == "ExactCount" {
             fill(request, &[("count", Fill::NonZero(1))]);
         }
-        for toleration in each_mut(request, "tolerations") {
-            fill(toleration, &[("operator", Fill::Text("Equal"))]);
-        }
+        toleration_defaults(request);
+    }
+}
+
+/// The tolerations of a request or of an allocated device.
+fn toleration_defaults(holder: &mut Value) {
+    for toleration in each_mut(holder, "tolerations") {
+        fill(toleration, &[("operator", Fill::Text("Equal"))]);
     }
 }
 
@@ -185,5 +195,22 @@ fn drop_from_slice(slice: &mut Value) {
                 remove(attribute, list);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn the_tolerations_of_an_allocation_are_defaulted() {
+        let claims = crate::catalog().get("resource.k8s.io", "v1", "resourceclaims").expect("is built in");
+        let devices = json!({"results": [{"tolerations": [{"key": "a"}]}]});
+        let mut claim = json!({"status": {"allocation": {"devices": devices}}});
+        (claims.rules.default)(&mut claim);
+        assert_eq!(
+            claim["status"]["allocation"]["devices"]["results"][0]["tolerations"][0]["operator"],
+            "Equal"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Validation of the kinds of `storage.k8s.io`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -38,7 +38,7 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     }
     check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], e);
     // Upstream counts an empty term as a duplicate.
-    let mut terms = BTreeSet::from([BTreeSet::new()]);
+    let mut terms = BTreeSet::from([BTreeMap::new()]);
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
         let known = topology_term(&expressions, e);
@@ -80,9 +80,8 @@ fn parameters(parameters: &At, e: &mut Errors) {
 }
 
 /// The keys and values of a topology term, for finding duplicates.
-fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeSet<(&'v str, Vec<&'v str>)> {
-    let mut term = BTreeSet::new();
-    let mut keys = BTreeSet::new();
+fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
+    let mut term = BTreeMap::new();
     for expression in expressions.items() {
         let (key, values) = (expression.get("key"), expression.get("values"));
         values.must_be_set(e);
@@ -93,10 +92,9 @@ fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeSet<(&'v 
             }
         }
         key.all_invalid(e, names::is_qualified_name(key.text()));
-        if !keys.insert(key.text()) {
+        if term.insert(key.text(), seen).is_some() {
             key.duplicate(e);
         }
-        term.insert((key.text(), seen.into_iter().collect()));
     }
     term
 }

@@ -49,18 +49,27 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
             }
         }
         (Operation::Update, "approval" | "status") => {
-            let now = rfc3339(clock.now());
-            let object = request.object.as_deref_mut();
-            let list = object.and_then(|object| object.pointer_mut("/status/conditions"));
-            for condition in list.and_then(Value::as_array_mut).into_iter().flatten() {
-                for field in ["lastUpdateTime", "lastTransitionTime"] {
-                    if condition.is_object() && condition.get(field).is_none_or(Value::is_null) {
-                        condition[field] = now.as_str().into();
-                    }
-                }
+            if let Some(object) = request.object.as_deref_mut() {
+                timestamp_conditions(object, request.old, &rfc3339(clock.now()));
             }
         }
         _ => {}
+    }
+}
+
+/// Fills in missing times. A condition whose status is unchanged keeps the time of its last transition.
+fn timestamp_conditions(object: &mut Value, old: Option<&Value>, now: &str) {
+    let stored = old.and_then(|old| old["status"]["conditions"].as_array()).map_or(&[][..], Vec::as_slice);
+    let list = object.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    for condition in list.into_iter().flatten().filter(|condition| condition.is_object()) {
+        let is_same =
+            |known: &&Value| known["type"] == condition["type"] && known["status"] == condition["status"];
+        let transition = stored.iter().filter(is_same).find_map(|known| known["lastTransitionTime"].as_str());
+        for (field, time) in [("lastUpdateTime", now), ("lastTransitionTime", transition.unwrap_or(now))] {
+            if condition.get(field).is_none_or(Value::is_null) {
+                condition[field] = time.into();
+            }
+        }
     }
 }
 
@@ -166,4 +175,23 @@ fn subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiErro
         return Err(forbidden(request, why));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_condition_keeps_its_transition_time() {
+        let stored = |kind: &str| json!({"type": kind, "status": "True", "lastTransitionTime": "then"});
+        let old = json!({"status": {"conditions": [stored("A"), stored("B")]}});
+        let sent = json!([{"type": "A", "status": "True"}, {"type": "B", "status": "False"}]);
+        let mut new = json!({"status": {"conditions": sent}});
+        timestamp_conditions(&mut new, Some(&old), "now");
+        let expected = json!([
+            {"type": "A", "status": "True", "lastUpdateTime": "now", "lastTransitionTime": "then"},
+            {"type": "B", "status": "False", "lastUpdateTime": "now", "lastTransitionTime": "now"},
+        ]);
+        assert_eq!(new["status"]["conditions"], expected);
+    }
 }

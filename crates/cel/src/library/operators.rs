@@ -194,7 +194,8 @@ fn moved_back<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn ordered<'a>(args: &[Value<'a>], test: fn(Ordering) -> bool) -> Outcome<'a> {
-    let order = compare(&args[0], &args[1])?.ok_or_else(|| EvalError::failed("NaN values cannot be ordered"))?;
+    let order =
+        compare(&args[0], &args[1])?.ok_or_else(|| EvalError::failed("NaN values cannot be ordered"))?;
     Ok(Value::Bool(test(order)))
 }
 

@@ -94,6 +94,7 @@ def signature(category: str, kind: str, text: str) -> str:
     text = re.sub(r" \((e\.g\.|regex used).*", "", text)
     text = re.sub(r'"(\\.|[^"\\])*"', "S", text)
     text = re.sub(r"(compilation failed|must consist of|has invalid value|by factor of).*", r"\1", text)
+    text = re.sub(r"(one step|a given step) .*", r"\1", text)
     text = re.sub(r"\[[^\[\]]*\]", "[]", text)
     text = re.sub(r"(?<![\w.])-?\d+(\.\d+)?\b", "N", text)
     text = re.sub(r"value: (S|N|\{\}|\[\]|null|true|false)", "value", text)

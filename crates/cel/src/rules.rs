@@ -669,6 +669,16 @@ mod tests {
     }
 
     #[test]
+    fn a_set_equals_a_list_of_its_size_whose_items_it_has() {
+        let rule = json!({"rule": "self == ['a', 'a'] && self != ['a', 'c']"});
+        let schema = json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"},
+            "x-kubernetes-validations": [rule]});
+        let rules = load(&schema);
+        let errors = |value: Json| validate(&rules, &value, None, &Path::root()).errors.len();
+        assert_eq!((errors(json!(["a", "b"])), errors(json!(["b", "c"]))), (0, 1));
+    }
+
+    #[test]
     fn a_null_field_is_absent() {
         let rule = json!({"rule": "!has(self.s) && self.?s.orValue('none') == 'none'"});
         assert_eq!(evaluated(rule, &json!({"spec": {"s": null}}), None).0, Vec::<String>::new());

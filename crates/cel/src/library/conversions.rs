@@ -55,13 +55,13 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     }),
     ("timestamp", "(string) -> timestamp", Parse, |_, args| {
         let found = Timestamp::parse(text(&args[0])?).map(Value::Timestamp);
-        found.ok_or_else(|| EvalError::failed(format!("invalid timestamp: {:?}", shown(&args[0]))))
+        found.ok_or_else(|| conversion(&args[0], "google.protobuf.Timestamp"))
     }),
     ("duration", "(duration) -> duration", One, same),
     ("duration", "(int) -> duration", One, |_, args| Ok(Value::Duration(Duration(super::int(&args[0])?)))),
     ("duration", "(string) -> duration", Parse, |_, args| {
         let found = Duration::parse(text(&args[0])?).map(Value::Duration);
-        found.ok_or_else(|| EvalError::failed(format!("time: invalid duration {:?}", shown(&args[0]))))
+        found.ok_or_else(|| conversion(&args[0], "google.protobuf.Duration"))
     }),
 ];
 
@@ -97,7 +97,10 @@ fn to_uint<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         Value::Int(value) => u64::try_from(*value).map_err(|_| overflow())?,
         Value::Double(value) if (0.0..18_446_744_073_709_551_615.0).contains(value) => *value as u64,
         Value::Double(_) => return Err(overflow()),
-        Value::String(text) => text.as_str().parse().map_err(|_| conversion(&args[0], "uint"))?,
+        Value::String(text) => {
+            let parsed = text.as_str().parse::<u64>().ok().filter(|_| !text.as_str().starts_with('+'));
+            parsed.ok_or_else(|| conversion(&args[0], "uint"))?
+        }
         _ => return Err(EvalError::NoOverload),
     }))
 }
@@ -106,7 +109,13 @@ fn to_double<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::Double(match &args[0] {
         Value::Int(value) => *value as f64,
         Value::Uint(value) => *value as f64,
-        Value::String(text) => text.as_str().parse().map_err(|_| conversion(&args[0], "double"))?,
+        Value::String(text) => {
+            // Digits that are too large for a double are an error; `inf` is not.
+            let overflows =
+                |value: &f64| value.is_infinite() && text.as_str().contains(|c: char| c.is_ascii_digit());
+            let parsed = text.as_str().parse::<f64>().ok().filter(|value| !overflows(value));
+            parsed.ok_or_else(|| conversion(&args[0], "double"))?
+        }
         _ => return Err(EvalError::NoOverload),
     }))
 }

@@ -183,7 +183,7 @@ fn moved<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 fn moved_back<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Timestamp(a), Value::Timestamp(b)] => {
-            a.since(*b).map(Value::Duration).ok_or(EvalError::failed("timestamp overflow"))
+            a.since(*b).map(Value::Duration).ok_or(EvalError::failed("integer overflow"))
         }
         [first, Value::Duration(by)] => {
             let back = by.0.checked_neg().ok_or(EvalError::failed("integer overflow"))?;
@@ -282,8 +282,9 @@ fn equal_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<
         ListKind::Atomic => Ok(false),
         ListKind::Set => {
             meter.charge_work(a.len().saturating_mul(a.len()))?;
-            for item in a.iter() {
-                if !contains(meter, b, &item)? {
+            // As upstream does, this looks up the items of `b`, which may have duplicates.
+            for item in b.iter() {
+                if !contains(meter, a, &item)? {
                     return Ok(false);
                 }
             }
@@ -291,9 +292,9 @@ fn equal_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<
         }
         ListKind::Map(keys) => {
             meter.charge_work(a.len().saturating_mul(a.len()))?;
-            for item in a.iter() {
-                let other = b.iter().find(|other| same_keys(keys, &item, other));
-                let Some(other) = other else { return Ok(false) };
+            for other in b.iter() {
+                let item = a.iter().find(|item| same_keys(keys, item, &other));
+                let Some(item) = item else { return Ok(false) };
                 if !equal(meter, &item, &other)? {
                     return Ok(false);
                 }

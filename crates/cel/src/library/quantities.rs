@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use api_machinery::quantity::{Notation, Quantity};
+use api_machinery::quantity::{Notation, Quantity, QuantityError};
 
 use super::{Declaration, text};
 use crate::cost::Charge::{One, Text as Walked};
@@ -11,11 +11,9 @@ use crate::value::{EvalError, Value};
 
 pub(super) const DECLARATIONS: &[Declaration] = &[
     ("quantity", "(string) -> kubernetes.Quantity", Walked(0), |_, args| {
-        Quantity::parse(text(&args[0])?).map(value).map_err(|error| EvalError::failed(error.to_string()))
+        parse(text(&args[0])?).map(value).map_err(|error| EvalError::failed(error.to_string()))
     }),
-    ("isQuantity", "(string) -> bool", Walked(0), |_, args| {
-        Ok(Value::Bool(Quantity::parse(text(&args[0])?).is_ok()))
-    }),
+    ("isQuantity", "(string) -> bool", Walked(0), |_, args| Ok(Value::Bool(parse(text(&args[0])?).is_ok()))),
     ("sign", "kubernetes.Quantity.() -> int", One, |_, args| {
         Ok(Value::Int(of(&args[0])?.nanos().signum() as i64))
     }),
@@ -54,6 +52,16 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
         Ok(value(of(&args[0])?.minus(whole(&args[1])?)))
     }),
 ];
+
+/// Upstream reads a sign, a dot or a suffix without digits before it as zero.
+fn parse(text: &str) -> Result<Quantity, QuantityError> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let suffix = unsigned.strip_prefix('.').unwrap_or(unsigned);
+    if text.is_empty() || suffix.starts_with(|c: char| c.is_ascii_digit() || c == '.') {
+        return Quantity::parse(text);
+    }
+    Quantity::parse(&format!("0{suffix}"))
+}
 
 fn value<'a>(quantity: Quantity) -> Value<'a> {
     Value::opaque(Opaque::Quantity(quantity))

@@ -130,14 +130,11 @@ fn characters(source: &str, most: usize) -> Vec<&str> {
 fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = text(&args[0])?;
     let length = source.chars().count();
-    let start = in_range(int(&args[1])?, length)?;
-    let end = match args.get(2) {
-        Some(end) => in_range(int(end)?, length)?,
-        None => length,
-    };
-    if start > end {
+    let (start, end) = (int(&args[1])?, args.get(2).map(int).transpose()?);
+    if let Some(end) = end.filter(|end| start > *end) {
         return Err(EvalError::failed(format!("invalid substring range. start: {start}, end: {end}")));
     }
+    let (start, end) = (in_range(start, length)?, end.map_or(Ok(length), |end| in_range(end, length))?);
     Ok(Value::text(&source[byte_of(source, start)..byte_of(source, end)]))
 }
 

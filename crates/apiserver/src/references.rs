@@ -59,6 +59,7 @@ pub fn secrets(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/secretKeyRef/name", "/secretRef/name"];
     let mut found = names(pod, environment, &SECRET_VOLUMES, "/secret/name");
     found.extend(items(spec(pod), "imagePullSecrets").map(|secret| text(secret, "/name")));
+    found.retain(|name| !name.is_empty());
     found
 }
 

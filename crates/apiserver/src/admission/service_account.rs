@@ -316,6 +316,14 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn an_empty_name_is_no_secret_of_a_mirror_pod() {
+        let lookup = account(json!({"metadata": {"name": "default", "namespace": "a"}}));
+        let metadata = json!({"name": "p", "annotations": {"kubernetes.io/config.mirror": "x"}});
+        let mut write = write(json!({"metadata": metadata, "spec": {"imagePullSecrets": [{}]}}));
+        admit(&*lookup, &Entropy::seeded(1), &mut write.request()).await.expect("admitted");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_missing_account() {
         for (name, seconds) in [("x", 0), ("default", 1)] {

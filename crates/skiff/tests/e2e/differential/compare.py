@@ -54,6 +54,7 @@ SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
 # Go prints a list or map that was sent empty as such, and an absent one as null. Skiff's normal form has only absent ones.
 EMPTY_VALUE = re.compile(r"value: (\[\]|\{\}):")
 UNSUPPORTED_WARNING = re.compile(r"not supported by Skiff: |has no effect in Skiff: ")
+POD_LEVEL_RESIZE = "[]: Forbidden: pods with pod-level resources cannot be resized"
 MAX_SIGNATURE_LENGTH = 150
 MISSING = "(absent)"
 
@@ -143,6 +144,9 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
             )
             for error in sorted(ours | theirs)
         ]
+    if theirs == {POD_LEVEL_RESIZE} and skiff.code == stock.code:
+        # The stock server checks nothing else, so none of Skiff's errors has a counterpart.
+        return [Difference(f"error- {kind} {POD_LEVEL_RESIZE}", str(sorted(ours)), POD_LEVEL_RESIZE)]
     if skiff.code != stock.code:
         reason = min(theirs, default="")
         text = signature("code", kind, reason) + f" ({skiff.code} for {stock.code})"
@@ -181,6 +185,8 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
         return [Difference("stored the stock server returns a blank object", json.dumps(skiff), json.dumps(stock))]
     if kind == "TokenReview" and is_anonymous(stock) and not lookup(skiff, ("status", "authenticated")):
         return [Difference("stored the stock server authenticates a token as anonymous", MISSING, json.dumps(stock))]
+    if has_hidden_traffic_policy(stock) and not has_hidden_traffic_policy(skiff):
+        return [Difference("stored the stock server shows a field that it hides elsewhere", MISSING, json.dumps(stock))]
     if skiff.get("kind") != stock.get("kind"):
         return [Difference(signature("stored", kind, "kind"), str(skiff.get("kind")), str(stock.get("kind")))]
     (ours, our_owners), (theirs, their_owners) = comparable(kind, skiff), comparable(kind, stock)
@@ -210,6 +216,10 @@ def repeated_managers(document: Json) -> set[tuple[str, ...]]:
     entries = lookup(document, ("metadata", "managedFields")) or []
     keys = [tuple(entry.get(key, "") for key in ("manager", "operation", "apiVersion", "subresource")) for entry in entries]
     return {key for key in keys if keys.count(key) > 1}
+
+
+def has_hidden_traffic_policy(service: Json) -> bool:
+    return lookup(service, ("spec", "type")) == "ExternalName" and "internalTrafficPolicy" in service["spec"]
 
 
 def is_anonymous(review: Json) -> bool:

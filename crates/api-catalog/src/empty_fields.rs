@@ -5,9 +5,9 @@
 use std::borrow::Cow;
 
 use api_machinery::empty_fields::EmptyFields;
-use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Kind, ListType, Presence, View};
+use api_machinery::{meta, normalize};
 use serde_json::Value;
 
 /// The keywords that the root of a CRD's schema may not have with a status subresource, and that can be empty.
@@ -66,6 +66,21 @@ fn is_validated(kind: &str, path: &[&str]) -> bool {
 pub fn restore_for_admission(resource: &Resource, empty: &EmptyFields, object: &mut Value) {
     if resource.kind == "Pod" && resource.defined.is_none() {
         missing(empty, object, &|path, _| matches!(path, ["spec", "overhead"])).restore(object);
+    }
+}
+
+/// Derives the fields of an updated object. A PersistentVolume's phase keeps a time that the client has changed, even by
+/// less than the second to which times are stored.
+pub fn derive_update(resource: &Resource, empty: &EmptyFields, (new, old): (&mut Value, &Value), now: &str) {
+    let changes_phase = resource.kind == "PersistentVolume"
+        && resource.defined.is_none()
+        && new["status"]["phase"] != old["status"]["phase"];
+    let exact =
+        empty.filter(new, &|path, _| changes_phase && matches!(path, ["status", "lastPhaseTransitionTime"]));
+    exact.restore(new);
+    (resource.rules.derive.on_update)(new, old, now);
+    if !exact.is_empty() {
+        normalize::object(resource, new);
     }
 }
 

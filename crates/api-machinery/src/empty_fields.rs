@@ -1,6 +1,7 @@
 //! The fields that a request sent empty, which its object loses in the normal form.
 //!
 //! Go tells an empty list or map from a nil one until it stores the object, and a few of upstream's rules depend on that.
+//! The same holds for the fraction of a second in a time, so such times are recorded too.
 
 use std::fmt::Display;
 

@@ -14,7 +14,7 @@ use crate::quantity::Quantity;
 use crate::resource::Resource;
 use crate::schema::{Field, Format, Kind, NodeId, Presence, View, find_field};
 use crate::zero_value::{absent_value, is_empty, is_null_when_empty, zero};
-use crate::{structural, timestamp};
+use crate::{clock, structural, timestamp};
 
 /// Go's decoder ignores the unused bits of the last character.
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -145,7 +145,7 @@ impl Normalizer {
             let keep = find_field(fields, name).is_some_and(|field| {
                 let inner = schema.arena.view(field.node);
                 written += u32::from(inner.presence().is_written());
-                if self.records && is_empty_collection(value, inner) {
+                if self.records && (is_empty_collection(value, inner) || has_fraction(value, inner)) {
                     self.empty.push(name, value.clone());
                 }
                 let start = self.empty.count();
@@ -233,6 +233,15 @@ fn is_empty_collection(value: &Value, schema: View<'_>) -> bool {
         Value::String(text) => text.is_empty() && schema.format() == Format::Byte,
         _ => false,
     }
+}
+
+/// Whether the value is a time with a fraction of a second, which Go keeps until it stores the object.
+fn has_fraction(value: &Value, schema: View<'_>) -> bool {
+    value.as_str().is_some_and(|text| {
+        text.as_bytes().get(19) == Some(&b'.')
+            && schema.format() == Format::DateTime
+            && clock::parse(text).is_some_and(|time| time.subsec_nanosecond() != 0)
+    })
 }
 
 /// Whether two values in their normal form are equal apart from the notation of quantities, such as `1Ki` and `1024`.

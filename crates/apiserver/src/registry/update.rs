@@ -425,7 +425,7 @@ impl Change<'_> {
             }
         }
         self.count_generation(new, old, empty);
-        (resource.rules.derive.on_update)(new, old, &registry.clock.now_rfc3339());
+        empty_fields::derive_update(resource, empty, (&mut *new, old), &registry.clock.now_rfc3339());
         allocation::settle(&registry.allocator, self.call, Some(old), new)
     }
 

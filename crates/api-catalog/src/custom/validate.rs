@@ -223,7 +223,7 @@ impl Validator<'_> {
         let length = || size(text.chars().count());
         if let Some(most) = more.max_length.filter(|most| size(text.len()) > *most && length() > *most) {
             let detail = match most {
-                ..0 => "value is too long".to_owned(),
+                ..=-1 => "value is too long".to_owned(),
                 1 => "may not be more than 1 byte".to_owned(),
                 _ => format!("may not be more than {most} bytes"),
             };
@@ -305,7 +305,7 @@ impl Validator<'_> {
 
     fn too_many(&mut self, count: i32, most: i32, path: &Path<'_>) {
         let detail = match most {
-            ..0 => "has too many items".to_owned(),
+            ..=-1 => "has too many items".to_owned(),
             1 => "must have at most 1 item".to_owned(),
             _ => format!("must have at most {most} items"),
         };

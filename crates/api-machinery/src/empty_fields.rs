@@ -23,6 +23,9 @@ enum Entry {
 /// Selects a field by its path and by its parent in an object, which is null if the object lacks it.
 pub type Predicate<'a> = &'a dyn Fn(&[&str], &Value) -> bool;
 
+/// Changes a field of this parent, given its name and the value that was sent.
+type Change = fn(&mut Map<String, Value>, &str, &Value);
+
 impl EmptyFields {
     /// The nulls in a custom resource that pruning removes, except for those in its metadata.
     pub fn nulls(object: &Value, schema: View<'_>) -> EmptyFields {
@@ -104,15 +107,15 @@ impl EmptyFields {
 
     /// Sets the fields to what was sent, where their parents exist.
     pub fn restore(&self, object: &mut Value) {
-        self.visit(object, &|parent, name, sent| drop(parent.insert(name.to_owned(), sent.clone())));
+        self.visit(object, |parent, name, sent| drop(parent.insert(name.to_owned(), sent.clone())));
     }
 
     /// Removes the fields.
     pub fn remove(&self, object: &mut Value) {
-        self.visit(object, &|parent, name, _| drop(parent.remove(name)));
+        self.visit(object, |parent, name, _| drop(parent.remove(name)));
     }
 
-    fn visit(&self, parent: &mut Value, change: &dyn Fn(&mut Map<String, Value>, &str, &Value)) {
+    fn visit(&self, parent: &mut Value, change: Change) {
         for (name, entry) in &self.0 {
             match entry {
                 Entry::Sent(sent) => {

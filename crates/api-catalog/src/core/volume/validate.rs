@@ -129,6 +129,10 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     if !check::equivalent(Some(&allowed), Some(&before)) {
         spec.forbidden(e, "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
     }
+    // A group is checked only until the claim has one.
+    if ["dataSource", "dataSourceRef"].iter().any(|source| then.get(source).get("apiGroup").is_set()) {
+        e.retain(|error| !error.field.ends_with(".apiGroup"));
+    }
     smaller_size(new, old, e);
     same_volume_mode(&spec, &then, e);
     // A class that has been applied cannot be unset.
@@ -407,12 +411,13 @@ fn same_but_for_beta_labels(new: &Value, old: &Value) -> bool {
     let mut old = old.clone();
     let terms = old.pointer_mut("/required/nodeSelectorTerms").and_then(Value::as_array_mut);
     for (term_index, term) in terms.into_iter().flatten().enumerate() {
-        for (index, requirement) in crate::fill::each_mut(term, "matchExpressions").enumerate() {
-            let key =
-                text(&new["required"]["nodeSelectorTerms"][term_index]["matchExpressions"][index], "key");
-            // A missing key is reported as such, and not as a change.
-            if key.is_empty() || BETA_TO_GA_LABELS.contains(&(text(requirement, "key"), key)) {
-                set(requirement, "key", key);
+        for list in ["matchExpressions", "matchFields"] {
+            for (index, requirement) in crate::fill::each_mut(term, list).enumerate() {
+                let key = text(&new["required"]["nodeSelectorTerms"][term_index][list][index], "key");
+                // A missing key is reported as such, and not as a change.
+                if key.is_empty() || BETA_TO_GA_LABELS.contains(&(text(requirement, "key"), key)) {
+                    set(requirement, "key", key);
+                }
             }
         }
     }

@@ -4,7 +4,7 @@ import json
 import re
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from . import rules
@@ -25,6 +25,7 @@ RULES = 5
 MAX_POLLS = 3000
 POLL_INTERVAL_SECONDS = 0.02
 TOKEN_VOLUME = re.compile(r"kube-api-access-[a-z0-9]{5}")
+EMPTY_CA_BUNDLE = re.compile(r'caBundle"(, "value")?: ""')
 NODE_PORT = re.compile(r'"nodePort": \d+')
 # Kinds whose name must match their content.
 FIXED_NAMES = {"APIService", "CustomResourceDefinition", "IPAddress"}
@@ -105,6 +106,8 @@ class Sequence:
         self.path = f"{self.collection}/{self.manifest.get('metadata', {}).get('name')}"
         #: The object on each server, or None.
         self.objects: list[Json] = [None, None]
+        #: Whether a write to a webhook configuration had `caBundle: ""`, which the stock server stores but never shows.
+        self.sent_empty_bundle = False
 
     def _named(self, base: Json) -> Json:
         edits = [Edit(("metadata", "namespace"), remove=True), Edit(("metadata", "generateName"), remove=True)]
@@ -236,13 +239,25 @@ class Sequence:
         responses = [self._send(client, request) for client, request in zip(self.clients, requests, strict=True)]
         binary = " in protobuf" if requests[1].content_type == PROTOBUF else ""
         self.outcome.requests.append((operation + binary, responses[1].code))
-        differences = compare(self.kind, *responses)
+        differences = self._with_causes(compare(self.kind, *responses), requests[1], responses[1])
         self.outcome.differences += [(difference, describe(requests[1]) + note) for difference in differences]
         if self.session.verbose:
             print(describe(requests[1]))
             for name, response in zip(("Skiff", "stock"), responses, strict=True):
                 print(f"  {name} {response.code} {response.warnings} {json.dumps(response.body, sort_keys=True)}")
         return responses
+
+    def _with_causes(self, differences: list[Difference], request: Request, stock: Response) -> list[Difference]:
+        """Renames a difference whose cause is in the requests and not in the responses."""
+        if self.kind.endswith("WebhookConfiguration") and stock.ok and "dryRun" not in request.path:
+            self.sent_empty_bundle |= bool(EMPTY_CA_BUNDLE.search(describe(request)))
+        cause = "stored the stock server's generation counts an empty caBundle"
+        return [
+            replace(difference, signature=cause)
+            if self.sent_empty_bundle and difference.signature.endswith(" metadata.generation")
+            else difference
+            for difference in differences
+        ]
 
     def _send(self, client: Client, request: Request) -> Response:
         """Repeats a PUT that lost a race with a controller inside the server."""

@@ -104,10 +104,14 @@ def signature(category: str, kind: str, text: str) -> str:
 
 
 def without_structure(error: str) -> str:
-    """The first line, without a struct value: upstream prints its internal Go types and diffs of them."""
+    """The first line, without a struct value: upstream prints its internal Go types and diffs of them.
+
+    The error of a patch shows the patched object as a string, with each server's own order of fields and revision.
+    """
     error = error.split("\n")[0]
     shown = SHOWN_VALUE.search(error)
-    if not shown or not error.startswith(("{", "[{"), shown.end()):
+    starts = ('"{',) if error.startswith("patch: ") else ("{", "[{")
+    if not shown or not error.startswith(starts, shown.end()):
         return error
     try:
         _, end = json.JSONDecoder().raw_decode(error, shown.end())

@@ -286,7 +286,8 @@ proptest! {
         let patch = three_way(&last, &wanted, &stored);
         let done = try_apply(&stored, &patch, view);
         prop_assert!(done.is_ok(), "{done:?} of {patch}");
-        let done = done.unwrap_or_default();
+        // Decoding drops the nulls in an item that is new to its list.
+        let done = clean(&done.unwrap_or_default(), Nulls::Drop);
         let wish = expected(&last, &wanted, &stored, Some(view));
         prop_assert_eq!(unordered(&done, Some(view)), unordered(&wish, Some(view)), "by {}", patch);
         // What is wanted is there in the order in which it is wanted.

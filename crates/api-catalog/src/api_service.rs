@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api_machinery::field::Errors;
 use api_machinery::names;
-use api_machinery::resource::{Cell, Resource, Rules, drop_status};
+use api_machinery::resource::{Cell, DerivedFields, Resource, Rules, drop_status};
 use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -14,13 +14,21 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
-use crate::fill::{Fill, fill, text};
+use crate::fill::{Fill, date_conditions, fill, text};
 
 /// The status of an APIService that this server serves itself.
 fn local() -> Value {
     let message = "Local APIServices are always available";
     json!({"conditions": [{"type": "Available", "status": "True", "reason": "Local", "message": message}]})
 }
+
+const DERIVED: DerivedFields = DerivedFields {
+    on_create: |registration| {
+        date_conditions(registration);
+        Vec::new()
+    },
+    ..DerivedFields::NONE
+};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1";
@@ -49,6 +57,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                     fields.insert("status".to_owned(), local());
                 }
             },
+            derive: &DERIVED,
             // A `generateName` must be a valid name by itself.
             name: |name, _| names::is_path_segment(name),
             allow_unconditional_update: false,

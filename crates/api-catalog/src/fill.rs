@@ -133,6 +133,14 @@ pub fn keep_old(new: &mut Value, old: &Value, field: &str) {
     }
 }
 
+/// Dates the conditions that the server gives a new object from its creation.
+pub fn date_conditions(object: &mut Value) {
+    let created = object["metadata"]["creationTimestamp"].clone();
+    for condition in object.get_mut("status").into_iter().flat_map(|status| each_mut(status, "conditions")) {
+        set(condition, "lastTransitionTime", created.clone());
+    }
+}
+
 /// Rounds the quantities of these resource lists up to thousandths.
 pub fn round_resources(holder: &mut Value, lists: &[&str]) {
     const MILLI: i128 = 1_000_000;

@@ -166,7 +166,6 @@ async fn create_prepared(
         (call.stored.rules.prepare_create)(&mut object);
         decode::default(&call.stored, &mut object);
         warnings.extend((call.stored.rules.derive.on_create)(&mut object));
-        date_conditions(&mut object);
         empty_fields::restore_for_admission(&call.stored, &empty, &mut object);
         let name = meta::name(&object).to_owned();
         let made =
@@ -226,17 +225,6 @@ fn identify(registry: &Registry, object: &mut Value) {
     meta::set_uid(object, &registry.entropy.uuid());
     let now = registry.clock.now_rfc3339();
     meta::set_text(object, "creationTimestamp", &now);
-}
-
-/// The initial conditions of an object date from its creation.
-fn date_conditions(object: &mut Value) {
-    let now = object["metadata"]["creationTimestamp"].clone();
-    let conditions = object.get_mut("status").and_then(|status| status.get_mut("conditions")?.as_array_mut());
-    for condition in conditions.into_iter().flatten() {
-        if condition.is_object() && condition["lastTransitionTime"].is_null() {
-            condition["lastTransitionTime"] = now.clone();
-        }
-    }
 }
 
 /// The namespace of the path is the object's; another one in the body is an error.

@@ -27,10 +27,11 @@ use api_machinery::resource::{DerivedFields, Rules, Selectable, copy_field, drop
 use serde_json::{Value, json};
 
 use crate::entry::{keep_metadata, selectable as plain, selectable_flag};
-use crate::fill::{set, text};
+use crate::fill::{date_conditions, set, text};
 
 const DERIVED: DerivedFields = DerivedFields {
     on_create: |pod| {
+        date_conditions(pod);
         label_keys::merge_into_selectors(pod);
         app_armor::copy_to_fields(pod)
     },

@@ -46,7 +46,7 @@ pub enum PatchError {
 
 impl From<PatchError> for ApiError {
     fn from(error: PatchError) -> ApiError {
-        // Upstream sends only this message; the cause is for the errors of webhooks and policies.
+        // Upstream sends only this message; the cause is added to help the user.
         let message = "the server rejected our request due to an error in our request";
         let cause = Cause {
             reason: "UnexpectedServerResponse".to_owned(),

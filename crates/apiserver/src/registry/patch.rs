@@ -116,7 +116,7 @@ impl Patch {
                 if let (Ok(_), Some(limit)) = (&read, exceeded) {
                     return Err(memory::too_many_values(limit));
                 }
-                read.map(|(patch, findings)| (Patch::Json(patch), findings)).map_err(without_cause)
+                read.map(|(patch, findings)| (Patch::Json(patch), findings))
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
             // Custom resources have no patch strategies.
@@ -141,16 +141,11 @@ impl Patch {
 
     fn apply(&self, current: &Value, schema: &SchemaRef) -> Result<Value, ApiError> {
         match self {
-            Patch::Json(patch) => patch.apply(current).map_err(without_cause),
+            Patch::Json(patch) => patch.apply(current),
             Patch::Merge(patch) => Ok(api_machinery::patch::merge::apply(current, patch)),
             Patch::Strategic(patch) => api_machinery::patch::strategic::apply(current, patch, schema.view()),
         }
     }
-}
-
-/// Upstream does not tell a client why its JSON patch does not apply.
-fn without_cause(error: ApiError) -> ApiError {
-    if error.reason() == Reason::Invalid { error.with_details(Details::default()) } else { error }
 }
 
 impl ParsedPatch {

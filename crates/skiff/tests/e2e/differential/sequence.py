@@ -141,7 +141,7 @@ class Sequence:
             pass
         finally:
             for client in self.clients:
-                remove(client, self.path, may_be_stuck=client is self.session.stock)
+                remove(client, self.path, may_be_stuck=self.custom or client is self.session.stock)
 
     def _mutated(self, document: Json, count: int) -> Json:
         """Keeps the name, without which the servers would generate different ones."""
@@ -314,7 +314,12 @@ def run_custom(session: Session, crds: Resource, outcome: Outcome) -> None:
             base = {"apiVersion": api_version, "kind": kind, "spec": rules.VALID_SPEC}
             Sequence(session, resource, base, outcome).run()
     finally:
+        path = f"{resource.collection(session.namespace)}/gen{outcome.seed}"
         for client in compiler.clients:
+            if client.get(path).ok:
+                # A transition rule refuses every update, even the removal of a finalizer.
+                client.send(Request("PATCH", compiler.path, {"spec": rules.crd(plural, [])["spec"]}, MERGE_PATCH))
+                remove(client, path)
             remove(client, compiler.path)
 
 

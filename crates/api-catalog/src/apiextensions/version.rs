@@ -237,7 +237,7 @@ fn found<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, String>
         };
         let inner =
             schema.get("properties").map_or(&schema["additionalProperties"], |properties| &properties[name]);
-        schema = Some(inner).filter(|inner| inner.is_object()).ok_or("does not refer to a valid field")?;
+        schema = Some(inner).filter(|inner| !inner.is_null()).ok_or("does not refer to a valid field")?;
     }
     Ok(schema)
 }

@@ -210,8 +210,8 @@ impl Parser {
             Kind::Literal(Literal::Double(value)) => Literal::Double(-value),
             _ => return Ok(None),
         };
-        self.advance();
         let offset = self.advance().offset;
+        self.advance();
         tree(offset, Node::Literal(literal), 0).map(Some)
     }
 

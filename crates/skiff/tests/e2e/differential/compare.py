@@ -235,7 +235,9 @@ def is_anonymous(review: Json) -> bool:
 
 def is_blank(document: Json) -> bool:
     """Whether an object has no metadata. That is normal for a Status and for reviews."""
-    return document.get("kind") != "Status" and not any((document.get("metadata") or {}).values())
+    # Converting a DaemonSet adds an annotation even to a blank one.
+    metadata = (document.get("metadata") or {}) | ({"annotations": None} if document.get("kind") == "DaemonSet" else {})
+    return document.get("kind") != "Status" and not any(metadata.values())
 
 
 def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:

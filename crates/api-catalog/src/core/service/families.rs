@@ -37,6 +37,9 @@ pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&
         set(spec, "ipFamilyPolicy", policy);
     }
     validate(&At::named("spec", spec), e);
+    if let Some(old) = old.filter(|_| !e.is_empty()) {
+        allow_known_addresses(&At::named("spec", old), e);
+    }
     if !e.is_empty() {
         return;
     }
@@ -175,15 +178,19 @@ fn is_headless(spec: &At) -> bool {
     spec.get("clusterIPs").texts().eq([HEADLESS])
 }
 
-/// The primary IP and family are immutable. A secondary one may be added, or removed by changing the policy.
-pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
-    // An address that the Service has is valid at any index.
+/// An address that the Service has is valid at any index.
+fn allow_known_addresses(old: &At, e: &mut Errors) {
     let known: Vec<String> = old.get("clusterIPs").texts().map(api_machinery::field::go_quote).collect();
     e.retain(|error| {
         let is_malformed =
             error.field.starts_with("spec.clusterIPs[") && error.detail.starts_with("must be a valid IP");
         !is_malformed || error.value.as_ref().is_none_or(|value| !known.contains(value))
     });
+}
+
+/// The primary IP and family are immutable. A secondary one may be added, or removed by changing the policy.
+pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
+    allow_known_addresses(old, e);
     if [new, old].iter().any(|spec| spec.get("type").text() == EXTERNAL_NAME) {
         return;
     }

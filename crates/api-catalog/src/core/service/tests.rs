@@ -176,6 +176,15 @@ fn merged(old: &Value, change: Value) -> Value {
 }
 
 #[test]
+fn an_address_that_the_service_has_is_not_malformed() {
+    let headless = |ips: &[&str]| json!({"clusterIP": "None", "clusterIPs": ips});
+    assert_eq!(
+        settled(V4, Some(headless(&["None"])), headless(&["None", "None"])),
+        r#"spec.clusterIPs: Invalid value: ["None","None"]: 'None' must be the first and only value"#
+    );
+}
+
+#[test]
 fn an_update_keeps_a_node_port_that_two_protocols_share() {
     let service = |node_port: i64| {
         let ports = ["TCP", "UDP"].map(|name| json!({"name": name, "protocol": name, "nodePort": node_port}));

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use api_machinery::cron::Schedule;
 use api_machinery::entropy::Entropy;
 use api_machinery::field::{Errors, Path as FieldPath};
 use api_machinery::quantity::Quantity;
 use api_machinery::range::Range;
 use api_machinery::selector::{FieldSelector, LabelSelector, validate_label_selector};
-use api_machinery::{table, tunnel};
+use api_machinery::{duration, table, tunnel};
 use apiserver::tokens::Tokens;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,7 +21,7 @@ use cel::{Environment, PER_CALL_LIMIT, Variables};
 use component::kubeconfig::Kubeconfig;
 use dns::answer::{self, Transport, Verdict};
 use dns::zone::Zone;
-use jiff::Timestamp;
+use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use ring::rand::SystemRandom;
@@ -96,6 +97,21 @@ pub fn quantities(input: &[u8]) -> String {
         }
         Err(error) => error.to_string(),
     }
+}
+
+/// The input as a Go duration and as a cron schedule. The next run is later, also when daylight saving time ends.
+pub fn schedules(input: &[u8]) -> String {
+    let Some(text) = text(input) else { return NO_TEXT.to_owned() };
+    let nanoseconds = duration::nanoseconds(text);
+    if let Some(nanoseconds) = nanoseconds {
+        assert_eq!(duration::nanoseconds(&format!("{nanoseconds}ns")), Some(nanoseconds));
+    }
+    let now: Zoned = "2026-10-25T02:59:30+02:00[Europe/Berlin]".parse().expect("a time");
+    let next = Schedule::parse(text).map(|schedule| schedule.next(&now));
+    if let Ok(Some(next)) = &next {
+        assert!(next.timestamp() > now.timestamp(), "{text}");
+    }
+    format!("{nanoseconds:?} {next:?}")
 }
 
 /// Expressions, compiled and evaluated at the limit of a real one.

@@ -45,6 +45,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "protobuf", run: server::protobuf },
     Target { name: "quantities", run: languages::quantities },
     Target { name: "requests", run: server::requests },
+    Target { name: "schedules", run: languages::schedules },
     Target { name: "sign_in", run: languages::sign_in },
     Target { name: "snapshots", run: snapshots },
     Target { name: "spdy_frames", run: streams::spdy_frames },

@@ -43,5 +43,5 @@ macro_rules! targets {
 targets! {
     addresses apply bearer_tokens cel certificate_requests dbus_messages dns_queries field_selectors grpc_authorities json
     json_patches key_files kubeconfigs label_selectors managed_fields merge_patches objects printer_columns protobuf quantities requests
-    sign_in snapshots spdy_frames strategic_merge_patches tokens trace_contexts websocket_frames yaml history_files
+    schedules sign_in snapshots spdy_frames strategic_merge_patches tokens trace_contexts websocket_frames yaml history_files
 }

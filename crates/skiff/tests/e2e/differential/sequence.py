@@ -251,13 +251,16 @@ class Sequence:
         """Renames a difference whose cause is in the requests and not in the responses."""
         if self.kind.endswith("WebhookConfiguration") and stock.ok and "dryRun" not in request.path:
             self.sent_empty_bundle |= bool(EMPTY_CA_BUNDLE.search(describe(request)))
-        cause = "stored the stock server's generation counts an empty caBundle"
-        return [
-            replace(difference, signature=cause)
-            if self.sent_empty_bundle and difference.signature.endswith(" metadata.generation")
-            else difference
-            for difference in differences
-        ]
+        writes_object = request.method in ("POST", "PUT", "PATCH") and not request.path.endswith("/status")
+
+        def cause(signature: str) -> str:
+            if self.sent_empty_bundle and signature.endswith(" metadata.generation"):
+                return "stored the stock server's generation counts an empty caBundle"
+            if writes_object and signature.startswith("stored ServiceCIDR status"):
+                return "stored ServiceCIDR status, written through the main resource"
+            return signature
+
+        return [replace(difference, signature=cause(difference.signature)) for difference in differences]
 
     def _send(self, client: Client, request: Request) -> Response:
         """Repeats a PUT that lost a race with a controller inside the server."""

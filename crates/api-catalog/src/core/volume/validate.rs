@@ -232,13 +232,7 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
             false => required.required(e, "must specify required node constraints"),
         }
     }
-    source(&spec, api_machinery::meta::name(volume), e);
-    let host = spec.get("hostPath");
-    let root_of_host = host.get("path").text().starts_with('/')
-        && host.get("path").text().split('/').all(|step| matches!(step, "" | "."));
-    if root_of_host && policy.text() == "Recycle" {
-        policy.forbidden(e, "may not be 'recycle' for a hostPath mount of '/'");
-    }
+    source(&spec, api_machinery::meta::name(volume), spec.get("nodeAffinity").is_set(), e);
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, e);
     check::one_of(&spec.get("volumeMode"), VOLUME_MODES, e);
     attributes_class(&spec, e);
@@ -268,7 +262,7 @@ fn attributes_class(spec: &At, e: &mut Errors) {
     }
 }
 
-fn source(spec: &At, volume_name: &str, e: &mut Errors) {
+fn source(spec: &At, volume_name: &str, has_node_affinity: bool, e: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(e, "must specify a volume type") };
     let validate = |field: &str, e: &mut Errors| {
@@ -290,7 +284,7 @@ fn source(spec: &At, volume_name: &str, e: &mut Errors) {
     if matches!(*first, "cinder" | "storageos") && chosen.get("secretRef").is_set() {
         chosen.get("secretRef").get("namespace").must_be_set(e);
     }
-    if *first == "local" && !spec.get("nodeAffinity").is_set() {
+    if *first == "local" && !has_node_affinity {
         spec.get("nodeAffinity").required(e, "Local volume requires node affinity");
     }
     for extra in found {
@@ -299,6 +293,11 @@ fn source(spec: &At, volume_name: &str, e: &mut Errors) {
             "flexVolume" => validate(extra, e),
             _ => volumes::surplus_source(spec, extra, e),
         }
+    }
+    let (host, policy) = (spec.get("hostPath").get("path").text(), spec.get("persistentVolumeReclaimPolicy"));
+    let root_of_host = host.starts_with('/') && host.split('/').all(|step| matches!(step, "" | "."));
+    if root_of_host && policy.text() == "Recycle" {
+        policy.forbidden(e, "may not be 'recycle' for a hostPath mount of '/'");
     }
 }
 
@@ -358,7 +357,7 @@ pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
         policy.forbidden(e, "may only be Retain in the context of inline volumes");
     }
     forbid("nodeAffinity", e);
-    source(spec, "", e);
+    source(spec, "", false, e);
     forbid("storageClassName", e);
     let mode = spec.get("volumeMode");
     if mode.is_set() && mode.text() != "Filesystem" {

@@ -53,8 +53,6 @@ POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)
 SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
 # Go prints a list or map that was sent empty as such, and an absent one as null. Skiff's normal form has only absent ones.
 EMPTY_VALUE = re.compile(r"value: (\[\]|\{\}):")
-# The error of a patch quotes the patched object, with each server's resourceVersion and order of fields.
-PATCHED_OBJECT = re.compile(r'^(patch: Invalid value: )"\{(\\.|[^"\\])*"')
 UNSUPPORTED_WARNING = re.compile(r"not supported by Skiff: |has no effect in Skiff: ")
 POD_LEVEL_RESIZE = "[]: Forbidden: pods with pod-level resources cannot be resized"
 MAX_SIGNATURE_LENGTH = 150
@@ -131,7 +129,6 @@ def errors(response: Response) -> set[str]:
     # After it has reported an invalid address, upstream fails to find out the address's family too.
     texts = [text for text in texts if not re.search(r"Internal error: .*dual stack with error", text)]
     texts = texts or [response.body.get("message", "")]
-    texts = [PATCHED_OBJECT.sub(r'\1"OBJECT"', text) for text in texts]
     for pattern, old in REWORDED:
         texts = [pattern.sub(old, text) for text in texts]
     return {EMPTY_VALUE.sub("value: null:", masked(without_structure(text))) for text in texts}

@@ -35,7 +35,7 @@ const DERIVED: DerivedFields = DerivedFields {
         label_keys::merge_into_selectors(pod);
         app_armor::copy_to_fields(pod)
     },
-    ..DerivedFields::NONE
+    on_update: status_update::keep_observed_generations,
 };
 
 pub(crate) fn rules() -> Rules {

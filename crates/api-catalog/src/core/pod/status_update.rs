@@ -20,11 +20,27 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
         keep_old(metadata, &old["metadata"], "ownerReferences");
     }
     let (Some(status), before) = (object_at(new, &["status"]), &old["status"]) else { return };
-    // Older clients do not know these fields.
-    for field in ["qosClass", "observedGeneration"] {
-        if get(status, field).is_none() {
-            keep_old(status, before, field);
-        }
+    // Older clients do not know this field.
+    if get(status, "qosClass").is_none() {
+        keep_old(status, before, "qosClass");
+    }
+    // `podIP` is the first of `podIPs`, and wins where they differ.
+    let first = status["podIPs"][0]["ip"].as_str().unwrap_or_default().to_owned();
+    match text(status, "podIP").to_owned() {
+        ip if ip == first => {}
+        ip if ip.is_empty() => set(status, "podIP", first),
+        ip => set(status, "podIPs", json!([{"ip": ip}])),
+    }
+}
+
+/// Restores the observed generations, which older clients omit. As upstream, their managers have lost them by then.
+pub(super) fn keep_observed_generations(new: &mut Value, old: &Value, _now: &str) {
+    let (Some(status), before) = (new.get_mut("status"), &old["status"]) else { return };
+    if *status == *before {
+        return;
+    }
+    if get(status, "observedGeneration").is_none() {
+        keep_old(status, before, "observedGeneration");
     }
     // Conditions of one type are paired in order.
     let mut known: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
@@ -37,13 +53,6 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
         {
             keep_old(condition, stored, "observedGeneration");
         }
-    }
-    // `podIP` is the first of `podIPs`, and wins where they differ.
-    let first = status["podIPs"][0]["ip"].as_str().unwrap_or_default().to_owned();
-    match text(status, "podIP").to_owned() {
-        ip if ip == first => {}
-        ip if ip.is_empty() => set(status, "podIP", first),
-        ip => set(status, "podIPs", json!([{"ip": ip}])),
     }
 }
 

@@ -46,6 +46,7 @@ fn is_validated(kind: &str, path: &[&str]) -> bool {
         ("CustomResourceDefinition", [.., "dependencies"])
         | ("CertificateSigningRequest", ["spec", "request"])
         | ("ConfigMap", ["binaryData"])
+        | ("PersistentVolumeClaim", ["spec", "resources", "requests"])
         | ("Secret", ["data"])
         | ("StorageClass", ["parameters"])
         | (_, [.., "ephemeralContainers", _, "ports" | "resizePolicy" | "restartPolicyRules"])

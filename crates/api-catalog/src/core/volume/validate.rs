@@ -10,7 +10,7 @@ use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
 use crate::core::pod::scheduling::node_selector;
 use crate::core::pod::{in_tree, volumes};
-use crate::fill::{object_at, remove, set, text};
+use crate::fill::{at_mut, remove, set, text};
 
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
@@ -98,7 +98,7 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     let size = before.pointer("/resources/requests/storage");
     if text(&new["status"], "phase") == "Bound"
         && let Some(size) = size
-        && let Some(requests) = object_at(&mut allowed, &["resources", "requests"])
+        && let Some(requests) = at_mut(&mut allowed, &["resources", "requests"])
     {
         set(requests, "storage", size.clone());
     }

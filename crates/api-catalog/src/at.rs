@@ -119,6 +119,11 @@ impl<'p, 'v> At<'p, 'v> {
         self.array().len()
     }
 
+    /// Whether a map has this key, even if its value is null.
+    pub fn has_key(&self, key: &str) -> bool {
+        self.object().is_some_and(|map| map.contains_key(key))
+    }
+
     /// The size of a map.
     pub fn len_of_map(&self) -> usize {
         self.object().map_or(0, Map::len)

@@ -20,6 +20,7 @@ pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
     empty.filter(stored, &|path, parent| match field(path, parent) {
         Value::Array(items) => !items.is_empty(),
         Value::Object(entries) => !entries.is_empty(),
+        Value::Null => !matches!(path, ["data" | "binaryData", _]),
         _ => true,
     })
 }
@@ -34,8 +35,10 @@ pub fn for_validation(resource: &Resource, empty: &EmptyFields, object: &Value) 
         }
         _ => is_validated(&resource.kind, path),
     });
-    (!validated.is_empty()).then(|| {
+    let nil = nil_bytes(resource, empty, object);
+    (!validated.is_empty() || !nil.is_empty()).then(|| {
         let mut object = object.clone();
+        nil.restore(&mut object);
         validated.restore(&mut object);
         object
     })
@@ -108,11 +111,13 @@ pub fn for_field_manager<'a>(resource: &Resource, empty: &EmptyFields, object: &
     });
     // Only an absent one is defaulted before its manager is recorded.
     let undefaulted = empty.filter(object, &|path, _| matches!(path, ["status", "allocatable"]));
-    if changes.is_empty() && undefaulted.is_empty() {
+    let nil = nil_bytes(resource, empty, object);
+    if changes.is_empty() && undefaulted.is_empty() && nil.is_empty() {
         return Cow::Borrowed(object);
     }
     let mut object = object.clone();
     changes.restore(&mut object);
+    nil.restore(&mut object);
     undefaulted.remove(&mut object);
     Cow::Owned(object)
 }
@@ -132,6 +137,15 @@ fn is_a_change(mut schema: View<'_>, path: &[&str]) -> bool {
 /// Upstream stores empty bytes as such, so sending them again is no change.
 fn is_bytes(path: &[&str]) -> bool {
     matches!(path, [.., "caBundle"])
+}
+
+/// The entries of a Secret's or ConfigMap's bytes that were sent as null, which upstream tells from stored empty ones.
+fn nil_bytes(resource: &Resource, empty: &EmptyFields, object: &Value) -> EmptyFields {
+    empty.filter(object, &|path, parent| {
+        resource.defined.is_none()
+            && matches!(path, ["data" | "binaryData", _])
+            && field(path, parent).as_str() == Some("")
+    })
 }
 
 /// The selected fields that nothing has set since, and whose parents are still there.

@@ -98,6 +98,9 @@ impl Normalizer {
             (Kind::Object(fields), Value::Object(object)) => self.fields(object, fields, schema),
             (Kind::Map(inner), Value::Object(entries)) => {
                 for (key, entry) in entries {
+                    if self.records && entry.is_null() && schema.arena.view(*inner).format() == Format::Byte {
+                        self.empty.push(key, Value::Null);
+                    }
                     let start = self.empty.count();
                     self.element(entry, schema.arena.view(*inner));
                     self.empty.nest(start, key);

@@ -31,7 +31,7 @@ pub(crate) fn validate_config_map(object: &Value, e: &mut Errors) {
     let mut total = 0;
     for (name, value) in data.entries() {
         value_key(&value, name, e);
-        if binary.key(name).is_set() {
+        if binary.has_key(name) {
             value.invalid_as(e, name, "duplicate of key present in binaryData");
         }
         total += value.text().len();
@@ -129,7 +129,7 @@ pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
     let needed = REQUIRED_KEYS.iter().find(|(name, _)| *name == kind.text());
     for alternatives in needed.map(|(_, all)| *all).unwrap_or(&[]) {
         let is_missing =
-            |key: &&str| !data.key(key).is_set() || *key == "ssh-privatekey" && data.key(key).is_empty();
+            |key: &&str| !data.has_key(key) || *key == "ssh-privatekey" && data.key(key).is_empty();
         if alternatives.iter().all(is_missing) {
             for key in *alternatives {
                 data.key(key).required(e, "");
@@ -144,7 +144,7 @@ pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
 fn docker_config(data: &At, key: &str, e: &mut Errors) {
     use base64::Engine as _;
     let at = data.key(key);
-    if !at.is_set() {
+    if !data.has_key(key) {
         return;
     }
     let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();

@@ -61,7 +61,8 @@ pub fn rfc3339_micro(time: Timestamp) -> String {
 
 /// Reads either form.
 pub fn parse(text: &str) -> Option<Timestamp> {
-    text.parse().ok()
+    // Absent fields are read as empty text, and an error costs more than a time.
+    if text.is_empty() { None } else { text.parse().ok() }
 }
 
 #[cfg(test)]

@@ -111,10 +111,7 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
 /// counted.
 pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     // Counting is vectorized, and most objects have too few brackets.
-    let opening = |chunk: &[u8]| {
-        chunk.iter().fold(0_u8, |sum, byte| sum.wrapping_add(u8::from(matches!(byte, b'[' | b'{'))))
-    };
-    if bytes.chunks(224).map(|chunk| usize::from(opening(chunk))).sum::<usize>() <= MAX_DEPTH {
+    if memchr::memchr_iter(b'[', bytes).count() + memchr::memchr_iter(b'{', bytes).count() <= MAX_DEPTH {
         return false;
     }
     let (mut depth, mut at) = (0_usize, 0);

@@ -110,20 +110,26 @@ pub fn parts(stored: &Bytes, revision: u64) -> Result<[Bytes; 3], EncodeError> {
     if !stored.starts_with(PREFIX.as_bytes()) {
         return Err(EncodeError::NotStored);
     }
-    Ok([stored.slice(..PREFIX.len()), revision_member(revision).into(), stored.slice(PREFIX.len()..)])
+    let mut member = BytesMut::with_capacity(MAX_REVISION_BYTES);
+    write_revision(&mut member, revision);
+    Ok([stored.slice(..PREFIX.len()), member.freeze(), stored.slice(PREFIX.len()..)])
 }
 
-fn revision_member(revision: u64) -> String {
-    format!("\"resourceVersion\":\"{revision}\",")
+/// The longest `resourceVersion` member, with its comma.
+pub const MAX_REVISION_BYTES: usize = 41;
+
+fn write_revision(out: &mut BytesMut, revision: u64) {
+    out.extend_from_slice(br#""resourceVersion":""#);
+    out.extend_from_slice(itoa::Buffer::new().format(revision).as_bytes());
+    out.extend_from_slice(br#"","#);
 }
 
 /// Appends the object at a revision to `out`.
 pub fn splice_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(), EncodeError> {
     let rest = stored.strip_prefix(PREFIX.as_bytes()).ok_or(EncodeError::NotStored)?;
-    let member = revision_member(revision);
-    out.reserve(stored.len() + member.len());
+    out.reserve(stored.len() + MAX_REVISION_BYTES);
     out.extend_from_slice(PREFIX.as_bytes());
-    out.extend_from_slice(member.as_bytes());
+    write_revision(out, revision);
     out.extend_from_slice(rest);
     Ok(())
 }
@@ -131,10 +137,9 @@ pub fn splice_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(
 /// Appends the metadata of the object at a revision, and nothing else of it.
 pub fn splice_metadata_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(), EncodeError> {
     let (metadata, _) = metadata(stored).ok_or(EncodeError::NotStored)?;
-    let member = revision_member(revision);
-    out.reserve(metadata.len() + member.len());
+    out.reserve(metadata.len() + MAX_REVISION_BYTES);
     out.extend_from_slice(b"{");
-    out.extend_from_slice(member.as_bytes());
+    write_revision(out, revision);
     out.extend_from_slice(&metadata[1..]);
     Ok(())
 }

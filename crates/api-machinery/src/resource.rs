@@ -147,7 +147,7 @@ impl Resource {
 
 /// `v1` or `apps/v1`.
 pub fn group_version(group: &str, version: &str) -> String {
-    if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
+    if group.is_empty() { version.to_owned() } else { [group, "/", version].concat() }
 }
 
 /// Whether a resource is namespaced.

@@ -10,6 +10,7 @@ use api_machinery::resource::{Resource, Storage};
 
 use crate::crd::Crd;
 use crate::discovery::{ApiGroup, GroupDiscovery, RootDiscovery};
+use crate::name_index::NameIndex;
 
 /// Group and plural name: identifies a stored resource across its versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,8 +37,8 @@ pub struct Group {
     rank: usize,
     /// The preferred version first, plurals by name.
     resources: Vec<Arc<Resource>>,
-    /// Indexes into `resources`, sorted by plural and version.
-    index: Vec<usize>,
+    /// Indexes into `resources` by plural, in the order of their versions' names.
+    index: NameIndex<usize>,
     /// The established CRDs, by plural.
     customs: BTreeMap<Arc<str>, Arc<Crd>>,
     /// Built on first use.
@@ -54,8 +55,9 @@ impl Group {
             .collect();
         defined.sort_by(|a, b| custom::compare(&b.version, &a.version).then_with(|| a.plural.cmp(&b.plural)));
         resources.append(&mut defined);
-        let mut index: Vec<usize> = (0..resources.len()).collect();
-        index.sort_by_key(|at| path_of(&resources[*at]));
+        let mut order: Vec<usize> = (0..resources.len()).collect();
+        order.sort_by_key(|at| &*resources[*at].version);
+        let index = order.into_iter().map(|at| (Box::from(&*resources[at].plural), at)).collect();
         Group { name, rank, resources, index, customs, described: OnceLock::new() }
     }
 
@@ -100,8 +102,7 @@ impl Group {
     }
 
     fn find(&self, version: &str, plural: &str) -> Option<&Arc<Resource>> {
-        let at = self.index.binary_search_by(|at| path_of(&self.resources[*at]).cmp(&(plural, version)));
-        at.ok().map(|at| &self.resources[self.index[at]])
+        self.index.get(plural).map(|at| &self.resources[*at]).find(|resource| resource.version == version)
     }
 
     fn with(&self, plural: &str, custom: Option<Arc<Crd>>) -> Group {
@@ -116,10 +117,6 @@ impl Group {
 }
 
 type Crds = BTreeMap<Arc<str>, Arc<Crd>>;
-
-fn path_of(resource: &Resource) -> (&str, &str) {
-    (&resource.plural, &resource.version)
-}
 
 /// All resources, built-in and custom. Immutable: a change creates a new catalog that shares the unchanged groups.
 #[derive(Clone, Debug, Default)]
@@ -208,11 +205,8 @@ impl Catalog {
         group: &str,
         plural: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
-        let group = self.groups.get(group).into_iter().flat_map(move |group| {
-            let from = group.index.partition_point(|at| &*group.resources[*at].plural < plural);
-            group.index[from..].iter().map(|at| &group.resources[*at])
-        });
-        group.take_while(move |resource| resource.plural == plural)
+        let group = self.groups.get(group).into_iter();
+        group.flat_map(move |group| group.index.get(plural).map(|at| &group.resources[*at]))
     }
 
     /// The versions in which a resource is served, such as `apps/v1`.

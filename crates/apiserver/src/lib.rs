@@ -45,6 +45,7 @@ pub mod limits;
 pub mod loopback;
 mod memory;
 mod metrics;
+mod name_index;
 mod non_resource;
 pub mod options;
 pub mod proxy;

@@ -53,5 +53,5 @@ pub fn prefix(resource: &Resource) -> String {
 
 /// The key of an object below its resource's prefix.
 pub fn key(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }

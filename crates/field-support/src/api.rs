@@ -35,7 +35,7 @@ pub const TOPOLOGY_ANNOTATIONS: [&str; 2] =
 
 /// The warnings for a client that creates or updates this object.
 pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
-    let Some((.., root, type_name)) = ROOTS.iter().find(|root| (root.0, root.1) == (group, kind)) else {
+    let Some((.., root, type_name)) = ROOTS.iter().find(|root| root.1 == kind && root.0 == group) else {
         return Vec::new();
     };
     let mut warnings = if kind == "Service" { service_warnings(object) } else { Vec::new() };

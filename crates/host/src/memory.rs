@@ -3,6 +3,7 @@
 //! The API server allocates trees of many small objects, for which libc's allocator is a fifth slower. Freed memory is
 //! returned within seconds, so a process shrinks again after a peak of clients.
 
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::ffi::c_void;
@@ -12,10 +13,44 @@ use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use mimalloc::MiMalloc;
 use rustix::mm::Advice;
 
 /// For `#[global_allocator]` of the program.
-pub use mimalloc::MiMalloc as Allocator;
+#[derive(Debug)]
+pub struct Allocator;
+
+#[expect(unsafe_code, reason = "an allocator cannot be written without it")]
+// SAFETY: every block comes from mimalloc, which aligns all of them to at least a word.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // `MiMalloc` takes the slower path of aligned allocations for all of them.
+        if layout.align() <= size_of::<usize>() {
+            return mi_malloc(layout.size()).cast();
+        }
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller's contract is the same, and mimalloc frees aligned and other blocks alike.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: as for `dealloc`.
+        unsafe { MiMalloc.realloc(block, layout, size) }
+    }
+}
 
 /// Mappings of at least this size are the allocator's arenas.
 const MIN_ARENA_BYTES: usize = 64 << 20;
@@ -23,6 +58,7 @@ const MIN_ARENA_BYTES: usize = 64 << 20;
 #[expect(unsafe_code, reason = "the allocator's own functions, as mimalloc.h declares them")]
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+    safe fn mi_malloc(size: usize) -> *mut c_void;
 }
 
 /// Configures the allocator. Call it before starting threads.

@@ -28,7 +28,11 @@ pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
 /// `metadata`, created when missing; what is not an object becomes one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     let fields = as_map(object);
-    as_map(fields.entry("metadata").or_insert_with(|| Value::Object(Map::new())))
+    // `entry` would allocate the key on every call.
+    if !fields.contains_key("metadata") {
+        fields.insert("metadata".to_owned(), Value::Null);
+    }
+    as_map(&mut fields["metadata"])
 }
 
 fn as_map(value: &mut Value) -> &mut Map<String, Value> {

@@ -32,7 +32,8 @@ pub enum Origin {
 
 pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
     // A header that is not text still counts as credentials: it becomes an empty token, which fails.
-    let text = header?.to_str().unwrap_or("Bearer ?");
+    // `to_str` gives the same, but checks a byte at a time.
+    let text = str::from_utf8(header?.as_bytes()).ok().filter(|text| text.is_ascii()).unwrap_or("Bearer ?");
     let (scheme, token) = text.trim().split_once(' ')?;
     let token = token.trim();
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
@@ -139,7 +140,7 @@ async fn check(
     if let Some((id, secret)) = bootstrap_token::parse(token)
         && authenticator.methods.bootstrap_tokens
         && is_for_server()
-        && let Some(user) = bootstrap_token::user(authenticator, id, secret).await?
+        && let Some(user) = Box::pin(bootstrap_token::user(authenticator, id, secret)).await?
     {
         return Ok(Ok((user, Origin::Bootstrap)));
     }

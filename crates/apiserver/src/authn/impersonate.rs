@@ -113,7 +113,11 @@ pub async fn apply(
 ) -> Result<UserInfo, ApiError> {
     let Some(requested) = Impersonation::of(headers).transpose() else { return Ok(user) };
     telemetry::impersonating(&user);
-    let requested = requested?;
+    // Boxed, so that other requests do not pay for its size.
+    Box::pin(authorize(user, requested?, authorizer)).await
+}
+
+async fn authorize(user: UserInfo, requested: Impersonation, authorizer: &Authorizer) -> Result<UserInfo, ApiError> {
     for right in requested.rights() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
             authorizer.explain(&user, &right).await?

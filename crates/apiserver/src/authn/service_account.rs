@@ -13,13 +13,12 @@ use crate::tokens::{Claims, LEEWAY, Reference};
 use crate::types::UserInfo;
 
 pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
-    let own = format!("system:serviceaccounts:{namespace}");
+    let own = ["system:serviceaccounts:", namespace].concat();
     UserInfo {
+        name: ["system:serviceaccount:", namespace, ":", name].concat(),
         uid: uid.to_owned(),
-        ..UserInfo::new(
-            &format!("system:serviceaccount:{namespace}:{name}"),
-            &["system:serviceaccounts", &own, AUTHENTICATED],
-        )
+        groups: vec!["system:serviceaccounts".to_owned(), own, AUTHENTICATED.to_owned()],
+        ..UserInfo::default()
     }
 }
 
@@ -34,7 +33,7 @@ pub async fn user(
     let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
     wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
     if let Some(name) = claims.held_by() {
-        if let Err(reason) = legacy_token::check(authenticator, &bound.namespace, name, token).await? {
+        if let Err(reason) = Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await? {
             return Ok(Err(reason));
         }
     } else {
@@ -50,10 +49,11 @@ pub async fn user(
             return Ok(Err(reason));
         }
     }
-    if claims.sub != format!("system:serviceaccount:{}:{}", bound.namespace, bound.serviceaccount.name) {
+    let user = user_of(claims);
+    if claims.sub != user.name {
         return Ok(Err("the subject is not the service account".to_owned()));
     }
-    Ok(Ok(user_of(claims)))
+    Ok(Ok(user))
 }
 
 fn lives(
@@ -77,19 +77,19 @@ fn lives(
 fn user_of(claims: &Claims) -> UserInfo {
     let bound = &claims.kubernetes;
     let mut user = account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
-    let mut extra = |key: &str, value: &str| {
+    let mut extra = |key: [&str; 2], value: &str| {
         if !value.is_empty() {
-            user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
+            user.extra.insert(["authentication.kubernetes.io/", key[0], key[1]].concat(), vec![value.to_owned()]);
         }
     };
     for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {
         if let Some(reference) = reference {
-            extra(&format!("{kind}-name"), &reference.name);
-            extra(&format!("{kind}-uid"), &reference.uid);
+            extra([kind, "-name"], &reference.name);
+            extra([kind, "-uid"], &reference.uid);
         }
     }
     if !claims.jti.is_empty() {
-        user.extra.insert(CREDENTIAL.to_owned(), vec![format!("JTI={}", claims.jti)]);
+        user.extra.insert(CREDENTIAL.to_owned(), vec![["JTI=", &claims.jti].concat()]);
     }
     user
 }

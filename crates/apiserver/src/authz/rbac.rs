@@ -4,6 +4,7 @@
 //! the request is evaluated again, so a permission takes effect as soon as it is granted.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use api_machinery::field::go_quote;
@@ -22,12 +23,22 @@ const RESOURCES: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", "r
 /// The namespace, which is empty for cluster scope, and the name of a role or binding.
 type ObjectKey = (String, String);
 
+/// A role's key behind its hash. Many names share a long prefix, and a search would compare that again and again.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RoleKey(u64, ObjectKey);
+
+impl From<ObjectKey> for RoleKey {
+    fn from(key: ObjectKey) -> RoleKey {
+        RoleKey(BuildHasherDefault::<DefaultHasher>::default().hash_one(&key), key)
+    }
+}
+
 /// The role that a binding grants to one of its subjects.
 #[derive(Debug)]
 struct Grant {
     binding: String,
     /// The role, or why the reference is invalid.
-    role: Result<ObjectKey, String>,
+    role: Result<RoleKey, String>,
     /// The reason of a request that it allows.
     reason: String,
 }
@@ -46,7 +57,7 @@ type Subjects = [BTreeMap<String, Vec<Grant>>; 2];
 struct Table {
     /// The latest change of each of [`RESOURCES`] that it includes; `None` until it is filled.
     at: Option<[u64; 4]>,
-    roles: BTreeMap<ObjectKey, Arc<[Rule]>>,
+    roles: BTreeMap<RoleKey, Arc<[Rule]>>,
     /// By namespace.
     grants: BTreeMap<String, Subjects>,
     /// The subjects of each binding, to find its grants.
@@ -62,8 +73,8 @@ impl Table {
     fn set(&mut self, resource: &str, (namespace, name): (&str, &str), object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match (resource.ends_with("bindings"), object) {
-            (false, Some(role)) => drop(self.roles.insert(key, Rule::of_role(role).into())),
-            (false, None) => drop(self.roles.remove(&key)),
+            (false, Some(role)) => drop(self.roles.insert(key.into(), Rule::of_role(role).into())),
+            (false, None) => drop(self.roles.remove(&RoleKey::from(key))),
             (true, binding) => {
                 self.remove_binding(&key);
                 if let Some(binding) = binding {
@@ -138,10 +149,11 @@ impl Table {
     }
 
     /// The rules of a role, or why there are none.
-    fn rules(&self, role: &Result<ObjectKey, String>) -> Result<&Arc<[Rule]>, String> {
+    fn rules(&self, role: &Result<RoleKey, String>) -> Result<&Arc<[Rule]>, String> {
         let role = role.as_ref().map_err(String::clone)?;
-        let word = if role.0.is_empty() { "clusterrole" } else { "role" };
-        self.roles.get(role).ok_or_else(|| format!("{word}.{GROUP} {} not found", go_quote(&role.1)))
+        let RoleKey(_, (namespace, name)) = role;
+        let word = if namespace.is_empty() { "clusterrole" } else { "role" };
+        self.roles.get(role).ok_or_else(|| format!("{word}.{GROUP} {} not found", go_quote(name)))
     }
 
     fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Verdict {
@@ -168,10 +180,10 @@ fn changed_at(lookup: &dyn Lookup) -> [u64; 4] {
 }
 
 /// The role that a binding in `namespace` refers to.
-fn role_key(kind: &str, name: &str, namespace: &str) -> Result<ObjectKey, String> {
+fn role_key(kind: &str, name: &str, namespace: &str) -> Result<RoleKey, String> {
     match kind {
-        "ClusterRole" => Ok((String::new(), name.to_owned())),
-        "Role" => Ok((namespace.to_owned(), name.to_owned())),
+        "ClusterRole" => Ok((String::new(), name.to_owned()).into()),
+        "Role" => Ok((namespace.to_owned(), name.to_owned()).into()),
         other => Err(format!("unsupported role reference kind: {}", go_quote(other))),
     }
 }

@@ -1,5 +1,7 @@
 //! Content negotiation from request headers. `api_machinery::negotiate` defines the media types.
 
+use std::borrow::Cow;
+
 use api_machinery::negotiate::{self, Media, Offer, Transform};
 use api_machinery::status::ApiError;
 use http::HeaderMap;
@@ -30,6 +32,9 @@ impl Accept {
     /// Chooses among the representations that an endpoint offers.
     pub fn of(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
         let header = joined(headers, &ACCEPT);
+        if matches!(&*header, "" | "*/*" | "application/json" | "application/json, */*") {
+            return Ok(Accept { gzip: gzip(headers), ..Accept::PLAIN });
+        }
         let chosen = negotiate::accept(Some(&header), offer)?;
         // Only v1 has protobuf field numbers.
         let meta_version =
@@ -52,9 +57,10 @@ pub fn of_status(header: Option<&HeaderValue>) -> Media {
     negotiate::accept(header, offer).map_or(Media::Json, |accepted| accepted.format)
 }
 
-fn joined(headers: &HeaderMap, name: &http::HeaderName) -> String {
-    let values: Vec<&str> = headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect();
-    values.join(",")
+fn joined<'a>(headers: &'a HeaderMap, name: &http::HeaderName) -> Cow<'a, str> {
+    let mut values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    let first = Cow::Borrowed(values.next().unwrap_or_default());
+    values.fold(first, |joined, value| Cow::Owned(joined.into_owned() + "," + value))
 }
 
 fn gzip(headers: &HeaderMap) -> bool {

@@ -2,7 +2,9 @@
 //!
 //! As upstream, unknown parameters (including `pretty`) are ignored; known ones are validated.
 
+use std::borrow::Cow;
 use std::num::{IntErrorKind, ParseIntError};
+use std::sync::LazyLock;
 
 use api_machinery::field::{Errors, Path, is_printable};
 use api_machinery::status::{ApiError, Reason};
@@ -252,8 +254,17 @@ impl WriteOptions {
         }
     }
 
-    pub fn to_value(&self, kind: &str) -> Value {
-        let mut value = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
+    pub fn to_value(&self, kind: &str) -> Cow<'static, Value> {
+        const KINDS: [&str; 3] = ["CreateOptions", "UpdateOptions", "PatchOptions"];
+        static EMPTY: LazyLock<[Value; 3]> = LazyLock::new(|| KINDS.map(empty));
+        fn empty(kind: &str) -> Value {
+            json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"})
+        }
+        let is_empty = !self.dry_run && self.manager.is_empty() && self.force.is_none();
+        if let Some(at) = KINDS.iter().position(|known| is_empty && *known == kind) {
+            return Cow::Borrowed(&EMPTY[at]);
+        }
+        let mut value = empty(kind);
         if self.dry_run {
             value["dryRun"] = json!(["All"]);
         }
@@ -263,7 +274,7 @@ impl WriteOptions {
         if let Some(force) = self.force {
             value["force"] = force.into();
         }
-        value
+        Cow::Owned(value)
     }
 
     pub fn forced(&self) -> bool {

@@ -79,7 +79,7 @@ impl ResourceCall {
     }
 
     pub fn store_key(&self) -> String {
-        format!("{}{}", self.prefix(), self.key())
+        [self.prefix(), self.key()].concat()
     }
 
     pub fn about(&self, namespace: &str, name: &str) -> ResourceCall {

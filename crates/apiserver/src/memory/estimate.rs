@@ -81,11 +81,8 @@ pub fn value(value: &Value) -> usize {
     }
 }
 
-/// Sums of at most 255 fit a byte, which lets the compiler compare a whole vector at a time.
 fn count(bytes: &[u8], wanted: u8) -> usize {
-    let in_chunk =
-        |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum.wrapping_add(u8::from(*byte == wanted)));
-    bytes.chunks(224).map(|chunk| usize::from(in_chunk(chunk))).sum()
+    memchr::memchr_iter(wanted, bytes).count()
 }
 
 /// Counts punctuation inside strings too.

@@ -296,7 +296,7 @@ async fn create_named(
     // Kept so that allocations can be redone after a conflict.
     let unclaimed = allocation::holds(&call.stored).then(|| object.clone());
     let key = storage_keys::key(&call.namespace, &name);
-    let store_key = format!("{}{key}", call.prefix());
+    let store_key = call.prefix() + &key;
     let before = warnings.len();
     for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(before);

@@ -1,5 +1,6 @@
 //! `pods/NAME/eviction`: a deletion that a PodDisruptionBudget may refuse.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use api_machinery::clock::rfc3339;
@@ -116,7 +117,7 @@ async fn mark_disrupted(
         call: &target,
         lens: &Lens::Status,
         dry_run: false,
-        options: json!({}),
+        options: Cow::Owned(json!({})),
         admit: false,
         owner: &owner,
     };
@@ -212,7 +213,7 @@ async fn consume_disruption(
         call: &target,
         lens: &Lens::Status,
         dry_run: options.dry_run,
-        options: json!({}),
+        options: Cow::Owned(json!({})),
         admit: false,
         owner: &owner,
     };

@@ -3,6 +3,7 @@
 //! An attempt decodes only the parts of the object that the request may change, and carries the others over as text. If
 //! that turns out not to be enough, or the request is invalid, the attempt is repeated with the whole object.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use api_catalog::empty_fields;
@@ -98,7 +99,7 @@ pub struct Change<'a> {
     pub call: &'a ResourceCall,
     pub lens: &'a Lens,
     pub dry_run: bool,
-    pub options: Value,
+    pub options: Cow<'static, Value>,
     /// Whether the user's admission applies. The server's own steps (eviction) have been admitted as what they are.
     pub admit: bool,
     pub owner: &'a FieldManager<'a>,

@@ -130,7 +130,7 @@ impl RequestHandler {
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
     async fn serve(
         self: &Arc<Self>,
-        parts: Parts,
+        mut parts: Parts,
         body: RequestBody,
         state: &mut RequestState,
     ) -> Result<Response<Body>, ApiError> {
@@ -173,7 +173,7 @@ impl RequestHandler {
             return Box::pin(aggregation::pass(&self.backends, &remote, passing)).await;
         }
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
-        match route::find(&self.registry.cache, self.request_timeout, &parts, parsed, query, user).await? {
+        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await? {
             Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {
                 self.flow.dump(&call, self.registry.clock.now())
             }

@@ -36,17 +36,18 @@ pub enum Route {
     Write(ResourceCall),
 }
 
+/// The call takes the request's headers. Only a proxied request keeps them too.
 pub async fn find(
     cache: &Cache,
     request_timeout: Duration,
-    parts: &Parts,
+    parts: &mut Parts,
     parsed: Parsed,
     query: Query,
     user: UserInfo,
 ) -> Result<Route, ApiError> {
     let Parsed { info, rest, tail } = parsed;
     let deadline = Instant::now() + timeout::of(&info, &query, request_timeout)?;
-    let (method, target, headers) = (parts.method.clone(), parts.uri.clone(), parts.headers.clone());
+    let (method, target, headers) = (parts.method.clone(), parts.uri.clone(), std::mem::take(&mut parts.headers));
     let call = Call { info, rest, query, user, method, target, headers, deadline };
     if !call.info.is_resource {
         return Ok(Route::Document(call));
@@ -66,6 +67,7 @@ pub async fn find(
     let (stored, custom) = stored(&catalog, &resource)?;
     let deprecation = deprecation(&catalog, &resource);
     if call.info.subresource == "proxy" || streams::is_stream(&call.info.subresource) {
+        parts.headers = call.headers.clone();
         // The backend chooses the format.
         let call =
             ResourceCall { call, resource, stored, custom, deprecation, accept: Accept::PLAIN, namespace };

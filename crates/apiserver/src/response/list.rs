@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::Responder;
 use super::chunks::{CHUNK_BYTES, ListEncoder};
 use super::encode::{self, Gzip, MIN_COMPRESSED_BYTES};
-use super::table;
+use super::{shared, table};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
 use crate::lifecycle::Lifecycle;
@@ -84,10 +84,19 @@ pub async fn list(
         return Box::pin(long_list(responder, call, page, encoder, total)).await;
     }
     let list = table::without_items(&responder.clock, call, &page);
-    let mut items = BytesMut::with_capacity(total);
-    encoder.write_all(&responder.converter.shown(call, page.objects).await?, &mut items)?;
-    let whole = [&encoder.head(&list, items.len())?[..], &items[..], encoder.tail()].concat();
-    Ok(encode::whole(whole.into(), call.accept))
+    let objects = responder.converter.shown(call, page.objects).await?;
+    // Only JSON's head does not depend on the items, which can then be written in place.
+    let early = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
+    let mut out = BytesMut::with_capacity(early.as_ref().map_or(0, Bytes::len) + total + encoder.tail().len());
+    out.extend_from_slice(early.as_deref().unwrap_or_default());
+    encoder.write_all(&objects, &mut out)?;
+    let item_bytes = out.len();
+    out.extend_from_slice(encoder.tail());
+    let whole = match early {
+        Some(_) => shared::compact(out),
+        None => [&encoder.head(&list, item_bytes)?[..], &out[..]].concat().into(),
+    };
+    Ok(encode::whole(whole, call.accept))
 }
 
 async fn long_list(

@@ -50,13 +50,13 @@ impl Upgrade {
     pub fn of(call: &ResourceCall, mut parts: Parts) -> Result<Option<Upgrade>, ApiError> {
         let is_log = call.info.subresource == "log";
         let streams = is_log || call.info.verb == "watch" && call.accept.format != Media::Yaml;
-        let wanted = upgrade::requested(&parts.headers)
+        let wanted = upgrade::requested(&call.headers)
             .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let Some(client) = parts.extensions.remove::<OnUpgrade>().filter(|_| streams && wanted) else {
             return Ok(None);
         };
-        let accept = websocket::accept(&parts.method, &parts.headers)?;
-        let offered: Vec<&str> = upgrade::websocket_protocols(&parts.headers)
+        let accept = websocket::accept(&parts.method, &call.headers)?;
+        let offered: Vec<&str> = upgrade::websocket_protocols(&call.headers)
             .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(upgrade::WEBSOCKET_TOKEN))
             .collect();
         let protocol = offered

@@ -26,6 +26,7 @@ use super::retention::Retention;
 use super::selection::Selection;
 use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
+use crate::name_index::NameIndex;
 use crate::storage::store_error;
 use crate::storage_keys::{REGISTRY, places, prefix_of};
 use crate::types::UserInfo;
@@ -96,7 +97,7 @@ pub struct Cache {
     /// Built-in resources, by key prefix.
     built_in: Resources,
     /// The same by plural, with their group.
-    by_plural: BTreeMap<String, (String, Arc<ResourceCache>)>,
+    by_plural: NameIndex<(String, Arc<ResourceCache>)>,
     /// Custom resources, by key prefix.
     custom: RwLock<Resources>,
     catalog: RwLock<Arc<Catalog>>,
@@ -121,13 +122,13 @@ impl Cache {
         stale: bool,
     ) -> Result<Arc<Cache>, StoreError> {
         let retention = Arc::<Retention>::default();
-        let (mut built_in, mut by_plural) = (Resources::new(), BTreeMap::new());
+        let (mut built_in, mut by_plural) = (Resources::new(), Vec::new());
         for (name, resource) in catalog.stored() {
             let cache = Arc::new(ResourceCache::new(resource, retention.clone()));
-            by_plural.insert(name.plural.to_string(), (name.group.to_string(), cache.clone()));
+            by_plural.push((name.plural.as_str().into(), (name.group.to_string(), cache.clone())));
             built_in.insert(prefix_of(&name.group, &name.plural), cache);
         }
-        let catalog = RwLock::new(Arc::new(catalog));
+        let (by_plural, catalog) = (NameIndex::from_iter(by_plural), RwLock::new(Arc::new(catalog)));
         let (custom, revision) = (RwLock::default(), watch::Sender::new(0));
         let (packer, recent) = (Mutex::default(), Mutex::default());
         let cache =
@@ -206,8 +207,13 @@ impl Cache {
         self.by_name(&resource.group, &resource.plural)
     }
 
+    /// The cache of a built-in resource, without the cost of sharing it.
+    pub(super) fn built_in(&self, group: &str, plural: &str) -> Option<&Arc<ResourceCache>> {
+        self.by_plural.get(plural).find(|(own, _)| own == group).map(|(_, cache)| cache)
+    }
+
     pub(crate) fn by_name(&self, group: &str, plural: &str) -> Option<Arc<ResourceCache>> {
-        if let Some((_, cache)) = self.by_plural.get(plural).filter(|(own, _)| own == group) {
+        if let Some(cache) = self.built_in(group, plural) {
             return Some(cache.clone());
         }
         let prefix = prefix_of(group, plural);

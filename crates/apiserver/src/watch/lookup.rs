@@ -138,7 +138,8 @@ impl Lookup for Cache {
     }
 
     fn changed_at(&self, group: &str, plural: &str) -> u64 {
-        self.by_name(group, plural).map_or(0, |cache| cache.changed_at())
+        let built_in = self.built_in(group, plural).map(|cache| cache.changed_at());
+        built_in.unwrap_or_else(|| self.by_name(group, plural).map_or(0, |cache| cache.changed_at()))
     }
 
     async fn fresh(&self) -> Result<(), ApiError> {

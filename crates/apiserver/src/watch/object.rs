@@ -15,8 +15,6 @@ use serde_json::Value;
 use store::Packed;
 
 const LABELS: &str = "/metadata/labels";
-/// The length of the `resourceVersion` member.
-const MAX_REVISION_BYTES: usize = 41;
 
 /// The labels and fields that selectors read. There is one per revision, so its strings share one allocation.
 #[derive(Debug, Default)]
@@ -234,7 +232,7 @@ impl Cached {
         if !self.packed.starts_with(prefix) {
             return self.written(Err(encode::EncodeError::NotStored), out);
         }
-        out.reserve(self.size() + MAX_REVISION_BYTES);
+        out.reserve(self.size() + encode::MAX_REVISION_BYTES);
         self.written(encode::splice_into(out, prefix, self.revision), out);
         self.packed.append_to(out, prefix.len());
     }
@@ -242,10 +240,11 @@ impl Cached {
     /// Like [`Cached::write_json`], without `apiVersion` and `kind`. Only the first call looks for them.
     pub fn write_untyped_json(&self, out: &mut BytesMut) {
         let prefix = encode::PREFIX.as_bytes();
-        if !self.packed.starts_with(prefix) {
+        // The members are only ever looked for in an object that has the prefix.
+        if self.type_members.load(Relaxed) == 0 && !self.packed.starts_with(prefix) {
             return self.write_json(out);
         }
-        out.reserve(self.size() + MAX_REVISION_BYTES);
+        out.reserve(self.size() + encode::MAX_REVISION_BYTES);
         let [first, second] = self.type_members();
         if self.revision == 0 {
             return self.packed.append_except(out, &[first, second]);

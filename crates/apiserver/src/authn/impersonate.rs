@@ -117,7 +117,11 @@ pub async fn apply(
     Box::pin(authorize(user, requested?, authorizer)).await
 }
 
-async fn authorize(user: UserInfo, requested: Impersonation, authorizer: &Authorizer) -> Result<UserInfo, ApiError> {
+async fn authorize(
+    user: UserInfo,
+    requested: Impersonation,
+    authorizer: &Authorizer,
+) -> Result<UserInfo, ApiError> {
     for right in requested.rights() {
         if let Verdict::NoOpinion(reason) | Verdict::Deny(reason) | Verdict::Failed { reason, .. } =
             authorizer.explain(&user, &right).await?

@@ -33,7 +33,9 @@ pub async fn user(
     let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
     wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
     if let Some(name) = claims.held_by() {
-        if let Err(reason) = Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await? {
+        if let Err(reason) =
+            Box::pin(legacy_token::check(authenticator, &bound.namespace, name, token)).await?
+        {
             return Ok(Err(reason));
         }
     } else {
@@ -79,7 +81,8 @@ fn user_of(claims: &Claims) -> UserInfo {
     let mut user = account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
     let mut extra = |key: [&str; 2], value: &str| {
         if !value.is_empty() {
-            user.extra.insert(["authentication.kubernetes.io/", key[0], key[1]].concat(), vec![value.to_owned()]);
+            user.extra
+                .insert(["authentication.kubernetes.io/", key[0], key[1]].concat(), vec![value.to_owned()]);
         }
     };
     for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {

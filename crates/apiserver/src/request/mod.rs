@@ -173,7 +173,8 @@ impl RequestHandler {
             return Box::pin(aggregation::pass(&self.backends, &remote, passing)).await;
         }
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
-        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await? {
+        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user).await?
+        {
             Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {
                 self.flow.dump(&call, self.registry.clock.now())
             }

@@ -87,7 +87,8 @@ pub async fn list(
     let objects = responder.converter.shown(call, page.objects).await?;
     // Only JSON's head does not depend on the items, which can then be written in place.
     let early = (call.accept.format == Media::Json).then(|| encoder.head(&list, 0)).transpose()?;
-    let mut out = BytesMut::with_capacity(early.as_ref().map_or(0, Bytes::len) + total + encoder.tail().len());
+    let mut out =
+        BytesMut::with_capacity(early.as_ref().map_or(0, Bytes::len) + total + encoder.tail().len());
     out.extend_from_slice(early.as_deref().unwrap_or_default());
     encoder.write_all(&objects, &mut out)?;
     let item_bytes = out.len();

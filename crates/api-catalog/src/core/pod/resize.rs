@@ -102,7 +102,6 @@ fn is_supported(pod: &Value) -> bool {
 /// CPU and memory may be changed or added, but not removed. Other resources are immutable.
 fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
     let same_policy = check::same(new.get("resizePolicy").value(), old.get("resizePolicy").value());
-    let is_container = new.get("name").is_set();
     let (new, old) = (new.get("resources"), old.get("resources"));
     for (side, removed) in
         [("requests", "resource requests cannot be removed"), ("limits", "resource limits cannot be removed")]
@@ -112,14 +111,7 @@ fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
             now.forbidden(e, removed);
         }
     }
-    let mut rest = without_compute(&new);
-    // As upstream, a container's list is compared only if it had entries.
-    for list in ["requests", "limits", "claims"] {
-        if is_container && !old.get(list).is_set() {
-            remove(&mut rest, list);
-        }
-    }
-    if !same_policy || !check::equivalent(Some(&rest), Some(&without_compute(&old))) {
+    if !same_policy || !check::equivalent(Some(&without_compute(&new)), Some(&without_compute(&old))) {
         spec.forbidden(e, changed);
     }
 }

@@ -144,7 +144,7 @@ enum Purpose {
     Default,
 }
 
-/// How a schema node relates to the rules on it and above it.
+/// The state of a schema node with respect to the rules on it and above it.
 #[derive(Clone, Copy, PartialEq)]
 enum Scope {
     /// There are none.

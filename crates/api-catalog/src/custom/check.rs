@@ -56,7 +56,7 @@ pub(super) struct LiteralType {
     pub format: Box<str>,
 }
 
-/// What is validated against a schema.
+/// The kind of value that is validated against a schema.
 #[derive(Clone, Copy, PartialEq)]
 enum Subject {
     Object,

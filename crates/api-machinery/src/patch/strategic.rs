@@ -376,7 +376,7 @@ fn in_order(
     }
 }
 
-/// What becomes of the nulls in a value that is not merged. Upstream drops them only from a field that the object lacks.
+/// The handling of nulls in a value that is not merged. Upstream drops them only from a field that the object lacks.
 /// Elsewhere they are decoded as zero values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Nulls {

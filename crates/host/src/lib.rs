@@ -4,6 +4,7 @@
 //! object. Whatever callers need to fake is behind a trait.
 
 pub mod access;
+pub mod allocator;
 pub mod arp;
 pub mod cgroup;
 pub mod dbus;

@@ -28,7 +28,7 @@ use cli::{Command, Flags};
 use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
-static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
+static ALLOCATOR: host::allocator::Allocator = host::allocator::Allocator;
 
 fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());

@@ -5,6 +5,7 @@
 
 mod bundle;
 mod pod;
+mod request;
 
 pub(crate) use bundle::bundle_name;
 pub(crate) use pod::projected;
@@ -20,8 +21,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::prelude::FromDer;
 
 use crate::at::At;
 use crate::check;
@@ -166,7 +165,7 @@ fn prepare_approval(new: &mut Value, old: &Value) {
 fn validate(request: &Value, e: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
-    if let Err(why) = parse(spec.get("request").text()) {
+    if let Err(why) = request::check(spec.get("request").text()) {
         spec.get("request").invalid(e, why);
     }
     let usages = spec.get("usages");
@@ -190,16 +189,6 @@ fn validate(request: &Value, e: &mut Errors) {
     if seconds.int().is_some_and(|seconds| seconds < MIN_EXPIRATION_SECONDS) {
         seconds.invalid(e, "may not specify a duration less than 600 seconds (10 minutes)");
     }
-}
-
-/// Why a base64 string is not a PEM-encoded PKCS #10 request.
-fn parse(encoded: &str) -> Result<(), String> {
-    let bytes = STANDARD.decode(encoded).map_err(|error| error.to_string())?;
-    let block = pem::parse(&bytes).ok().filter(|block| block.tag() == "CERTIFICATE REQUEST");
-    let block = block.ok_or("PEM block type must be CERTIFICATE REQUEST")?;
-    let (rest, _) =
-        X509CertificationRequest::from_der(block.contents()).map_err(|error| error.to_string())?;
-    if rest.is_empty() { Ok(()) } else { Err("asn1: syntax error: trailing data".to_owned()) }
 }
 
 /// A signer name: a domain of at least two labels, a slash, and a dotted path.

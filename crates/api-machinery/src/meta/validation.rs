@@ -1,10 +1,11 @@
 //! `ObjectMeta` validation on create and update.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::{finalizers, generate_name, metadata, name, namespace, owner_references};
+use super::{api_version, finalizers, generate_name, metadata, name, namespace, owner_references};
 use crate::field::{Errors, Path};
 use crate::names::{self, NameRule};
 
@@ -42,7 +43,7 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
         (false, _) => errors.forbidden(&path.child("namespace"), "not allowed on this type"),
     }
     validate_generation(object, &path, errors);
-    validate_common(object, &path, errors);
+    validate_common(object, &[], &path, errors);
     validate_finalizers(object, &path.child("finalizers"), errors);
 }
 
@@ -76,7 +77,7 @@ pub fn validate_embedded_meta(object: &Value, place: &Path<'_>, errors: &mut Err
         }
     }
     validate_generation(object, &path, errors);
-    validate_common(object, &path, errors);
+    validate_common(object, &[], &path, errors);
     validate_finalizers(object, &path.child("finalizers"), errors);
 }
 
@@ -87,14 +88,14 @@ fn validate_generation(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn validate_common(object: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn validate_common(object: &Value, old_owners: &[Value], path: &Path<'_>, errors: &mut Errors) {
     if let Some(labels) = super::labels(object) {
         validate_labels(labels, &path.child("labels"), errors);
     }
     if let Some(annotations) = super::annotations(object) {
         validate_annotations(annotations, &path.child("annotations"), errors);
     }
-    validate_owners(owner_references(object), &path.child("ownerReferences"), errors);
+    validate_owners(owner_references(object), old_owners, &path.child("ownerReferences"), errors);
 }
 
 /// Checks a set of labels.
@@ -124,12 +125,15 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
     }
 }
 
-fn validate_owners(owners: &[Value], path: &Path<'_>, errors: &mut Errors) {
+fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mut Errors) {
+    // Earlier releases stored an `apiVersion` with several slashes, and such an object must stay writable.
+    let stored = LazyCell::new(|| BTreeSet::from_iter(old.iter().map(api_version)));
     let mut first = None;
     for owner in owners {
         let text = |field: &str| owner.get(field).and_then(Value::as_str).unwrap_or("");
         let version = text("apiVersion").rsplit('/').next().unwrap_or("");
-        if version.is_empty() {
+        let is_malformed = text("apiVersion").matches('/').nth(1).is_some();
+        if version.is_empty() || (is_malformed && !stored.contains(text("apiVersion"))) {
             errors.invalid(&path.child("apiVersion"), text("apiVersion"), "version must not be empty");
         }
         for field in ["kind", "name", "uid"] {
@@ -199,7 +203,7 @@ pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
     for field in fixed {
         validate_immutable(member(new, field), member(old, field), &path.child(field), errors);
     }
-    validate_common(new, &path, errors);
+    validate_common(new, owner_references(old), &path, errors);
 }
 
 fn member<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
@@ -239,6 +243,19 @@ mod tests {
             "ownerReferences": [{"apiVersion": "apps/v1", "kind": "A", "name": "b", "uid": "c", "controller": true}],
         }});
         assert_eq!(on_create(&object, true), Vec::<String>::new());
+    }
+
+    #[test]
+    fn an_owner_with_two_slashes_is_refused_unless_it_is_stored() {
+        let owned = |version: &str| {
+            let owner = json!({"apiVersion": version, "kind": "A", "name": "b", "uid": "c"});
+            json!({"metadata": {"name": "a", "resourceVersion": "1", "ownerReferences": [owner]}})
+        };
+        let refused =
+            ["metadata.ownerReferences.apiVersion: Invalid value: \"a/b/c\": version must not be empty"];
+        assert_eq!(on_create(&owned("a/b/c"), false), refused);
+        assert_eq!(on_update(&owned("a/b/c"), &owned("a/b")), refused);
+        assert_eq!(on_update(&owned("a/b/c"), &owned("a/b/c")), Vec::<String>::new());
     }
 
     #[test]

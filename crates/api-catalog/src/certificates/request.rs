@@ -1,0 +1,45 @@
+//! Checks `spec.request` of a CertificateSigningRequest.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::error::X509Error;
+use x509_parser::oid_registry::{OID_PKCS1_RSASSAPSS, OID_SIG_ED25519};
+use x509_parser::prelude::FromDer;
+use x509_parser::public_key::PublicKey;
+
+/// Why a base64 string is not a PEM-encoded PKCS #10 request that its own key has signed.
+pub(super) fn check(encoded: &str) -> Result<(), String> {
+    let bytes = STANDARD.decode(encoded).map_err(|error| error.to_string())?;
+    let block = pem::parse(&bytes).ok().filter(|block| block.tag() == "CERTIFICATE REQUEST");
+    let block = block.ok_or("PEM block type must be CERTIFICATE REQUEST")?;
+    let (rest, request) =
+        X509CertificationRequest::from_der(block.contents()).map_err(|error| error.to_string())?;
+    if !rest.is_empty() {
+        return Err("asn1: syntax error: trailing data".to_owned());
+    }
+    wrong_signature(&request).map_or(Ok(()), |message| Err(message.to_owned()))
+}
+
+/// Go's error for a signature that is known to be wrong. One that `ring` cannot verify may suit an external signer, and
+/// the built-in signer refuses it.
+fn wrong_signature(request: &X509CertificationRequest<'_>) -> Option<&'static str> {
+    if !matches!(request.verify_signature(), Err(X509Error::SignatureVerificationError)) {
+        return None;
+    }
+    let info = &request.certification_request_info.subject_pki;
+    if info.algorithm.algorithm == OID_SIG_ED25519 {
+        return Some("x509: Ed25519 verification failure");
+    }
+    match info.parsed().ok()? {
+        PublicKey::EC(_) => Some("x509: ECDSA verification failure"),
+        // `ring` reports other sizes and other PSS parameters like a wrong signature.
+        PublicKey::RSA(key)
+            if (2048..=8192).contains(&key.key_size())
+                && request.signature_algorithm.algorithm != OID_PKCS1_RSASSAPSS =>
+        {
+            Some("crypto/rsa: verification error")
+        }
+        _ => None,
+    }
+}

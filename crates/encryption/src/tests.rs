@@ -155,7 +155,8 @@ async fn a_data_key_follows_the_key_of_secrets() {
         let store = open(&raw, path, &rule("secrets", &providers)).await;
         keys.push(store::DataKey::load(&store, "history", &random).await.expect(&providers));
     }
-    assert_eq!(keys[2].open("", &keys[0].seal("", b"text").expect("sealed")), Some(b"text".to_vec()));
+    let sealed = keys[0].sealer(1).expect("a nonce").seal("", b"text").expect("sealed");
+    assert_eq!(keys[2].open("", &sealed), Some(b"text".to_vec()));
 }
 
 /// A plugin that "encrypts" by reversing the bytes.

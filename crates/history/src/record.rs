@@ -9,7 +9,7 @@ use std::io;
 use apiserver::history::ObjectChange;
 use bytes::{Buf, BufMut, Bytes};
 use jiff::Timestamp;
-use store::DataKey;
+use store::{DataKey, Sealer};
 
 /// The first line of a file.
 pub const FILE_HEADER: &[u8] = b"skiff-history 1\n";
@@ -49,7 +49,7 @@ fn length(bytes: &[u8]) -> io::Result<u32> {
 }
 
 /// Appends the record of a change.
-pub fn encode(change: &ObjectChange, key: &DataKey, out: &mut Vec<u8>) -> io::Result<()> {
+pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>) -> io::Result<()> {
     let (before_revision, before) =
         change.before.as_ref().map_or((0, &[][..]), |(at, bytes)| (*at, &bytes[..]));
     let parts = [
@@ -64,7 +64,7 @@ pub fn encode(change: &ObjectChange, key: &DataKey, out: &mut Vec<u8>) -> io::Re
         body.put_u32_le(length(part)?);
     }
     parts.iter().for_each(|part| body.put_slice(part));
-    let body = key.seal(&change.key, &body)?;
+    let body = sealer.seal(&change.key, &body)?;
     let (start, lengths) = (out.len(), [length(change.key.as_bytes())?, length(&body)?]);
     out.put_slice(MARKER);
     out.put_u32_le(0);
@@ -182,7 +182,9 @@ mod tests {
         assert_eq!(update.time.to_string(), "2027-01-15T08:00:07Z");
         assert_eq!(update.after.as_deref(), Some(&br#"{"metadata":{"name":"s"},"data":{"a":"dHdv"}}"#[..]));
         let mut file = FILE_HEADER.to_vec();
-        changes.iter().for_each(|change| encode(change, &key, &mut file).expect("encoded"));
+        changes.iter().for_each(|change| {
+            encode(change, &mut key.sealer(1).expect("a nonce"), &mut file).expect("encoded")
+        });
         assert_eq!((file.len(), format!("{:?}", open(&file))), (FORMAT_1.len(), format!("{changes:?}")));
     }
 

@@ -198,8 +198,9 @@ impl State {
                 );
             }
             let (count, mut records) = (changes.len(), Vec::new());
+            let mut sealer = key.sealer(count)?;
             for (at, change) in changes.into_iter().enumerate() {
-                record::encode(&change, key, &mut records)?;
+                record::encode(&change, &mut sealer, &mut records)?;
                 if records.len() >= WRITE_BYTES || at + 1 == count {
                     outcome = outcome.and(writer.append(&records, now));
                     records.clear();

@@ -117,10 +117,22 @@ impl Cipher {
 
     /// Appends key id, nonce, ciphertext and tag.
     pub(crate) fn seal(&self, key: &str, value: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        let keys = self.keys();
-        let (id, cipher) = keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
         let mut nonce = [0; NONCE_LEN];
         (self.random)(&mut nonce)?;
+        self.seal_with(nonce, key, value, out)
+    }
+
+    /// Like [`seal`](Cipher::seal), with a random nonce that is used for nothing else.
+    pub(crate) fn seal_with(
+        &self,
+        nonce: [u8; NONCE_LEN],
+        key: &str,
+        value: &[u8],
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let keys = self.keys();
+        let (id, cipher) = keys.first().ok_or_else(|| io::Error::other("no encryption key"))?;
+        out.reserve(size_of_val(id) + NONCE_LEN + value.len() + cipher.algorithm().tag_len());
         out.extend_from_slice(&id.to_le_bytes());
         out.extend_from_slice(&nonce);
         let begin = out.len();

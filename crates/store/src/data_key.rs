@@ -3,6 +3,8 @@
 
 use std::io;
 
+use ring::aead::NONCE_LEN;
+
 use crate::api::{Compare, Store, Txn};
 use crate::cipher::{Cipher, Encryption, EncryptionKey, Random};
 use crate::error::StoreError;
@@ -47,15 +49,32 @@ impl DataKey {
         Cipher::new(&encryption, random.clone()).map(DataKey)
     }
 
-    /// Encrypts a value. It can be decrypted only with the same `context`.
-    pub fn seal(&self, context: &str, value: &[u8]) -> io::Result<Vec<u8>> {
-        let mut sealed = Vec::new();
-        self.0.seal(context, value, &mut sealed).map(|()| sealed)
+    /// Prepares to encrypt up to `count` values right away. Their nonces take one system call.
+    pub fn sealer(&self, count: usize) -> io::Result<Sealer<'_>> {
+        let mut nonces = vec![[0; NONCE_LEN]; count];
+        (self.0.random())(nonces.as_flattened_mut())?;
+        Ok(Sealer { cipher: &self.0, nonces })
     }
 
     /// Decrypts a value; `None` if it is damaged, or has another key or context.
     pub fn open(&self, context: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         self.0.open(context, sealed).ok()
+    }
+}
+
+/// Encrypts a batch of values with a [`DataKey`].
+pub struct Sealer<'a> {
+    cipher: &'a Cipher,
+    /// Those that are still unused.
+    nonces: Vec<[u8; NONCE_LEN]>,
+}
+
+impl Sealer<'_> {
+    /// Encrypts a value. It can be decrypted only with the same `context`.
+    pub fn seal(&mut self, context: &str, value: &[u8]) -> io::Result<Vec<u8>> {
+        let nonce = self.nonces.pop().ok_or_else(|| io::Error::other("no nonce is left for this batch"))?;
+        let mut sealed = Vec::new();
+        self.cipher.seal_with(nonce, context, value, &mut sealed).map(|()| sealed)
     }
 }
 
@@ -73,7 +92,11 @@ mod tests {
         let (store, random) =
             (EmbeddedStore::open(disk, Options::default()).expect("a store"), system_random());
         let load = |name| DataKey::load(&store, name, &random);
-        let sealed = load("a").await.expect("created").seal("context", b"text").expect("sealed");
+        let key = load("a").await.expect("created");
+        let mut sealer = key.sealer(2).expect("nonces");
+        let sealed = sealer.seal("context", b"text").expect("sealed");
+        assert_ne!(sealer.seal("context", b"text").expect("sealed"), sealed, "a nonce is used once");
+        assert!(sealer.seal("context", b"text").is_err());
         let again = load("a").await.expect("read");
         assert_eq!(again.open("context", &sealed).as_deref(), Some(&b"text"[..]));
         assert_eq!(again.open("other", &sealed), None);

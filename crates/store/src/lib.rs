@@ -48,7 +48,7 @@ mod writer_thread;
 
 pub use api::*;
 pub use cipher::{Encryption, EncryptionKey, PROVIDER_PREFIX, Random, system_random};
-pub use data_key::{DATA_KEYS_PREFIX, DataKey, KEYS_PREFIX};
+pub use data_key::{DATA_KEYS_PREFIX, DataKey, KEYS_PREFIX, Sealer};
 pub use disk::{Disk, DiskFile, DiskLock, FileDisk, LockError};
 pub use embedded::EmbeddedStore;
 pub use error::StoreError;

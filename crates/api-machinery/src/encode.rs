@@ -118,18 +118,25 @@ pub fn parts(stored: &Bytes, revision: u64) -> Result<[Bytes; 3], EncodeError> {
 /// The longest `resourceVersion` member, with its comma.
 pub const MAX_REVISION_BYTES: usize = 41;
 
+#[inline]
 fn write_revision(out: &mut BytesMut, revision: u64) {
     out.extend_from_slice(br#""resourceVersion":""#);
     out.extend_from_slice(itoa::Buffer::new().format(revision).as_bytes());
     out.extend_from_slice(br#"","#);
 }
 
+/// Appends [`PREFIX`] and the revision. The rest of the stored bytes must follow.
+#[inline]
+pub fn write_head(out: &mut BytesMut, revision: u64) {
+    out.extend_from_slice(PREFIX.as_bytes());
+    write_revision(out, revision);
+}
+
 /// Appends the object at a revision to `out`.
 pub fn splice_into(out: &mut BytesMut, stored: &[u8], revision: u64) -> Result<(), EncodeError> {
     let rest = stored.strip_prefix(PREFIX.as_bytes()).ok_or(EncodeError::NotStored)?;
     out.reserve(stored.len() + MAX_REVISION_BYTES);
-    out.extend_from_slice(PREFIX.as_bytes());
-    write_revision(out, revision);
+    write_head(out, revision);
     out.extend_from_slice(rest);
     Ok(())
 }

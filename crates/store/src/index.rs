@@ -18,11 +18,13 @@ use crate::versions::Versions;
 /// The memory of an event besides its key and value.
 const EVENT_OVERHEAD: u64 = 160;
 
-/// An entry of the event history. The value is in the key's versions.
+/// An entry of the event history.
 #[derive(Debug)]
 struct Change {
     revision: Revision,
     key: Arc<str>,
+    /// Shared with the key's versions, so that a watch need not look it up; `None` for a deletion.
+    value: Option<Packed>,
     /// An upper bound of its memory, in bytes.
     weight: u64,
 }
@@ -136,7 +138,12 @@ impl Index {
 
     /// A key's value at a revision, without expanding it.
     pub(crate) fn packed(&self, key: &str, at: Revision) -> Option<Packed> {
-        Some(self.keys.get(key)?.at(at)?.0.clone())
+        // Callers ask for what a watch has just delivered, and most transactions have one event.
+        let behind = self.revision.checked_sub(at).and_then(|behind| usize::try_from(behind).ok());
+        match behind.and_then(|behind| self.history.iter().nth_back(behind)) {
+            Some(event) if event.revision == at && *event.key == *key => event.value.clone(),
+            _ => Some(self.keys.get(key)?.at(at)?.0.clone()),
+        }
     }
 
     /// All current keys and values.
@@ -168,8 +175,8 @@ impl Index {
         let usage = |value: Option<&Packed>| value.map(|value| Usage::of(&key, value)).unwrap_or_default();
         self.usage.replace(usage(versions.current()), usage(value.as_ref()));
         let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Packed::footprint)) as u64;
-        versions.push(self.revision, value);
-        self.history.push_back(Change { revision: self.revision, key, weight });
+        versions.push(self.revision, value.clone());
+        self.history.push_back(Change { revision: self.revision, key, value, weight });
         self.history_bytes += weight;
     }
 
@@ -248,8 +255,7 @@ impl Index {
             }
             batch.revision = event.revision;
             if event.key.starts_with(prefix) {
-                let held = self.keys.get(&event.key).and_then(|versions| versions.at(event.revision));
-                let value = held.map(|(value, _)| value.bytes());
+                let value = event.value.as_ref().map(Packed::bytes);
                 batch.events.push(Event { revision: event.revision, key: Arc::clone(&event.key), value });
             }
         }
@@ -387,6 +393,17 @@ mod tests {
             Batch { events: vec![], revision: 4 },
             "progress without events"
         );
+    }
+
+    #[test]
+    fn packed_values_are_those_of_their_revision() {
+        let index = sample();
+        for (key, at) in
+            ["/a/1", "/a/2", "/b/1", "/c"].iter().flat_map(|key| (1..=7).map(move |at| (key, at)))
+        {
+            let listed = index.page(key, None, at, 1, usize::MAX).items.pop().map(|item| item.value);
+            assert_eq!(index.packed(key, at).map(|packed| packed.bytes()), listed, "{key} at {at}");
+        }
     }
 
     #[test]

@@ -70,9 +70,9 @@ impl ListEncoder {
         let field = self.items.field;
         Ok(match self.format {
             Media::Json => {
-                let mut head = list.to_string();
+                let mut head = serde_json::to_vec(list).map_err(ApiError::internal)?;
                 head.pop();
-                format!("{head},\"{field}\":[").into()
+                [&head, &b",\""[..], field.as_bytes(), b"\":["].concat().into()
             }
             Media::Yaml if item_bytes == 0 => format!("{}\"{field}\": []\n", yaml::to_string(list)).into(),
             Media::Yaml => format!("{}\"{field}\":\n", yaml::to_string(list)).into(),

@@ -70,7 +70,8 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
             (format!("meta.k8s.io/{}", call.accept.meta_version), "PartialObjectMetadataList")
         }
     };
-    json!({"kind": kind, "apiVersion": version, "metadata": page.metadata()})
+    // `json!` would copy its values.
+    Value::from_iter([("apiVersion", version.into()), ("kind", kind.into()), ("metadata", page.metadata())])
 }
 
 type RenderItem = Box<dyn Fn(&Cached) -> Value + Send + Sync>;

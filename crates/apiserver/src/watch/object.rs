@@ -233,7 +233,7 @@ impl Cached {
             return self.written(Err(encode::EncodeError::NotStored), out);
         }
         out.reserve(self.size() + encode::MAX_REVISION_BYTES);
-        self.written(encode::splice_into(out, prefix, self.revision), out);
+        encode::write_head(out, self.revision);
         self.packed.append_to(out, prefix.len());
     }
 
@@ -249,7 +249,7 @@ impl Cached {
         if self.revision == 0 {
             return self.packed.append_except(out, &[first, second]);
         }
-        self.written(encode::splice_into(out, prefix, self.revision), out);
+        encode::write_head(out, self.revision);
         self.packed.append_except(out, &[0..prefix.len(), first, second]);
     }
 

@@ -3,6 +3,8 @@
 //! Similar objects differ in a few dozen short places, so a delta expands in about the time of a plain copy. The format
 //! exists only in memory: two bytes of length, then repeatedly a literal and, unless that ends the value, a copy.
 
+use std::cell::LazyCell;
+
 /// The longest value and base. Lengths and offsets have 16 bits.
 pub(super) const MAX_BYTES: usize = u16::MAX as usize;
 /// The shortest copy.
@@ -11,19 +13,28 @@ const WORD: usize = 8;
 const STRIDE: usize = 4;
 /// How far from the expected position a repeated word is looked for.
 const NEARBY: usize = 12;
+/// The longest difference that is first assumed to replace as many bytes as it has. A UID is 36 bytes.
+const MAX_IN_PLACE: usize = 40;
 
 /// The delta from `base` to `value`, unless it is longer than `limit`.
 pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]>> {
     let mut out = Vec::with_capacity(limit + 2 * WORD);
     out.extend_from_slice(&u16::try_from(value.len()).ok()?.to_le_bytes());
-    let words = Words::of(base)?;
+    if base.len() > MAX_BYTES {
+        return None;
+    }
+    // Most replicas differ only in place, and need no index.
+    let words = LazyCell::new(|| Words::of(base));
     // `expected` is where the base continues if the current difference replaces as many bytes as it has.
     let (mut at, mut literal, mut expected) = (0, 0, 0);
     while let Some(word) = word_at(value, at) {
         if out.len() + at - literal > limit {
             return None;
         }
-        let Some(from) = words.find(word, expected) else {
+        let in_place = if at == literal { resumes_after(value, at, base, expected) } else { None };
+        at += in_place.unwrap_or(0);
+        let Some(from) = in_place.map(|skipped| expected + skipped).or_else(|| words.find(word, expected))
+        else {
             (at, expected) = (at + 1, expected + 1);
             continue;
         };
@@ -39,27 +50,58 @@ pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]
     (out.len() <= limit).then(|| out.as_slice().into())
 }
 
+/// After how many bytes the value and the base have the same word again, if that is soon. It may overshoot a little.
+fn resumes_after(value: &[u8], at: usize, base: &[u8], expected: usize) -> Option<usize> {
+    for skipped in (0..=MAX_IN_PLACE).step_by(STRIDE) {
+        if word_at(value, at + skipped)? == word_at(base, expected + skipped)? {
+            return Some(skipped);
+        }
+    }
+    None
+}
+
 /// The length of the value that a delta expands to.
 pub(super) fn expanded_len(delta: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([delta[0], delta[1]]))
 }
 
-/// Passes the consecutive pieces of the value to `visit`, until that returns false.
-pub(super) fn expand(base: &[u8], delta: &[u8], mut visit: impl FnMut(&[u8]) -> bool) {
-    let mut at = 2;
-    loop {
-        let length = take_length(delta, &mut at);
-        let literal = &delta[at..at + length];
-        at += length;
-        if !visit(literal) || at == delta.len() {
-            return;
+/// The consecutive pieces of a value. Literals may be empty.
+pub(super) struct Pieces<'a> {
+    base: &'a [u8],
+    /// The copy that follows the last literal.
+    copy: Option<&'a [u8]>,
+    /// The rest of the delta, from a literal.
+    rest: &'a [u8],
+}
+
+impl<'a> Pieces<'a> {
+    #[inline]
+    pub(super) fn of_whole(value: &'a [u8]) -> Pieces<'a> {
+        Pieces { base: value, copy: Some(value), rest: &[] }
+    }
+
+    #[inline]
+    pub(super) fn of_delta(base: &'a [u8], delta: &'a [u8]) -> Pieces<'a> {
+        Pieces { base, copy: None, rest: &delta[2..] }
+    }
+}
+
+impl<'a> Iterator for Pieces<'a> {
+    type Item = &'a [u8];
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        if let Some(copy) = self.copy.take() {
+            return Some(copy);
         }
-        let length = take_length(delta, &mut at);
-        let from = usize::from(u16::from_le_bytes([delta[at], delta[at + 1]]));
-        at += 2;
-        if !visit(&base[from..from + length]) {
-            return;
+        let (length, rest) = split_length(self.rest)?;
+        let (literal, rest) = rest.split_at(length);
+        self.rest = rest;
+        if let Some((length, [low, high, rest @ ..])) = split_length(rest) {
+            let from = usize::from(u16::from_le_bytes([*low, *high]));
+            (self.copy, self.rest) = (Some(&self.base[from..from + length]), rest);
         }
+        Some(literal)
     }
 }
 
@@ -71,10 +113,7 @@ struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    fn of(base: &'a [u8]) -> Option<Words<'a>> {
-        if base.len() > MAX_BYTES {
-            return None;
-        }
+    fn of(base: &'a [u8]) -> Words<'a> {
         let slots = (base.len() / 2).max(64).next_power_of_two();
         let mut words = Words { base, positions: vec![0; slots], shift: 64 - slots.trailing_zeros() };
         let mut at = 0;
@@ -83,7 +122,7 @@ impl<'a> Words<'a> {
             words.positions[slot] = at as u16;
             at += STRIDE;
         }
-        Some(words)
+        words
     }
 
     #[inline]
@@ -134,13 +173,12 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
 }
 
 #[inline]
-fn take_length(delta: &[u8], at: &mut usize) -> usize {
-    *at += 1;
-    if delta[*at - 1] < 255 {
-        return usize::from(delta[*at - 1]);
+fn split_length(delta: &[u8]) -> Option<(usize, &[u8])> {
+    match delta {
+        [] => None,
+        [255, low, high, rest @ ..] => Some((usize::from(u16::from_le_bytes([*low, *high])), rest)),
+        [length, rest @ ..] => Some((usize::from(*length), rest)),
     }
-    *at += 2;
-    usize::from(u16::from_le_bytes([delta[*at - 2], delta[*at - 1]]))
 }
 
 #[cfg(test)]
@@ -151,11 +189,7 @@ mod tests {
 
     fn round_trip(base: &[u8], value: &[u8]) -> usize {
         let delta = encode(base, value, 2 * MAX_BYTES).expect("within the limit");
-        let mut expanded = Vec::new();
-        expand(base, &delta, |piece| {
-            expanded.extend_from_slice(piece);
-            true
-        });
+        let expanded = Vec::from_iter(Pieces::of_delta(base, &delta).flatten().copied());
         assert!(expanded == value && expanded_len(&delta) == value.len());
         delta.len()
     }

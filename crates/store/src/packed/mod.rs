@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes};
 
+use self::delta::Pieces;
 use crate::cipher::PROVIDER_PREFIX;
 use crate::unreadable;
 
@@ -47,6 +48,7 @@ impl From<Bytes> for Packed {
 
 impl Packed {
     /// The length of the value.
+    #[inline]
     pub fn size(&self) -> usize {
         match &*self.0 {
             Form::Whole(value) => value.len(),
@@ -63,6 +65,7 @@ impl Packed {
     }
 
     /// The value, unless it is a delta. Ciphertext and [`unreadable`] markers never are.
+    #[inline]
     pub fn as_whole(&self) -> Option<&Bytes> {
         match &*self.0 {
             Form::Whole(value) => Some(value),
@@ -81,44 +84,42 @@ impl Packed {
     }
 
     /// Appends the value without its first `skip` bytes.
-    pub fn append_to(&self, out: &mut impl BufMut, mut skip: usize) {
-        self.pieces(|piece| {
-            let skipped = skip.min(piece.len());
-            skip -= skipped;
-            out.put_slice(&piece[skipped..]);
-            true
-        });
+    pub fn append_to(&self, out: &mut impl BufMut, skip: usize) {
+        self.append_except(out, std::slice::from_ref(&(0..skip)));
     }
 
     /// Appends the value without these ranges of it, which are in order and do not overlap.
-    pub fn append_except(&self, out: &mut impl BufMut, mut gaps: &[Range<usize>]) {
-        let mut offset = 0;
-        self.pieces(|piece| {
-            let (end, mut from) = (offset + piece.len(), 0);
-            while let Some((gap, later)) = gaps.split_first().filter(|(gap, _)| gap.start < end) {
-                out.put_slice(&piece[from..gap.start.saturating_sub(offset).max(from)]);
-                from = gap.end.min(end).saturating_sub(offset).max(from);
-                if gap.end > end {
-                    break;
+    pub fn append_except(&self, out: &mut impl BufMut, gaps: &[Range<usize>]) {
+        let mut gaps = gaps.iter().cloned();
+        let mut next_gap = || gaps.next().unwrap_or(usize::MAX..usize::MAX);
+        let (mut gap, mut offset) = (next_gap(), 0);
+        for mut piece in self.pieces() {
+            while !piece.is_empty() && offset + piece.len() > gap.start {
+                if gap.start > offset {
+                    out.put_slice(&piece[..gap.start - offset]);
                 }
-                gaps = later;
+                let passed = (gap.end - offset).min(piece.len());
+                (piece, offset) = (&piece[passed..], offset + passed);
+                if offset == gap.end {
+                    gap = next_gap();
+                }
             }
-            out.put_slice(&piece[from..]);
-            offset = end;
-            true
-        });
+            if !piece.is_empty() {
+                out.put_slice(piece);
+                offset += piece.len();
+            }
+        }
     }
 
     /// Whether the value begins with these bytes.
     pub fn starts_with(&self, mut prefix: &[u8]) -> bool {
-        self.pieces(|piece| {
-            let common = piece.len().min(prefix.len());
-            let is_equal = piece[..common] == prefix[..common];
-            if is_equal {
-                prefix = &prefix[common..];
+        for piece in self.pieces().filter(|piece| !piece.is_empty()) {
+            if piece.len() >= prefix.len() {
+                return piece.starts_with(prefix);
             }
-            is_equal && !prefix.is_empty()
-        });
+            let Some(rest) = prefix.strip_prefix(piece) else { return false };
+            prefix = rest;
+        }
         prefix.is_empty()
     }
 
@@ -127,12 +128,11 @@ impl Packed {
         self.size() == value.len() && self.starts_with(value)
     }
 
-    fn pieces(&self, mut visit: impl FnMut(&[u8]) -> bool) {
+    #[inline]
+    fn pieces(&self) -> Pieces<'_> {
         match &*self.0 {
-            Form::Whole(value) => {
-                visit(value);
-            }
-            Form::Delta(base, delta) => delta::expand(base.base_bytes(), delta, visit),
+            Form::Whole(value) => Pieces::of_whole(value),
+            Form::Delta(base, delta) => Pieces::of_delta(base.base_bytes(), delta),
         }
     }
 
@@ -144,8 +144,9 @@ impl Packed {
         }
     }
 
+    #[inline]
     fn base_bytes(&self) -> &[u8] {
-        self.base().as_whole().expect("a base is whole")
+        self.as_whole().expect("a base is whole")
     }
 }
 
@@ -183,16 +184,21 @@ impl Packer {
         let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
         let slot =
             (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
-        let relative = self.families[slot].upgrade().map(Packed);
+        let (relative, value_len) = (self.families[slot].upgrade().map(Packed), value.len());
         // Objects in the same state have almost the same size.
-        let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
-        others.sort_by_key(|base| base.size().abs_diff(value.len()));
-        let packed = pack_against(value, relative.iter().chain(others));
+        let others = std::iter::once_with(|| {
+            let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
+            others.sort_by_key(|base| base.size().abs_diff(value_len));
+            others
+        });
+        let packed = pack_against(value, relative.iter().chain(others.flatten()));
         let base = packed.base();
         self.families[slot] = Arc::downgrade(&base.0);
-        recent.retain(|known| !Arc::ptr_eq(&known.0, &base.0));
-        recent.truncate(RECENT_BASES - 1);
-        recent.push_front(base.clone());
+        if !recent.front().is_some_and(|newest| Arc::ptr_eq(&newest.0, &base.0)) {
+            recent.retain(|known| !Arc::ptr_eq(&known.0, &base.0));
+            recent.truncate(RECENT_BASES - 1);
+            recent.push_front(base.clone());
+        }
         packed
     }
 }
@@ -201,7 +207,7 @@ impl Packer {
 fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Packed {
     let limit =
         DELTA_LIMITS.iter().fold(0, |limit, (divisor, most)| (value.len() / divisor).min(*most).max(limit));
-    let mut tried: Vec<&Packed> = Vec::with_capacity(MAX_ATTEMPTS);
+    let mut tried: Vec<&Packed> = Vec::new();
     // A delta keeps its base alive, so that must not be much larger.
     for base in bases.filter(|base| (value.len() - limit..=2 * value.len()).contains(&base.size())) {
         if tried.len() == MAX_ATTEMPTS {

@@ -4,6 +4,7 @@
 //! for an error. A value of the wrong type reads as absent, since types are checked during decoding.
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
+use api_machinery::member;
 use serde_json::{Map, Value};
 
 #[derive(Clone, Copy)]
@@ -37,7 +38,7 @@ impl<'p, 'v> At<'p, 'v> {
     pub fn get<'b>(&'b self, field: &'b str) -> At<'b, 'v> {
         #[cfg(test)]
         crate::fill::count_read();
-        let value = self.value.and_then(|v| v.get(field)).filter(|v| !v.is_null());
+        let value = self.value.and_then(|v| member::get(v, field)).filter(|v| !v.is_null());
         At { parent: Some(self), step: Step::Field(field), value }
     }
 
@@ -71,7 +72,10 @@ impl<'p, 'v> At<'p, 'v> {
 
     /// The entries of this map with their keys; none if it is not one.
     pub fn entries<'b>(&'b self) -> impl Iterator<Item = (&'v str, At<'b, 'v>)> {
-        self.object().into_iter().flatten().map(move |(key, _)| (key.as_str(), self.key(key)))
+        self.object().into_iter().flatten().map(move |(key, value)| {
+            let value = Some(value).filter(|value| !value.is_null());
+            (key.as_str(), At { parent: Some(self), step: Step::Key(key), value })
+        })
     }
 
     /// The value, if set.

@@ -2,6 +2,7 @@
 //!
 //! A field is unset when it is missing, null or an empty string. A value of the wrong type is left unchanged.
 
+use api_machinery::member;
 use api_machinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
@@ -25,7 +26,7 @@ pub enum Fill {
 pub fn fill(object: &mut Value, table: &[(&str, Fill)]) {
     let Some(map) = object.as_object_mut() else { return };
     for (field, value) in table {
-        let current = map.get(*field).filter(|v| !v.is_null());
+        let current = member::find(map, field).filter(|v| !v.is_null());
         let left_out = match (value, current) {
             (_, None) => true,
             (Fill::Text(_), Some(Value::String(s))) => s.is_empty(),
@@ -51,7 +52,7 @@ impl Fill {
 
 /// The value of a field, if it is set.
 pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
-    object.get(field).filter(|v| !v.is_null())
+    member::get(object, field).filter(|v| !v.is_null())
 }
 
 #[cfg(test)]
@@ -69,7 +70,7 @@ pub(crate) fn count_read() {
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     #[cfg(test)]
     count_read();
-    object.get(field).and_then(Value::as_str).unwrap_or("")
+    member::get(object, field).and_then(Value::as_str).unwrap_or("")
 }
 
 /// The value at a path, if it is set.
@@ -79,7 +80,7 @@ pub fn at<'a>(object: &'a Value, way: &[&str]) -> Option<&'a Value> {
 
 /// As [`at`], but mutable.
 pub fn at_mut<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Value> {
-    way.iter().try_fold(object, |value, field| value.get_mut(*field).filter(|v| !v.is_null()))
+    way.iter().try_fold(object, |value, field| member::get_mut(value, field).filter(|v| !v.is_null()))
 }
 
 /// The object at a path, created if missing. `None` if the path holds another type.
@@ -98,12 +99,12 @@ pub fn object_at<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Valu
 
 /// The elements of a list field.
 pub fn items<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object.get(field).and_then(Value::as_array).into_iter().flatten()
+    member::get(object, field).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// The elements of a list field, to change them.
 pub fn each_mut<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+    member::get_mut(object, field).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Sets a field of an object.
@@ -145,7 +146,7 @@ pub fn date_conditions(object: &mut Value) {
 pub fn round_resources(holder: &mut Value, lists: &[&str]) {
     const MILLI: i128 = 1_000_000;
     for list in lists {
-        let amounts = holder.get_mut(*list).and_then(Value::as_object_mut);
+        let amounts = member::get_mut(holder, list).and_then(Value::as_object_mut);
         for value in amounts.into_iter().flat_map(|amounts| amounts.values_mut()) {
             let Some(amount) = Quantity::from_json(value).filter(|amount| amount.nanos() % MILLI != 0) else {
                 continue;

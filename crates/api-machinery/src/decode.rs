@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
+use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
 
 use crate::field::{Path, go_quote};
@@ -301,8 +302,10 @@ impl<'de> Visitor<'de> for Seed<'_> {
         let depth = self.deeper()?;
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
-            let path = self.path.child(&key);
-            let schema = match (self.schema, self.schema.and_then(|schema| schema.field(&key))) {
+            let others = fields.len();
+            let entry = fields.entry(key);
+            let path = self.path.child(entry.key());
+            let schema = match (self.schema, self.schema.and_then(|schema| schema.field(entry.key()))) {
                 (Some(here), None) if is_closed(here) => {
                     entries.next_value::<de::IgnoredAny>()?;
                     self.findings.borrow_mut().unknown(&path);
@@ -310,16 +313,16 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 }
                 (_, schema) => schema,
             };
-            if fields.contains_key(&key) {
+            if matches!(entry, Entry::Occupied(_)) {
                 self.findings.borrow_mut().duplicate(&path);
             }
             let seed = Seed { path, schema, findings: self.findings, depth };
             let value = entries.next_value_seed(seed)?;
-            if value.is_null() && schema.is_some_and(null_is_absence) {
-                fields.remove(&key);
-            } else {
-                self.findings.borrow_mut().held.field(&key, fields.len()).map_err(de::Error::custom)?;
-                fields.insert(key, value);
+            if !(value.is_null() && schema.is_some_and(null_is_absence)) {
+                self.findings.borrow_mut().held.field(entry.key(), others).map_err(de::Error::custom)?;
+                *entry.or_insert(Value::Null) = value;
+            } else if let Entry::Occupied(earlier) = entry {
+                earlier.remove();
             }
         }
         Ok(Value::Object(fields))

@@ -57,7 +57,9 @@ pub(super) fn visit<'v>(at: &At<'_, 'v>, path: &str, visitor: &mut dyn FnMut(&At
     if !at.is_set() {
         return;
     }
-    match path.split_once('.').unwrap_or((path, "")) {
+    // Faster than `split_once` for such short steps.
+    let dot = path.bytes().position(|byte| byte == b'.');
+    match dot.map_or((path, ""), |dot| (&path[..dot], &path[dot + 1..])) {
         ("", _) => visitor(at),
         ("*", rest) => at.items().for_each(|item| visit(&item, rest, visitor)),
         (field, rest) => visit(&at.get(field), rest, visitor),

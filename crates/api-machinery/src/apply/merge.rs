@@ -20,17 +20,7 @@ pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> 
     }
     match (shape(schema, applied), live, applied) {
         (Shape::Fields, Value::Object(live), Value::Object(applied)) => {
-            let kept = live.iter().filter(|(name, _)| !applied.contains_key(*name));
-            let mut merged: Map<String, Value> =
-                kept.map(|(name, value)| (name.clone(), value.clone())).collect();
-            for (name, value) in applied {
-                let value = match live.get(name) {
-                    Some(live) => merge(live, value, child(schema, name).0),
-                    None => value.clone(),
-                };
-                merged.insert(name.clone(), value);
-            }
-            Value::Object(merged)
+            Value::Object(merge_fields(live, applied, schema))
         }
         (Shape::Items, Value::Array(_), Value::Array(_)) => {
             let lists = schema.and_then(|view| Some((elements(live, view)?, elements(applied, view)?, view)));
@@ -41,6 +31,28 @@ pub(super) fn merge(live: &Value, applied: &Value, schema: Option<View<'_>>) -> 
         }
         _ => applied.clone(),
     }
+}
+
+/// Walks both objects in the order of their names.
+fn merge_fields(
+    live: &Map<String, Value>,
+    applied: &Map<String, Value>,
+    schema: Option<View<'_>>,
+) -> Map<String, Value> {
+    let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
+    let mut merged = Vec::with_capacity(live.len().max(applied.len()));
+    let mut live = live.iter().peekable();
+    for (name, value) in applied {
+        while let Some(kept) = live.next_if(|(other, _)| *other < name) {
+            merged.push(copy(kept));
+        }
+        merged.push(match live.next_if(|(other, _)| *other == name) {
+            Some((_, live)) => (name.clone(), merge(live, value, child(schema, name).0)),
+            None => copy((name, value)),
+        });
+    }
+    merged.extend(live.map(copy));
+    merged.into_iter().collect()
 }
 
 type Items<'a> = [(Element<'a>, &'a Value)];
@@ -103,10 +115,11 @@ impl Pruner {
     ) {
         match (shape(schema, value), value, schema) {
             (Shape::Fields, Value::Object(fields), _) => {
+                let (mut last, mut owned) = (last.fields_in_order(), owned.map(FieldSet::fields_in_order));
                 fields.retain(|name, value| {
+                    let Some(last) = last(name) else { return true };
                     let (inner, named) = child(schema, name);
-                    let Some(last) = last.field(name) else { return true };
-                    self.keeps(value, last, owned.and_then(|owned| owned.field(name)), named, inner)
+                    self.keeps(value, last, owned.as_mut().and_then(|owned| owned(name)), named, inner)
                 });
             }
             (Shape::Items, Value::Array(items), Some(view)) => {

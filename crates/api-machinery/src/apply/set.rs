@@ -178,8 +178,22 @@ impl<'a> FieldSet<'a> {
         Some(&self.inner[at].1)
     }
 
-    pub(super) fn field(&self, name: &str) -> Option<&FieldSet<'a>> {
-        self.get(&Element::Field(Cow::Borrowed(name)))
+    /// A lookup of fields that needs no search, because their names must come in ascending order.
+    pub(super) fn fields_in_order<'s>(&'s self) -> impl FnMut(&str) -> Option<&'s FieldSet<'a>> {
+        let mut rest = self.inner.as_slice();
+        move |name| {
+            while let [(Element::Field(field), inner), later @ ..] = rest {
+                let order = (**field).cmp(name);
+                if order == Ordering::Greater {
+                    break;
+                }
+                rest = later;
+                if order == Ordering::Equal {
+                    return Some(inner);
+                }
+            }
+            None
+        }
     }
 
     /// Appends a child; children must come in order.

@@ -7,32 +7,33 @@ mod validation;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
+use crate::member;
+
 pub use validation::{
     ANNOTATIONS_MAX_BYTES, validate_annotations, validate_embedded_meta, validate_immutable, validate_labels,
     validate_meta, validate_meta_update, validate_owners_of_finalizers,
 };
 
 fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_str).unwrap_or("")
+    metadata(object).and_then(|metadata| member::find(metadata, field)).and_then(Value::as_str).unwrap_or("")
 }
 
 fn map<'a>(object: &'a Value, field: &str) -> Option<&'a Map<String, Value>> {
-    object.get("metadata")?.get(field)?.as_object()
+    member::find(metadata(object)?, field)?.as_object()
 }
 
 /// `metadata`, if the object has it.
 pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
-    object.get("metadata")?.as_object()
+    member::get(object, "metadata")?.as_object()
 }
 
 /// `metadata`, created when missing; what is not an object becomes one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
-    let fields = as_map(object);
     // `entry` would allocate the key on every call.
-    if !fields.contains_key("metadata") {
-        fields.insert("metadata".to_owned(), Value::Null);
+    if member::get(object, "metadata").is_none() {
+        as_map(object).insert("metadata".to_owned(), Value::Null);
     }
-    as_map(&mut fields["metadata"])
+    as_map(member::get_mut(object, "metadata").expect("it exists"))
 }
 
 fn as_map(value: &mut Value) -> &mut Map<String, Value> {
@@ -116,7 +117,7 @@ pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
         if behind.starts_with('~') {
             break;
         }
-        (value, rest) = (fields.get(step)?, behind);
+        (value, rest) = (member::find(fields, step)?, behind);
     }
     value.pointer(rest)
 }

@@ -10,7 +10,7 @@ use api_machinery::resource::{Resource, Storage};
 
 use crate::crd::Crd;
 use crate::discovery::{ApiGroup, GroupDiscovery, RootDiscovery};
-use crate::name_index::NameIndex;
+use crate::name_index::{self, NameIndex};
 
 /// Group and plural name: identifies a stored resource across its versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,7 +164,7 @@ impl Catalog {
 
     /// One group.
     pub fn group(&self, name: &str) -> Option<&Arc<Group>> {
-        self.groups.get(name)
+        name_index::get(&self.groups, name)
     }
 
     /// In discovery's order.
@@ -174,12 +174,12 @@ impl Catalog {
 
     /// A resource by group, version and plural name.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
-        self.groups.get(group)?.find(version, plural)
+        self.group(group)?.find(version, plural)
     }
 
     /// The established CRD of a resource, if it is a custom one.
     pub fn custom(&self, group: &str, plural: &str) -> Option<&Arc<Crd>> {
-        self.groups.get(group)?.customs.get(plural)
+        self.group(group)?.customs.get(plural)
     }
 
     /// All established CRDs.
@@ -190,13 +190,13 @@ impl Catalog {
     /// A resource by kind.
     pub fn of_kind(&self, api_version: &str, kind: &str) -> Option<&Arc<Resource>> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let mut resources = self.groups.get(group)?.resources.iter();
+        let mut resources = self.group(group)?.resources.iter();
         resources.find(|resource| resource.kind == kind && resource.version == version)
     }
 
     /// A resource in any version.
     pub fn any_version(&self, group: &str, plural: &str) -> Option<&Arc<Resource>> {
-        self.groups.get(group)?.resources.iter().find(|resource| resource.plural == plural)
+        self.group(group)?.resources.iter().find(|resource| resource.plural == plural)
     }
 
     /// A resource in every version in which it is served.
@@ -205,7 +205,7 @@ impl Catalog {
         group: &str,
         plural: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
-        let group = self.groups.get(group).into_iter();
+        let group = self.group(group).into_iter();
         group.flat_map(move |group| group.index.get(plural).map(|at| &group.resources[*at]))
     }
 
@@ -244,7 +244,7 @@ impl Catalog {
 
     /// Whether a version of a group exists.
     pub fn has_version(&self, group: &str, version: &str) -> bool {
-        let resources = self.groups.get(group).map(|group| group.resources.as_slice()).unwrap_or_default();
+        let resources = self.group(group).map(|group| group.resources.as_slice()).unwrap_or_default();
         resources.iter().any(|resource| resource.version == version)
     }
 }

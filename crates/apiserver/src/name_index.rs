@@ -1,6 +1,26 @@
-//! An immutable table for names that every request looks up. A search compares integers, and usually only one string.
+//! Fast lookups of the names that every request has.
 
-/// Values by name. A name may have several.
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+
+/// Compares names of which many are empty, such as the core group's.
+///
+/// `==` passes the dangling pointer of an empty string to `memcmp`, whose AVX-512 version then takes over 100 ns.
+#[inline]
+pub fn is_same(one: &str, other: &str) -> bool {
+    if one.is_empty() { other.is_empty() } else { one == other }
+}
+
+/// Looks up a name that is often empty, without comparing that: see [`is_same`].
+#[inline]
+pub fn get<'a, K: Borrow<str> + Ord, V>(map: &'a BTreeMap<K, V>, name: &str) -> Option<&'a V> {
+    if !name.is_empty() {
+        return map.get(name);
+    }
+    map.first_key_value().filter(|(first, _)| K::borrow(first).is_empty()).map(|(_, value)| value)
+}
+
+/// Values by name. A name may have several. A search compares integers, and usually only one string.
 #[derive(Debug)]
 pub struct NameIndex<T> {
     /// Sorted, and parallel to `entries`.
@@ -42,6 +62,15 @@ impl<T> FromIterator<(Box<str>, T)> for NameIndex<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_empty_name_is_one_like_others() {
+        let mut map = BTreeMap::from([("apps", 1), ("batch", 2)]);
+        assert_eq!([get(&map, ""), get(&map, "batch"), get(&map, "b")], [None, Some(&2), None]);
+        map.insert("", 0);
+        assert_eq!(get(&map, ""), Some(&0));
+        assert!(is_same("", "") && is_same("a", "a") && !is_same("", "a") && !is_same("a", ""));
+    }
 
     #[test]
     fn names_with_one_fingerprint_stay_apart() {

@@ -154,8 +154,9 @@ impl Family {
 impl Series {
     fn has(&self, values: &[&str]) -> bool {
         let mut rest = &*self.key;
-        values.iter().all(|value| match rest.strip_prefix(value.as_bytes()) {
-            Some([TERMINATOR, tail @ ..]) => {
+        values.iter().all(|value| match rest.split_at_checked(value.len()) {
+            // `memcmp` is slow on the dangling pointer of an empty string.
+            Some((own, [TERMINATOR, tail @ ..])) if value.is_empty() || own == value.as_bytes() => {
                 rest = tail;
                 true
             }

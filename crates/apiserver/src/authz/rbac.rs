@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::rules::Rule;
 use super::{Verdict, combine};
+use crate::name_index;
 use crate::types::{Lookup, RequestInfo, UserInfo};
 
 /// The group of roles and bindings.
@@ -142,10 +143,12 @@ impl Table {
     /// Every grant to the user, those for the whole cluster first.
     fn of<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
         let namespaces = std::iter::once("").chain((!namespace.is_empty()).then_some(namespace));
-        namespaces.filter_map(|namespace| self.grants.get(namespace)).flat_map(|[users, groups]| {
-            let of_groups = user.groups.iter().filter_map(|group| groups.get(group));
-            users.get(&user.name).into_iter().chain(of_groups).flatten()
-        })
+        namespaces.filter_map(|namespace| name_index::get(&self.grants, namespace)).flat_map(
+            |[users, groups]| {
+                let of_groups = user.groups.iter().filter_map(|group| groups.get(group));
+                users.get(&user.name).into_iter().chain(of_groups).flatten()
+            },
+        )
     }
 
     /// The rules of a role, or why there are none.

@@ -311,11 +311,10 @@ async fn create_named(
         registry.memory.check_stored(&bytes, &[], false)?;
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop(attempt);
-        // Where a read is a round trip, a name that the cache does not have is left to the commit.
+        // A name that the cache does not have is left to the commit.
         let is_cached =
             || registry.cache.resource(&call.stored).is_none_or(|cache| cache.get(&key).is_some());
-        let reads_first = admission.dry_run || !registry.backend.store.has_shared_barrier() || is_cached();
-        if reads_first && is_taken(registry, call, &store_key, &name).await? {
+        if (admission.dry_run || is_cached()) && is_taken(registry, call, &store_key, &name).await? {
             return Ok(None);
         }
         if admission.dry_run {

@@ -18,6 +18,7 @@ use instrumentation::{
 use crate::call::query::Query;
 use crate::catalog::Catalog;
 use crate::metrics::{REQUESTS, TERMINATIONS};
+use crate::name_index::is_same;
 use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -213,7 +214,7 @@ impl RequestMetrics {
             let mut cache = cache.borrow_mut();
             cache.resize_with(CACHE_SLOTS, || None);
             let entry = &mut cache[slot];
-            entry.take_if(|entry| entry.key != key || entry.subresource != self.subresource);
+            entry.take_if(|entry| entry.key != key || !is_same(&entry.subresource, &self.subresource));
             let fill = || CacheEntry {
                 key,
                 subresource: self.subresource.clone(),

@@ -26,7 +26,7 @@ use super::retention::Retention;
 use super::selection::Selection;
 use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
-use crate::name_index::NameIndex;
+use crate::name_index::{NameIndex, is_same};
 use crate::storage::store_error;
 use crate::storage_keys::{REGISTRY, places, prefix_of};
 use crate::types::UserInfo;
@@ -209,7 +209,7 @@ impl Cache {
 
     /// The cache of a built-in resource, without the cost of sharing it.
     pub(super) fn built_in(&self, group: &str, plural: &str) -> Option<&Arc<ResourceCache>> {
-        self.by_plural.get(plural).find(|(own, _)| own == group).map(|(_, cache)| cache)
+        self.by_plural.get(plural).find(|(own, _)| is_same(own, group)).map(|(_, cache)| cache)
     }
 
     pub(crate) fn by_name(&self, group: &str, plural: &str) -> Option<Arc<ResourceCache>> {

@@ -80,33 +80,32 @@ impl Policy {
     /// none.
     pub(super) fn of(namespace: &Value, defaults: &Policy) -> (Policy, Errors) {
         let mut errors = Errors::new();
-        let mut read = |mode: &str, mut standard: Standard, otherwise: Level| {
-            let level = format!("pod-security.kubernetes.io/{mode}");
-            let version = format!("{level}-version");
-            if let Some(label_value) = meta::label(namespace, &level) {
+        let mut read = |version: &str, mut standard: Standard, otherwise: Level| {
+            let level = &version[..version.len() - "-version".len()];
+            if let Some(label_value) = meta::label(namespace, level) {
                 let known = LEVELS.iter().find(|(name, _)| *name == label_value).map(|(_, level)| *level);
                 if known.is_none() {
                     invalid(
                         &mut errors,
-                        &level,
+                        level,
                         label_value,
                         "must be one of privileged, baseline, restricted",
                     );
                 }
                 standard.level = known.unwrap_or(otherwise);
             }
-            if let Some(label_value) = meta::label(namespace, &version) {
+            if let Some(label_value) = meta::label(namespace, version) {
                 let known = minor(label_value);
                 if known.is_none() {
-                    invalid(&mut errors, &version, label_value, "must be \"latest\" or \"v1.x\"");
+                    invalid(&mut errors, version, label_value, "must be \"latest\" or \"v1.x\"");
                 }
                 standard.minor = known.unwrap_or(LATEST);
             }
             standard
         };
-        let enforce = read("enforce", defaults.enforce, Level::Restricted);
-        let audit = read("audit", defaults.audit, Level::Privileged);
-        let warn = read("warn", defaults.warn, Level::Privileged);
+        let enforce = read("pod-security.kubernetes.io/enforce-version", defaults.enforce, Level::Restricted);
+        let audit = read("pod-security.kubernetes.io/audit-version", defaults.audit, Level::Privileged);
+        let warn = read("pod-security.kubernetes.io/warn-version", defaults.warn, Level::Privileged);
         (Policy { enforce, audit, warn }, errors)
     }
 }

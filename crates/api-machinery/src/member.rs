@@ -1,4 +1,4 @@
-//! Faster lookups in JSON objects, for the accessors that defaulting and validation call thousands of times for a pod.
+//! Faster lookups in JSON objects, for the accessors that defaulting and validation call for every field.
 //!
 //! A map calls `memcmp` for each key that it passes. Most field names differ in their first byte, which is compared inline.
 

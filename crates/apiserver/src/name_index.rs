@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// Compares names of which many are empty, such as the core group's.
 ///
-/// `==` passes the dangling pointer of an empty string to `memcmp`, whose AVX-512 version then takes over 100 ns.
+/// `==` passes the dangling pointer of an empty string to `memcmp`, whose AVX-512 version is then slow.
 #[inline]
 pub fn is_same(one: &str, other: &str) -> bool {
     if one.is_empty() { other.is_empty() } else { one == other }

@@ -79,7 +79,7 @@ impl Addon {
     ) -> Result<Option<(Record, Vec<Document>)>> {
         let file = self.file.clone();
         let read = move || file.read().map(|bytes| (record::checksum(&bytes), manifest::parse(&bytes)));
-        let (checksum, documents) = tokio::task::spawn_blocking(read).await??;
+        let (checksum, documents) = small_code::spawn_blocking(read).await??;
         if !self.file.is_unchanged() {
             return Ok(None);
         }

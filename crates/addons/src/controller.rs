@@ -9,6 +9,7 @@ use component::Context;
 use component::events::{EventType, Recorder};
 use host::notify::Watch;
 use retry::Backoff;
+use small_code::StableSort;
 use tokio::time::Instant;
 
 use crate::addon::{Addon, Problem, delete_objects};
@@ -154,7 +155,7 @@ impl Controller {
                 Err(error) => addon.fail("ApplyManifestFailed", error),
             }
         }
-        documents.sort_by_key(|(_, _, document)| document.reference.rank());
+        documents.stable_sort_by_key(|(_, _, document)| document.reference.rank());
         let mut crd_deadline = Instant::now();
         for (name, index, mut document) in documents {
             let located = self.locate(&mut client, (&name, index), &document, crd_deadline).await;

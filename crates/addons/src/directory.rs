@@ -5,6 +5,8 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use small_code::StableSort;
+
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const MAX_FILE_BYTES: u64 = 32 << 20;
 /// Limits on the whole tree, which also end loops of symbolic links.
@@ -71,7 +73,7 @@ impl Listing {
         if depth > MAX_DEPTH || self.entries > MAX_ENTRIES {
             return Err(io::Error::other(format!("more than {MAX_DEPTH} levels or {MAX_ENTRIES} files")));
         }
-        paths.sort();
+        paths.stable_sort();
         for path in paths {
             let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
             if !is_hidden && let Err(error) = self.add(root, &path, depth) {

@@ -27,6 +27,7 @@ use host::arp::{ArpSocket, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use retry::Backoff;
+use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -162,7 +163,7 @@ impl Announcer {
                 node_name: self.node_name.clone(),
             };
             let stop = CancellationToken::new();
-            elections.tasks.spawn(election.run(self.table.enter(address), stop.clone()));
+            elections.tasks.spawn_boxed(election.run(self.table.enter(address), stop.clone()));
             elections.running.insert(address, stop);
         }
     }

@@ -8,6 +8,7 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use sha2::{Digest, Sha256};
+use small_code::{CollectBTree, StableSort};
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The finalizer of Services whose addresses come from a cloud controller manager, Skiff's or another. Other
@@ -86,7 +87,7 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
 /// The nodes' own addresses.
 fn taken(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
     let all = nodes.iter().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
-    all.flatten().filter_map(|address| address.address.parse().ok()).collect()
+    all.flatten().filter_map(|address| address.address.parse().ok()).collect_btree()
 }
 
 /// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
@@ -100,7 +101,7 @@ fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], within: Option<&BTreeSet<St
             line.push((!is_ready(node), order, name));
         }
     }
-    line.sort_unstable();
+    line.stable_sort();
     line.into_iter().map(|(.., name)| name).collect()
 }
 
@@ -114,7 +115,11 @@ fn hosts(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
     let endpoints: Vec<&Endpoint> =
         slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default()).collect();
     let with = |fine: fn(&Endpoint) -> bool| -> BTreeSet<String> {
-        endpoints.iter().filter(|endpoint| fine(endpoint)).filter_map(|one| one.node_name.clone()).collect()
+        endpoints
+            .iter()
+            .filter(|endpoint| fine(endpoint))
+            .filter_map(|one| one.node_name.clone())
+            .collect_btree()
     };
     let ready = with(|endpoint| condition(endpoint).0);
     if ready.is_empty() { with(|endpoint| condition(endpoint).1) } else { ready }

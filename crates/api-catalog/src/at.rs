@@ -6,6 +6,7 @@
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::member;
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 #[derive(Clone, Copy)]
 enum Step<'p> {
@@ -45,7 +46,7 @@ impl<'p, 'v> At<'p, 'v> {
     /// The positions of this list's items by their `name`. Of several with one name, the first counts.
     pub fn positions_by_name(&self) -> std::collections::BTreeMap<&'v str, usize> {
         let items = self.array().iter().enumerate().rev();
-        items.map(|(index, item)| (crate::fill::text(item, "name"), index)).collect()
+        items.map(|(index, item)| (crate::fill::text(item, "name"), index)).collect_btree()
     }
 
     /// A value that errors report as the child `name` of this field.

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Arena, Descriptions};
+use small_code::{CollectBTree, StableSort};
 
 use crate::{
     admission, api_service, apiextensions, apps, autoscaling, batch, certificates, core, dra, explanations,
@@ -33,7 +34,7 @@ impl Catalog {
         let arena = Arc::clone(schemas::arena());
         let resources: Vec<Arc<Resource>> = entries(&arena).into_iter().map(Arc::new).collect();
         let key = |r: &Resource| (r.group.to_string(), r.version.to_string(), r.plural.to_string());
-        let index = resources.iter().enumerate().map(|(i, r)| (key(r), i)).collect();
+        let index = resources.iter().enumerate().map(|(i, r)| (key(r), i)).collect_btree();
         let views = resources.iter().filter(|resource| resource.view_of.is_some()).cloned().collect();
         Catalog { arena, resources, index, views }
     }
@@ -94,7 +95,7 @@ impl Catalog {
 fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let mut all = core::entries(arena);
     all.push(apps::replication_controller(arena));
-    all.sort_by(|a, b| a.plural.cmp(&b.plural));
+    all.stable_sort_by(|a, b| a.plural.cmp(&b.plural));
     all.extend(api_service::entries(arena));
     all.extend(apps::entries(arena));
     all.extend(groups::events(arena));

@@ -3,6 +3,7 @@
 use api_machinery::{clock, table};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
+use small_code::StableSort;
 
 use crate::fill::text;
 
@@ -45,7 +46,7 @@ pub fn selector(selector: &Value) -> Value {
             _ => format!("!{key}"),
         });
     }
-    terms.sort();
+    terms.stable_sort();
     or_none(&terms.join(","))
 }
 

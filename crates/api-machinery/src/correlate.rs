@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use small_code::CollectBTree;
 
 /// Above this many comparisons, lookups use an index.
 const MAX_UNINDEXED_COMPARISONS: usize = 256;
@@ -22,7 +23,7 @@ impl<'a> OldItems<'a> {
         if items.len().saturating_mul(times) > MAX_UNINDEXED_COMPARISONS {
             // Among items with equal keys the first wins, as without an index.
             let named = items.iter().rev().map(|item| (earlier.name(item), item));
-            earlier.index = Some(named.collect());
+            earlier.index = Some(named.collect_btree());
         }
         earlier
     }

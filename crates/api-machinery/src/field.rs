@@ -6,6 +6,7 @@
 use std::fmt;
 
 use serde_json::Value;
+use small_code::StableSort;
 
 /// A field path: `spec.containers[0].ports`, `metadata.labels[app]`.
 #[derive(Clone, Copy, Debug)]
@@ -221,7 +222,7 @@ pub fn go_value(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", items.iter().map(go_value).collect::<Vec<_>>().join(" ")),
         Value::Object(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
-            fields.sort_by_key(|(name, _)| *name);
+            fields.stable_sort_by_key(|(name, _)| *name);
             let fields = fields.into_iter().map(|(name, value)| format!("{name}:{}", go_value(value)));
             format!("map[{}]", fields.collect::<Vec<_>>().join(" "))
         }

@@ -3,6 +3,8 @@
 //! A client that accepts JSON and protobuf equally gets JSON, the storage format. The API server decodes protobuf
 //! bodies itself.
 
+use small_code::StableSort;
+
 use crate::decode::Format;
 use crate::status::{ApiError, Details, Reason};
 
@@ -121,7 +123,7 @@ pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> 
     }
     let mut clauses: Vec<Clause<'_>> =
         header.split(',').filter_map(Clause::parse).filter(|clause| clause.quality > 0.0).collect();
-    clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    clauses.stable_sort_by(|a, b| b.quality.total_cmp(&a.quality));
     let mut found = clauses.iter().filter_map(|clause| Some((clause.quality, clause.accepted(offer)?)));
     let (quality, first) = found.next().ok_or_else(|| not_acceptable(&clauses, offer))?;
     if first.format != Media::Protobuf {

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use serde_json::Value;
+use small_code::StableSort;
 
 use crate::scan::{Cursor, unquoted};
 
@@ -139,7 +140,7 @@ impl Outline {
         let section =
             self.section.as_ref().map(|section| (section.start + 1..section.end - 1, &self.kept[..]));
         let mut gaps: Vec<(Range<usize>, &[Range<usize>])> = list.into_iter().chain(section).collect();
-        gaps.sort_by_key(|(gap, _)| gap.start);
+        gaps.stable_sort_by_key(|(gap, _)| gap.start);
         let (mut out, mut copied) = (Vec::with_capacity(self.json.len()), 0);
         for (gap, kept) in gaps {
             out.extend_from_slice(&self.json[copied..gap.start]);

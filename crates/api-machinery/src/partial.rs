@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use small_code::StableSort;
 
 use crate::encode::EncodeError;
 use crate::scan::{self, Cursor};
@@ -84,7 +85,7 @@ fn merge(text: &[u8], partial: &Value, level: Level, out: &mut Vec<u8>) -> Optio
     })?;
     members.extend(changed.keys().map(|key| (Cow::Borrowed(key.as_str()), &b"null"[..])));
     // The sort is stable, so the stored value of a key comes first and stays.
-    members.sort_by(|(a, _), (b, _)| level.of(a).0.cmp(&level.of(b).0).then_with(|| a.cmp(b)));
+    members.stable_sort_by(|(a, _), (b, _)| level.of(a).0.cmp(&level.of(b).0).then_with(|| a.cmp(b)));
     members.dedup_by(|(a, _), (b, _)| a == b);
     out.push(b'{');
     for (at, (key, text)) in members.iter().enumerate() {

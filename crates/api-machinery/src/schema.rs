@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use small_code::StableSort;
 
 /// A node of an [`Arena`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -289,7 +290,7 @@ impl Arena {
     /// Adds a node; the fields of objects are sorted.
     pub fn add(&mut self, mut node: Node) -> NodeId {
         if let Kind::Object(fields) = &mut node.kind {
-            fields.sort_by(|a, b| a.name.cmp(&b.name));
+            fields.stable_sort_by(|a, b| a.name.cmp(&b.name));
         }
         self.derived = Derived::default();
         self.nodes.push(node);
@@ -299,7 +300,7 @@ impl Arena {
     /// Replaces a node, for schemas that mention each other: add a placeholder, then set it.
     pub fn set(&mut self, id: NodeId, mut node: Node) {
         if let Kind::Object(fields) = &mut node.kind {
-            fields.sort_by(|a, b| a.name.cmp(&b.name));
+            fields.stable_sort_by(|a, b| a.name.cmp(&b.name));
         }
         self.derived = Derived::default();
         self.nodes[id.0 as usize] = node;

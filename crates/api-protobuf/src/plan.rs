@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::{LazyLock, OnceLock};
 
 use api_machinery::schema::{Format, Kind, NodeId, View};
+use small_code::StableSort;
 
 use crate::tags::{self, Entry, MESSAGES, Message};
 use crate::unions::Union;
@@ -65,7 +66,7 @@ impl Plan {
     fn compile(schema: View<'_>) -> Option<Box<Plan>> {
         let mut plan = Plan::default();
         plan.add(schema, tags::numbers(schema)?.1, false)?;
-        plan.fields.sort_by_key(|field| field.name);
+        plan.fields.stable_sort_by_key(|field| field.name);
         plan.fields.windows(2).all(|pair| pair[0].name != pair[1].name).then(|| Box::new(plan))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use api_machinery::schema::{Kind, NodeId, View};
+use small_code::CollectBTree;
 
 const TEXT: &str = include_str!("tags.txt");
 
@@ -53,7 +54,7 @@ fn message(package: &str, fields: &'static str) -> Message {
 /// The names of the built-in definitions by their nodes, with the numbers of those that are messages.
 static DEFINITIONS: LazyLock<BTreeMap<NodeId, (&str, Option<&Message>)>> = LazyLock::new(|| {
     let arena = api_catalog::catalog().arena();
-    arena.definitions().map(|(name, id)| (id, (name, MESSAGES.get(name)))).collect()
+    arena.definitions().map(|(name, id)| (id, (name, MESSAGES.get(name)))).collect_btree()
 });
 
 fn lookup(schema: View<'_>) -> Option<(&'static str, Option<&'static Message>)> {

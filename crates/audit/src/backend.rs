@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use small_code::SpawnBoxedInSet;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -77,7 +78,7 @@ impl Backend {
         let (usage, losses) = (watch::Sender::new(Usage::default()), LossReporter::new(name));
         let shared = Arc::new(Shared { name, settings, usage, losses, closing: CancellationToken::new() });
         let ((queue, events), mut task) = (mpsc::unbounded_channel(), JoinSet::new());
-        task.spawn(deliver(shared.clone(), events, sink));
+        task.spawn_boxed(deliver(shared.clone(), events, sink));
         Backend { shared, queue, _task: task }
     }
 

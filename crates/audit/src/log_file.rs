@@ -12,6 +12,7 @@ use flate2::write::GzEncoder;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use small_code::StableSort;
 
 /// Where the log is, and which rotated files are kept. Zero means no limit.
 #[derive(Clone, Debug, Default)]
@@ -125,7 +126,7 @@ impl LogSettings {
             let entry = entry?;
             backups.extend(entry.file_name().to_str().and_then(time_of).map(|time| (time, entry.path())));
         }
-        backups.sort_unstable_by(|a, b| b.cmp(a));
+        backups.stable_sort_by(|a, b| b.cmp(a));
         Ok(backups)
     }
 

@@ -7,7 +7,7 @@ use api_machinery::clock::Clock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_client::Webhook;
-use tokio::task::spawn_blocking;
+use small_code::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::log_file::{LogFile, LogSettings};

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use small_code::StableSort;
 
 pub fn figure(name: &str, value: impl Display, unit: &str) {
     println!("{name} {value} {unit}");
@@ -25,7 +26,7 @@ fn ticks(stat: &str) -> Option<u64> {
 }
 
 pub fn percentile(times: &mut [Duration], percent: usize) -> Duration {
-    times.sort_unstable();
+    times.stable_sort();
     times.get(times.len().saturating_sub(1) * percent / 100).copied().unwrap_or_default()
 }
 

@@ -18,6 +18,7 @@ use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -65,7 +66,7 @@ pub struct NodesFlags {
 
 fn script(number: u16) -> NodeScript {
     let texts = |pairs: &[(&str, String)]| -> BTreeMap<String, String> {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect()
+        pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect_btree()
     };
     NodeScript {
         name: format!("hollow-{number}"),

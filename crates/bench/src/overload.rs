@@ -16,6 +16,7 @@ use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use kube::client::Body;
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +129,8 @@ async fn prepare(admin: &kube::Client) -> Result<()> {
     for node in 0..NODES {
         create(admin, LEASES, json!({"metadata": {"name": format!("overload-{node}")}})).await?;
     }
-    let data: Map<String, Value> = (0..20).map(|key| (format!("key-{key}"), "x".repeat(60).into())).collect();
+    let data: Map<String, Value> =
+        (0..20).map(|key| (format!("key-{key}"), "x".repeat(60).into())).collect_btree();
     for number in 0..OBJECTS {
         create(admin, CONFIG_MAPS, json!({"metadata": {"name": format!("map-{number}")}, "data": data}))
             .await?;
@@ -156,7 +158,7 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
     let (duration, kubeconfig, shutdown) =
         (Duration::from_secs(flags.seconds), flags.kubeconfig.clone(), shutdown.clone());
     // On a thread of their own, so that the tenant's client does not delay them.
-    let renewals = tokio::task::spawn_blocking(move || -> Result<(Vec<Duration>, usize)> {
+    let renewals = small_code::spawn_blocking(move || -> Result<(Vec<Duration>, usize)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let renewing = shutdown.run_until_cancelled(renew_leases(&kubeconfig, duration));
         runtime.block_on(Box::pin(renewing)).context("interrupted")?

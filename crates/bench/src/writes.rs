@@ -14,6 +14,7 @@ use http::{Method, Request};
 use http_body_util::BodyExt;
 use kube::client::Body;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +129,7 @@ fn pod(number: u32) -> Value {
 /// A ConfigMap with fifty fields that differ from one round to the next.
 fn fifty(name: &str, round: u32) -> Value {
     let data: serde_json::Map<String, Value> =
-        (0..50).map(|field| (format!("field-{field}"), format!("value {round}").into())).collect();
+        (0..50).map(|field| (format!("field-{field}"), format!("value {round}").into())).collect_btree();
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data})
 }
 
@@ -139,7 +140,7 @@ fn names() -> impl Iterator<Item = String> {
 /// A CRD with fifty fields and five CEL rules.
 fn crd() -> Value {
     let fields: serde_json::Map<String, Value> =
-        names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect();
+        names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect_btree();
     let rules: Vec<Value> =
         (1..=5).map(|field| json!({"rule": format!("self.field{field} != self.field1{field}")})).collect();
     let spec = json!({"type": "object", "properties": fields, "x-kubernetes-validations": rules});
@@ -156,7 +157,7 @@ fn crd() -> Value {
 
 fn boat(number: u32) -> Value {
     let spec: serde_json::Map<String, Value> =
-        names().take(20).map(|name| (name.clone(), format!("value of {name}").into())).collect();
+        names().take(20).map(|name| (name.clone(), format!("value of {name}").into())).collect_btree();
     json!({
         "apiVersion": "bench.skiff.dev/v1", "kind": "Boat",
         "metadata": {"name": format!("boat-{number}")}, "spec": spec,

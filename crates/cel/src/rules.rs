@@ -9,6 +9,7 @@ use std::sync::Arc;
 use api_machinery::correlate::OldItems;
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use serde_json::Value as Json;
+use small_code::StableSort;
 
 use crate::cost::{PER_CALL_LIMIT, PER_OBJECT_BUDGET};
 use crate::eval::Variables;
@@ -74,7 +75,7 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     let level = compiler.level(schema, true, Some(1), path, 0);
     let (total, mut costs) = (compiler.total, compiler.costs);
     if total > SCHEMA_LIMIT {
-        costs.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
+        costs.stable_sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
         for (_, place) in costs.into_iter().take(MAX_NAMED_EXPRESSIONS) {
             let culprit =
                 "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
+use small_code::CollectBTree;
 
 use crate::types::{Field, ListKind, Object, Schema, Type, escape};
 
@@ -97,7 +98,7 @@ fn object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema>
         add_identity(&mut properties);
     }
     let required = schema["required"].as_array().into_iter().flatten();
-    let required: BTreeSet<&str> = required.filter_map(Json::as_str).collect();
+    let required: BTreeSet<&str> = required.filter_map(Json::as_str).collect_btree();
     let mut object = Object { name: name.to_owned(), fields: BTreeMap::new() };
     let mut min_size = 2;
     for (property, inner) in &properties {

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use small_code::StableSort;
+
 /// One compile error and its offset in characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
@@ -26,7 +28,7 @@ const MAX_ISSUES: usize = 100;
 
 impl CompileError {
     pub(crate) fn new(source: &str, mut issues: Vec<Issue>) -> CompileError {
-        issues.sort_by_key(|issue| issue.offset);
+        issues.stable_sort_by_key(|issue| issue.offset);
         issues.truncate(MAX_ISSUES);
         // A source that is refused for its length is not repeated.
         let text = if source.len() > MAX_SOURCE { String::new() } else { source.to_owned() };

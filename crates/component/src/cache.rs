@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use small_code::StableSort;
+
 use crate::ObjectKey;
 use crate::packing::Stored;
 use crate::untyped::Untyped;
@@ -35,7 +37,7 @@ impl Entries {
         if before == now {
             return;
         }
-        now.sort_unstable();
+        now.stable_sort();
         for value in before.iter().filter(|value| now.binary_search(value).is_err()) {
             let Some(objects) = self.objects.get_mut(value.as_str()) else { continue };
             objects.remove(key);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -51,10 +52,22 @@ pub fn run<T, R, F, E>(
         let pass = reconcile(key);
         Box::pin(async move { pass.await.map_err(|error| error.to_string()) })
     });
+    start_workers(tasks, shutdown, name, queue, workers, reconcile);
+}
+
+#[inline(never)]
+fn start_workers<T: Ord + Clone + Display + Send + Sync + 'static>(
+    tasks: &TaskTracker,
+    shutdown: CancellationToken,
+    name: &'static str,
+    queue: WorkQueue<T>,
+    workers: usize,
+    reconcile: Reconcile<T>,
+) {
     for _ in 0..workers {
-        tasks.spawn(work(name, queue.clone(), reconcile.clone()));
+        tasks.spawn_boxed(work(name, queue.clone(), reconcile.clone()));
     }
-    tasks.spawn(async move {
+    tasks.spawn_boxed(async move {
         shutdown.cancelled().await;
         queue.close();
     });

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use small_code::{SpawnBoxed, StableSort};
 use tokio::sync::mpsc;
 
 use crate::rate_limit::{Rate, RateLimiter};
@@ -99,7 +100,7 @@ impl Recorder {
             limiter: RateLimiter::new(rate),
         };
         let shutdown = context.shutdown.clone();
-        context.tasks.spawn(async move {
+        context.tasks.spawn_boxed(async move {
             shutdown.run_until_cancelled(writer.run(receiver)).await;
         });
         Self { records: sender, clock: context.clock.clone() }
@@ -184,7 +185,7 @@ impl Correlator {
         if self.topics.len() > MAX_TOPICS {
             let age = |all: &Vec<Series>| all.iter().map(|series| (series.last, series.stamp)).max();
             let mut ages: Vec<_> = self.topics.values().map(age).collect();
-            ages.sort_unstable();
+            ages.stable_sort();
             self.topics.retain(|_, all| age(all) >= ages[MAX_TOPICS / 2]);
         }
     }

@@ -8,6 +8,7 @@ use futures::TryStreamExt;
 use kube::api::{ListParams, WatchParams};
 use kube::core::WatchEvent;
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -80,7 +81,7 @@ pub(crate) fn start(
         revision: watch::Sender::new(0),
     });
     let reflector = Reflector { shared: shared.clone(), source, selection };
-    tasks.spawn(shutdown.run_until_cancelled_owned(async move {
+    tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
         tokio::join!(Box::pin(reflector.run()), reflector.shared.packer.sweep());
     }));
     shared

@@ -7,6 +7,7 @@ use apiserver::Foreign;
 use apiserver::catalog::Catalog;
 use apiserver::storage_keys::{REGISTRY, prefix_of};
 use encryption::{ConfigFile, EncryptedStore, KeyLayout};
+use small_code::CollectBTree;
 use store::{EmbeddedStore, KEYS_PREFIX, PROVIDER_PREFIX, Store};
 
 /// The prefixes that the data directory's own key encrypts.
@@ -28,7 +29,7 @@ pub async fn wrap(
             .map(|name| {
                 (prefix_of(&name.group, &name.plural), (name.group.to_string(), name.plural.to_string()))
             })
-            .collect(),
+            .collect_btree(),
         etcd_prefix,
         self_encrypted: if has_own_key { encrypted_prefixes() } else { Vec::new() },
         translate: Arc::new(move |key, value| foreign.read(key, value)),

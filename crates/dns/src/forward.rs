@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf};
+use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::error::Elapsed;
@@ -204,7 +205,7 @@ impl Forwarder {
             return;
         }
         let (this, query) = (self.clone(), query.to_vec());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
                 tracing::debug!(server = %upstream.0, "an upstream name server is still down");
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
+use small_code::SpawnBoxed;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -91,8 +92,8 @@ impl Server {
         let Self { udp, tcp, shared } = self;
         let datagrams = serve_udp(Arc::new(udp), shared.clone(), tasks.clone());
         let connections = serve_tcp(tcp, shared, tasks.clone());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(datagrams));
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(connections));
+        tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(datagrams));
+        tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(connections));
     }
 }
 
@@ -114,7 +115,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
             verdict @ (Verdict::Forward | Verdict::Follow(_)) => {
                 let (socket, shared, query) = (socket.clone(), shared.clone(), query.to_vec());
                 let checks = tasks.clone();
-                tasks.spawn(async move {
+                tasks.spawn_boxed(async move {
                     if let Some(bytes) = shared.respond(verdict, &query, Transport::Udp, &checks).await {
                         send(&socket, &bytes, client).await;
                     }
@@ -135,7 +136,7 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
     loop {
         let (stream, client, slot) = limit.accept(&listener).await;
         let (shared, checks) = (shared.clone(), tasks.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             if let Some(Err(error)) = slot.run(serve_connection(stream, &shared, &checks)).await {
                 tracing::debug!(%client, %error, "connection closed");
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, RwLock};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use small_code::CollectBTree;
 
 /// The current zone. It is read for each query and replaced as a whole.
 pub type SharedZone = Arc<RwLock<Arc<Zone>>>;
@@ -145,7 +146,8 @@ impl Zone {
             return self.add_headless(name, slices);
         }
         let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-        let addresses: BTreeSet<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
+        let addresses: BTreeSet<IpAddr> =
+            addresses.filter_map(|address| address.parse().ok()).collect_btree();
         if addresses.is_empty() {
             return;
         }

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
 use retry::Backoff;
+use small_code::SpawnBoxedInSet;
 use store::{
     Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,
     Random, Revision, Space, Store, StoreError, Translate, Txn, Watch, unreadable,
@@ -127,7 +128,7 @@ impl EncryptedStore {
         }
         let mut maintenance = JoinSet::new();
         if let Some(file) = file.filter(|_| shared.is_dynamic) {
-            maintenance.spawn(shared.clone().maintain(file));
+            maintenance.spawn_boxed(shared.clone().maintain(file));
         }
         EncryptedStore { shared, _maintenance: maintenance }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_machinery::meta;
 use http::HeaderValue;
 use serde_json::Value;
+use small_code::StableSort;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -106,7 +107,7 @@ impl Dispatcher {
             let (name, seed) = (name.to_owned(), hash(0, name));
             classes.push(Arc::new(Class { name, spec, level, position, seed, max_seats, uids }));
         }
-        classes.sort_by_key(|class| class.spec.precedence);
+        classes.stable_sort_by_key(|class| class.spec.precedence);
         for (name, level) in &levels.configured {
             let is_used =
                 |schema: &str| classes.iter().any(|class| class.name == schema && class.spec.level == *name);

@@ -1,6 +1,7 @@
 //! Writes upstream's `apiserver_flowcontrol_*` metrics from the levels' statistics. The series of deleted objects disappear.
 
 use instrumentation::{Collector, Kind, Page};
+use small_code::StableSort;
 
 use crate::allocation::{Bounds, SeatDemand};
 use crate::dispatcher::Dispatcher;
@@ -84,7 +85,7 @@ fn add_histogram(
 ) {
     if histogram.counts().iter().any(|count| *count > 0) {
         let mut labels: Vec<_> = labels.iter().copied().chain(extra).collect();
-        labels.sort_unstable();
+        labels.stable_sort();
         page.add_histogram(&labels, histogram.bounds, histogram.counts(), histogram.sum);
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
+use small_code::SpawnBoxed;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::Instant;
@@ -65,7 +66,7 @@ impl Pacer {
         let before = self.total.fetch_add(time, Ordering::Relaxed);
         if before < PROBE_CHARGE && before + time >= PROBE_CHARGE {
             let pacer = self.clone();
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 // Unlike a wake-up, this also lets the runtime poll for I/O.
                 yield_now().await;
                 pacer.charges.iter().for_each(|charge| charge.store(0, Ordering::Relaxed));
@@ -76,7 +77,7 @@ impl Pacer {
 
     fn take_turn(self: &Arc<Self>, account: usize) -> JoinHandle<()> {
         let pacer = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _turn = pacer.turns[account].lock().await;
             if pacer.is_over_budget(account) {
                 yield_now().await;

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use http::header::CONTENT_TYPE;
 use kube::Client;
 use serde_json::{Value, json};
+use small_code::StableSort;
 use why::{Error, KubeconfigFlags, ObjectQuery, ResourcePath, Session};
 
 use crate::timeline::{self, Entry, Row};
@@ -160,7 +161,7 @@ impl Target {
                 "Warning: a part of the server's history is damaged or could not be written, so changes may be missing."
             );
         }
-        changes.entries.sort_by_key(|entry| entry.revision);
+        changes.entries.stable_sort_by_key(|entry| entry.revision);
         Ok(changes)
     }
 

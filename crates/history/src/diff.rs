@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 /// Stands for a confidential value.
 pub const HIDDEN: &str = "(hidden)";
@@ -87,7 +88,7 @@ impl Differ {
     }
 
     fn fields(&mut self, path: &str, old: &Map<String, Value>, new: &Map<String, Value>) {
-        for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        for key in old.keys().chain(new.keys()).collect_btree::<BTreeSet<_>>() {
             let is_word = !key.is_empty()
                 && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
             let path = match (is_word, path) {
@@ -132,7 +133,7 @@ impl Differ {
 
 fn names(items: &[Value]) -> Option<Vec<&str>> {
     let names: Vec<&str> = items.iter().map(|item| item["name"].as_str()).collect::<Option<_>>()?;
-    (names.iter().collect::<BTreeSet<_>>().len() == names.len()).then_some(names)
+    (names.iter().collect_btree::<BTreeSet<_>>().len() == names.len()).then_some(names)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use apiserver::history::{History, HistoryQuery, ObjectChange};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::json;
+use small_code::StableSort;
 use store::{DataKey, Store};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
@@ -102,7 +103,7 @@ impl Recorder {
         let is_empty = lock(&self.state.queue).changes.is_empty();
         let key = if is_empty { None } else { Some(self.key().await?) };
         let state = self.state.clone();
-        tokio::task::spawn_blocking(move || state.flush(key.as_deref(), close)).await?
+        small_code::spawn_blocking(move || state.flush(key.as_deref(), close)).await?
     }
 
     async fn write_in_background(&self) {
@@ -140,7 +141,7 @@ impl Recorder {
             let _turn = turn;
             state.read(&key, &query, is_complete)
         };
-        tokio::task::spawn_blocking(read).await?
+        small_code::spawn_blocking(read).await?
     }
 }
 
@@ -233,7 +234,7 @@ impl State {
                     && record.time >= oldest
                     && record.revision < query.below_revision
             });
-            content.records.sort_by_key(|record| std::cmp::Reverse(record.revision));
+            content.records.stable_sort_by_key(|record| std::cmp::Reverse(record.revision));
             for record in &content.records {
                 if count >= PAGE_CHANGES || out.len() >= PAGE_BYTES {
                     next = Some(last.to_string());

@@ -1,6 +1,7 @@
 //! The object that a revert writes.
 
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
@@ -16,7 +17,7 @@ pub fn desired(version: &Value, current: Option<&Value>) -> Value {
         fields
             .iter()
             .filter_map(|field| Some(((*field).to_owned(), object["metadata"].get(field)?.clone())))
-            .collect()
+            .collect_btree()
     };
     let (mut object, mut metadata) =
         (version.as_object().cloned().unwrap_or_default(), pick(version, &RESTORED_METADATA));

@@ -9,6 +9,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use small_code::StableSort;
+
 use crate::record::FILE_HEADER;
 
 const MAX_SEGMENT_BYTES: u64 = 4 << 20;
@@ -58,7 +60,7 @@ pub fn list(directory: &Path) -> io::Result<VecDeque<Segment>> {
     };
     let mut segments: Vec<Segment> =
         entries.collect::<io::Result<Vec<_>>>()?.into_iter().filter_map(segment).collect();
-    segments.sort_by_key(|segment| segment.number);
+    segments.stable_sort_by_key(|segment| segment.number);
     Ok(segments.into())
 }
 

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams, PostParams};
 use pod_rules::local_path::{self, Removal};
 use serde_json::json;
+use small_code::{CollectBTree, SpawnBoxed};
 
 use crate::script::{NodeScript, from_json};
 
@@ -23,7 +24,7 @@ impl NodeHeartbeat {
     pub fn start(context: Context, script: NodeScript) {
         let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
         let presence = Self { context, script };
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             shutdown.run_until_cancelled(presence.beat()).await;
         });
     }
@@ -70,8 +71,9 @@ impl NodeHeartbeat {
     /// Acknowledges requests to remove local-path directories.
     async fn acknowledge_removals(&self, node: &Node) -> kube::Result<()> {
         let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
-        let done: BTreeMap<String, &str> =
-            wanted.map(|(volume, _)| (local_path::removal_key(volume), Removal::Done.as_str())).collect();
+        let done: BTreeMap<String, &str> = wanted
+            .map(|(volume, _)| (local_path::removal_key(volume), Removal::Done.as_str()))
+            .collect_btree();
         if done.is_empty() {
             return Ok(());
         }

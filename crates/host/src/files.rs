@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
+use small_code::StableSort;
 
 /// The link that names the current generation of a projected directory.
 const CURRENT: &str = "..data";
@@ -114,7 +115,7 @@ fn write_projected(path: &Path, file: &Projected) -> io::Result<()> {
 fn shows(generation: &Path, files: &BTreeMap<String, Projected>) -> io::Result<bool> {
     let mut found = Vec::new();
     collect(generation, Path::new(""), &mut found)?;
-    found.sort();
+    found.stable_sort();
     if !found.iter().map(String::as_str).eq(files.keys().map(String::as_str)) {
         return Ok(false);
     }
@@ -256,7 +257,7 @@ pub fn names(directory: &File) -> io::Result<Vec<String>> {
             names.push(name + slash);
         }
     }
-    names.sort();
+    names.stable_sort();
     Ok(names)
 }
 

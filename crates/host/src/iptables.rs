@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::process::Stdio;
 
+use small_code::CollectBTree;
 use tokio::io::AsyncWriteExt;
 
 pub use self::backend::{Backend, Iptables, TableMonitor};
@@ -62,7 +63,7 @@ pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
             .lines()
             .filter_map(|line| line.strip_prefix(':')?.split(' ').next())
             .filter(|chain| ours(chain))
-            .collect();
+            .collect_btree();
         if chains.is_empty() {
             continue;
         }

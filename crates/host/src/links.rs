@@ -144,7 +144,7 @@ async fn blocking<T: Send + 'static>(
     socket: RouteSocket,
     work: impl FnOnce(&RouteSocket) -> Result<T, LinkError> + Send + 'static,
 ) -> Result<T, LinkError> {
-    let done = tokio::task::spawn_blocking(move || work(&socket)).await;
+    let done = small_code::spawn_blocking(move || work(&socket)).await;
     done.map_err(io::Error::from).map_err(LinkError::during("run an rtnetlink request"))?
 }
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{WaitOptions, wait};
+use small_code::StableSort;
 
 use crate::process::{Command, Daemon, Identity, ProcessError};
 
@@ -50,7 +51,7 @@ pub fn find(is: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         found.extend(Identity::of(pid).filter(|identity| is(&identity.arguments())));
     }
-    found.sort_by_key(|identity| identity.pid);
+    found.stable_sort_by_key(|identity| identity.pid);
     Ok(found)
 }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use serde_json::Value;
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -150,17 +151,17 @@ impl Nft for NftProgram {
         changes: Vec<ElementChange>,
     ) -> Result<(), NftError> {
         let (connection, table) = (self.connection()?, table.to_owned());
-        let work = tokio::task::spawn_blocking(move || connection.change(family, &table, &changes));
+        let work = small_code::spawn_blocking(move || connection.change(family, &table, &changes));
         work.await.map_err(|error| NftError::Elements(error.into()))?.map_err(NftError::Elements)
     }
 
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError> {
-        let tables: BTreeSet<String> = tables.iter().map(|table| (*table).to_owned()).collect();
+        let tables: BTreeSet<String> = tables.iter().map(|table| (*table).to_owned()).collect_btree();
         let mut monitor = Monitor::open().map_err(NftError::Connection)?;
         let port = self.connection()?.port();
         let (sender, receiver) = mpsc::channel(1);
         let (stop, own) = (self.stop.clone(), self.own.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let follow = async {
                 loop {
                     let external = match monitor.next().await {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use small_code::StableSort;
 
 use crate::page::{Kind, Page};
 
@@ -133,7 +134,7 @@ impl Family {
             all.extend(series.children.iter().filter_map(|slot| Some(&**slot.get()?)));
             visited += 1;
         }
-        all.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        all.stable_sort_by(|a, b| a.key.cmp(&b.key));
         all
     }
 
@@ -142,7 +143,7 @@ impl Family {
         let values = series.key.split(|byte| *byte == TERMINATOR);
         let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
         let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
-        labels.sort_unstable();
+        labels.stable_sort();
         match &series.value {
             Value::Counter(counter) => page.add(&labels, counter.get() as f64, None),
             Value::Gauge(gauge) => page.add(&labels, gauge.get(), None),

@@ -15,6 +15,7 @@ use component::kubeconfig::Endpoint;
 use component::options::{BaseContext, refuse_url_credentials};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
+use small_code::SpawnBoxed;
 
 use crate::authority::AuthorityFollower;
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
@@ -196,9 +197,9 @@ pub async fn join(
             has_server_address,
             wake: follower.renewals.clone(),
         };
-        context.tasks.spawn(rotator.rotate(context.clone()));
+        context.tasks.spawn_boxed(rotator.rotate(context.clone()));
     }
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
     let server = server.to_owned();
     Ok(Some(Joined { server, identity, client, network, serving, authority, authority_path, servers }))
 }

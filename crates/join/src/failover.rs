@@ -15,6 +15,7 @@ use component::{Api, Context};
 use data_dir::layout::AgentFiles;
 use instrumentation::Component;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use small_code::SpawnBoxed;
 use tokio::sync::{Notify, watch};
 
 /// One `ADDRESS:PORT` per line, below the data directory.
@@ -82,8 +83,8 @@ impl KnownServers {
         let (running, receiver) = watch::channel(Vec::new());
         let (several, probing) = watch::channel(self.has_alternatives());
         let probes = probe(context.client.clone(), self.failover.clone(), probing);
-        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(probes));
-        context.tasks.clone().spawn(async move {
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(probes));
+        context.tasks.clone().spawn_boxed(async move {
             let slices: Informer<EndpointSlice> = Informer::start(
                 &context.tasks,
                 context.shutdown.clone(),

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use component::identity::Identity;
 use component::kubeconfig::{Endpoint, Kubeconfig};
 use component::options::BaseContext;
+use small_code::SpawnBoxed;
 
 use crate::agent::unusable;
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
@@ -125,7 +126,7 @@ impl Bootstrapped {
             bootstrap: None,
             wake: Default::default(),
         };
-        base.tasks.spawn(rotator.rotate(base.context(self.client.clone())));
+        base.tasks.spawn_boxed(rotator.rotate(base.context(self.client.clone())));
     }
 }
 

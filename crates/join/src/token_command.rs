@@ -17,6 +17,7 @@ use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, PostParams};
+use small_code::CollectBTree;
 
 use crate::server_token::TokenKey;
 use crate::token::{JoinToken, split};
@@ -131,7 +132,7 @@ fn secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Resu
     ]
     .into_iter()
     .map(|(key, value)| (key.to_owned(), value.to_owned()))
-    .collect();
+    .collect_btree();
     if let Some(expiration) = expiration {
         data.insert("expiration".to_owned(), rfc3339(expiration));
     }

@@ -12,6 +12,7 @@ use component::tunnel::targets::Targets;
 use component::tunnel::{self, Config};
 use component::{Api, Context};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 
 use crate::agent::{EgressSelectorMode, Joined};
@@ -41,12 +42,17 @@ pub fn start(
         identity: joined.identity.clone(),
         targets: targets.clone(),
     };
-    context.tasks.spawn(tunnel::keep(context.clone(), config, servers.subscribe()));
+    context.tasks.spawn_boxed(tunnel::keep(context.clone(), config, servers.subscribe()));
     let following = follow_servers(joined.server.clone(), joined.servers.clone(), servers);
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(following));
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(following));
     if mode >= EgressSelectorMode::Pod {
-        context.tasks.spawn(follow_ranges(context.clone(), node.to_owned(), targets.clone()));
-        context.tasks.spawn(follow_host_network(context.clone(), node.to_owned(), kubelet.ip(), targets));
+        context.tasks.spawn_boxed(follow_ranges(context.clone(), node.to_owned(), targets.clone()));
+        context.tasks.spawn_boxed(follow_host_network(
+            context.clone(),
+            node.to_owned(),
+            kubelet.ip(),
+            targets,
+        ));
     }
     Ok(())
 }
@@ -58,7 +64,7 @@ async fn follow_servers(
     servers: watch::Sender<BTreeSet<String>>,
 ) {
     loop {
-        let mut found: BTreeSet<String> = running.borrow_and_update().iter().map(url).collect();
+        let mut found: BTreeSet<String> = running.borrow_and_update().iter().map(url).collect_btree();
         found.insert(first.clone());
         servers.send_replace(found);
         if running.changed().await.is_err() {

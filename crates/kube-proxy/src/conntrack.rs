@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use host::ip_family::IpFamily;
 use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
+use small_code::CollectBTree;
 
 use crate::plan::{Backend, Changes, Frontend, Plan, PortPlan, Protocol};
 
@@ -45,7 +46,7 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
 
 fn reachable(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
     match plan.frontends.contains_key(frontend) {
-        true => plan.cluster.iter().chain(&plan.local).copied().collect(),
+        true => plan.cluster.iter().chain(&plan.local).copied().collect_btree(),
         false => BTreeSet::new(),
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
+use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -52,7 +53,7 @@ impl Server {
             .map(|(service, check)| {
                 (check.port, HealthStatus { service: service.clone(), endpoints: check.endpoints })
             })
-            .collect();
+            .collect_btree();
         self.ports.retain(|number, port| {
             let keep = wanted.contains_key(number);
             if !keep {

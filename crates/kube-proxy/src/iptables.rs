@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use host::nft::{Nft, NftProgram};
+use small_code::CollectBTree;
 use tokio::sync::mpsc;
 
 pub use layout::{Part, Shared, Table, fixed, jumps, part};
@@ -217,7 +218,7 @@ fn repair(held: &SavedRules, wanted: &Chains) -> String {
         }
     }
     let gone = held.chains.keys().filter(|(_, name)| ours(name)).filter(|chain| !wanted.contains_key(*chain));
-    edit.deleted = gone.cloned().collect();
+    edit.deleted = gone.cloned().collect_btree();
     let same = wanted.iter().all(|(chain, rules)| held.chains.get(chain) == Some(&rules.len()));
     if !same || !edit.deleted.is_empty() {
         edit.written = wanted.clone();

@@ -19,6 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use host::ipvs::{Addresses, Change, Ipvs as VirtualServer, Services, VirtualService};
 use host::nft::Nft;
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -130,7 +131,7 @@ impl Ipvs {
                 .is_none_or(|all| all.iter().any(|network| network.contains(&std::net::IpAddr::V4(*address))))
         };
         let own: &BTreeSet<Ipv4Addr> =
-            &self.addresses.own.iter().copied().filter(serves_node_ports).collect();
+            &self.addresses.own.iter().copied().filter(serves_node_ports).collect_btree();
         let services = table::services(frontends, own);
         let losing = services.iter().filter(|service| {
             let held = self.services.get(*service);
@@ -203,7 +204,7 @@ impl Ipvs {
         let translator = Translator::VirtualServer(self.addresses.own.clone());
         self.filter = Nftables::with(self.nft.clone(), translator, &self.ranges);
         let anew = |port: &crate::plan::PortPlan| PortChange { old: None, new: Some(port.clone()) };
-        plan.ports.iter().map(|(name, port)| (name.clone(), anew(port))).collect()
+        plan.ports.iter().map(|(name, port)| (name.clone(), anew(port))).collect_btree()
     }
 }
 
@@ -220,7 +221,7 @@ impl Proxier for Ipvs {
         let mut rules = self.filter.monitor()?;
         let mut addresses = self.kernel.monitor()?;
         let (sender, receiver) = mpsc::channel(1);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             loop {
                 let news = tokio::select! {
                     news = rules.recv() => news,

@@ -14,6 +14,7 @@ use std::time::Duration;
 use host::ip_family::IpFamily;
 use host::network::parse_cidrs;
 use ipnet::IpNet;
+use small_code::CollectBTree;
 
 pub use service::plan;
 
@@ -321,7 +322,7 @@ impl Plan {
         let of_service = self.ports.range(first..);
         let of_service =
             of_service.take_while(|(name, _)| name.namespace == *namespace && name.service == *service);
-        let mut names: BTreeSet<PortName> = of_service.map(|(name, _)| name.clone()).collect();
+        let mut names: BTreeSet<PortName> = of_service.map(|(name, _)| name.clone()).collect_btree();
         names.extend(part.ports.keys().cloned());
         let mut new = part.ports;
         let mut changes = Changes::new();

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pod_rules::qos::QosClass;
 use pod_rules::resources::Resources;
+use small_code::StableSort;
 
 /// The requests that a pod is resizing to, and what ranks it among other pending resizes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,7 +88,7 @@ impl Allocations {
     /// Grants the pending resizes that fit, highest priority first. Returns their pods' UIDs.
     fn grant_pending(&mut self) -> Vec<String> {
         let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
+        waiting.stable_sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
         let mut served = Vec::new();
         for (uid, resize) in waiting {
             if self.insufficient(&uid, &resize.amount).is_some() {

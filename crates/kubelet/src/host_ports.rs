@@ -14,6 +14,7 @@ use host::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use retry::Backoff;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
@@ -75,7 +76,7 @@ impl HostPorts {
             .iter()
             .filter(|mapping| applies(mapping["hostIP"].as_str().unwrap_or_default()))
             .map(Value::to_string)
-            .collect();
+            .collect_btree();
         distinct.len()
     }
 }
@@ -101,7 +102,7 @@ fn installed(saved: &str) -> BTreeMap<&str, usize> {
         let (_, chain) = line.rsplit_once("-j ")?;
         Some((id, if reachable { has(chain, "-j DNAT") } else { 0 }))
     });
-    entries.collect()
+    entries.collect_btree()
 }
 
 /// Keeps the hostPort rules of Skiff's own pod network complete.
@@ -144,7 +145,7 @@ impl HostPortRestorer {
     async fn sync(&self, known: &mut BTreeMap<String, HostPorts>) -> Result<(), Error> {
         let sandboxes = self.runtime.sandboxes(None).await?.into_iter();
         let ready = sandboxes.filter(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
-        let ready: BTreeSet<String> = ready.map(|sandbox| sandbox.id).collect();
+        let ready: BTreeSet<String> = ready.map(|sandbox| sandbox.id).collect_btree();
         known.retain(|id, _| ready.contains(id));
         for id in ready {
             if let Entry::Vacant(entry) = known.entry(id) {

@@ -66,7 +66,7 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
     for volume in volumes {
         let (directories, key) = (paths.all_storage_dirs(), removal_key(&volume));
         let removal = move || directories.iter().try_for_each(|directory| remove(directory, &volume));
-        match tokio::task::spawn_blocking(removal).await.map_err(io::Error::other)? {
+        match small_code::spawn_blocking(removal).await.map_err(io::Error::other)? {
             Ok(()) => drop(updates.insert(key, Removal::Done.as_str().to_owned())),
             Err(error) => outcome = Err(error.into()),
         }

@@ -12,6 +12,7 @@ use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};
 use kube::Client;
 use kube::core::NamespaceResourceScope;
+use small_code::CollectBTree;
 use tokio_util::sync::CancellationToken;
 
 use crate::pod::{all_containers, ephemeral_containers, namespace, spec};
@@ -89,7 +90,7 @@ impl ObjectCache {
         let place = namespace(pod);
         let mentioned = mentioned(pod);
         let picked = |wanted: fn(&ObjectRef) -> Option<&String>| -> BTreeSet<WatchKey> {
-            mentioned.iter().filter_map(wanted).map(|name| WatchKey::named(place, name)).collect()
+            mentioned.iter().filter_map(wanted).map(|name| WatchKey::named(place, name)).collect_btree()
         };
         let maps = picked(|found| if let ObjectRef::ConfigMap(name) = found { Some(name) } else { None });
         let secrets = picked(|found| if let ObjectRef::Secret(name) = found { Some(name) } else { None });
@@ -197,7 +198,7 @@ pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
 fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
     let volumes = spec(pod).volumes.iter().flatten();
     let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
-    sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(WatchKey::bundles).collect()
+    sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(WatchKey::bundles).collect_btree()
 }
 
 /// The ConfigMaps and Secrets that a pod references.

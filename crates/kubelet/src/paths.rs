@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::Pod;
+use small_code::StableSort;
 
 use crate::log_links;
 use crate::podspec::log_directory_name;
@@ -59,7 +60,7 @@ impl Paths {
         let links = std::fs::read_dir(self.storage_links()).into_iter().flatten().flatten();
         let mut all: Vec<PathBuf> = links.filter_map(|link| std::fs::read_link(link.path()).ok()).collect();
         all.extend([self.storage_dir(), self.default_storage_dir()]);
-        all.sort();
+        all.stable_sort();
         all.dedup();
         all
     }

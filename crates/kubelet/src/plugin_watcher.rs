@@ -11,6 +11,7 @@ use component::Context;
 use grpc::Connection;
 use host::notify::Watch;
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
@@ -76,7 +77,7 @@ impl PluginWatcher {
             for socket in there {
                 known.entry(socket).or_insert_with_key(|(path, _)| {
                     let stop = self.context.shutdown.child_token();
-                    self.context.tasks.spawn(self.clone().serve(path.clone(), stop.clone()));
+                    self.context.tasks.spawn_boxed(self.clone().serve(path.clone(), stop.clone()));
                     stop.drop_guard()
                 });
             }

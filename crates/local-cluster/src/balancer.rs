@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use small_code::{SpawnBoxedInSet, StableSort};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -74,11 +75,11 @@ impl Balancer {
     pub async fn run(self, listeners: Vec<TcpListener>) -> Result<()> {
         let mut parts = JoinSet::new();
         for server in &self.servers {
-            parts.spawn(check_health(server.clone()));
+            parts.spawn_boxed(check_health(server.clone()));
         }
         let this = Arc::new(self);
         for listener in listeners {
-            parts.spawn(this.clone().take(listener));
+            parts.spawn_boxed(this.clone().take(listener));
         }
         match parts.join_next().await {
             Some(ended) => ended.context("a load balancer task panicked")?,
@@ -91,7 +92,7 @@ impl Balancer {
         loop {
             tokio::select! {
                 (near, _, slot) = limit.accept(&listener) => {
-                    connections.spawn(slot.run(self.clone().pass(near)));
+                    connections.spawn_boxed(slot.run(self.clone().pass(near)));
                 }
                 Some(ended) = connections.join_next() => match ended {
                     Ok(Some(Err(error))) => tracing::debug!(%error, "connection closed with an error"),
@@ -123,7 +124,7 @@ impl Balancer {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.servers.len().max(1);
         let (later, first) = self.servers.split_at(turn);
         let mut order: Vec<Arc<Server>> = first.iter().chain(later).cloned().collect();
-        order.sort_by_key(|server| std::cmp::Reverse(server.state().0));
+        order.stable_sort_by_key(|server| std::cmp::Reverse(server.state().0));
         order
     }
 }

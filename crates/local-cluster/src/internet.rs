@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use host::links::{self, Change, PROTOCOL_BOOT, Route};
 use host::process::{Identity, run};
 use ipnet::IpNet;
+use small_code::CollectBTree;
 
 use crate::layout::Layout;
 
@@ -49,7 +50,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let veth = Uplink::new(name, layout.mark(), &links)?;
     veth.lay(switch).await.context("cannot create the switch's uplink")?;
     let tables = tables().await?;
-    let here: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect();
+    let here: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect_btree();
     let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
     let off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
     let guard = if off { veth.guard(&here) } else { String::new() };
@@ -111,8 +112,11 @@ pub async fn prepare_switch(bridge: &str) -> Result<()> {
 impl Uplink {
     /// Picks an unused /30 in the lower half of 169.254.0.0/16, away from clouds' metadata addresses.
     fn new(name: String, mark: u64, links: &[links::Link]) -> Result<Uplink> {
-        let taken: BTreeSet<u32> =
-            links.iter().flat_map(|link| &link.addresses).map(|address| u32::from(*address) / 4).collect();
+        let taken: BTreeSet<u32> = links
+            .iter()
+            .flat_map(|link| &link.addresses)
+            .map(|address| u32::from(*address) / 4)
+            .collect_btree();
         let first = u32::from(Ipv4Addr::new(169, 254, 0, 0)) / 4;
         let wanted = u32::try_from(mark % u64::from(MAX_UPLINKS)).unwrap_or_default();
         let free = (0..MAX_UPLINKS)
@@ -182,7 +186,7 @@ fn name(layout: &Layout) -> String {
 
 /// Serialises egress changes of all clusters, since the last to close disables forwarding.
 async fn lock_egress() -> Result<File> {
-    let lock = tokio::task::spawn_blocking(|| {
+    let lock = small_code::spawn_blocking(|| {
         // One lock for each network namespace, and no file to clean up.
         let file = File::open("/proc/self/ns/net")?;
         file.lock()?;
@@ -195,7 +199,7 @@ async fn tables() -> Result<BTreeSet<String>> {
     let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list nftables tables")?;
     let text = String::from_utf8_lossy(&listed.stdout);
     let names = text.lines().filter_map(|line| line.strip_prefix("table ip "));
-    Ok(names.filter(|name| name.starts_with(PREFIX)).map(str::to_owned).collect())
+    Ok(names.filter(|name| name.starts_with(PREFIX)).map(str::to_owned).collect_btree())
 }
 
 fn forward(on: bool) -> Result<()> {

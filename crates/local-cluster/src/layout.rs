@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use pod_network::options::PodNetwork;
 use serde::{Deserialize, Serialize};
+use small_code::StableSort;
 
 /// The data directory inside a node, which has its own /var/lib.
 pub const DATA_DIR: &str = "/var/lib/skiff";
@@ -76,7 +77,7 @@ pub fn clusters(root: &Path) -> Result<Vec<String>> {
             names.extend(entry.file_name().into_string());
         }
     }
-    names.sort();
+    names.stable_sort();
     Ok(names)
 }
 
@@ -130,7 +131,7 @@ impl Layout {
         let path = self.directory.join("start.lock");
         let mut options = File::options();
         let file = options.create(true).write(true).truncate(false).mode(0o600).open(&path);
-        let locked = tokio::task::spawn_blocking(move || file.and_then(|file| file.lock().map(|()| file)));
+        let locked = small_code::spawn_blocking(move || file.and_then(|file| file.lock().map(|()| file)));
         locked.await?.with_context(|| format!("cannot lock {}", path.display()))
     }
 

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use component::options::BaseContext;
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
+use small_code::StableSort;
 use store::EtcdMember;
 
 use crate::files::{Files, Record};
@@ -108,7 +109,7 @@ async fn reset(files: Files, record: Record, membership: Membership) -> Result<(
 }
 
 async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
-    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members.stable_sort_by(|a, b| a.name.cmp(&b.name));
     let statuses = members.iter().map(|member| async move { cluster.connect(member)?.status().await });
     let (healthy, statuses) = tokio::join!(cluster.healthy(&members), futures::future::join_all(statuses));
     let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api_machinery::terminal::escape;
 use retry::Backoff;
+use small_code::CollectBTree;
 use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
 use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ impl Membership {
             .iter()
             .filter(|member| !member.is_learner)
             .map(|member| async move { self.connect(member).ok()?.check().await.ok().map(|()| member.id) });
-        futures::future::join_all(checks).await.into_iter().flatten().collect()
+        futures::future::join_all(checks).await.into_iter().flatten().collect_btree()
     }
 
     async fn lock(&self) -> Result<u64, ChangeError> {

@@ -156,7 +156,7 @@ impl Controller {
         if self.needs_plan
             && let Some(snapshot) = peers.snapshot(node, policies)
         {
-            let plan = tokio::task::spawn_blocking(move || plan::plan(&snapshot)).await;
+            let plan = small_code::spawn_blocking(move || plan::plan(&snapshot)).await;
             self.plan = Some((revision, plan.map_err(Error::Plan)?));
             self.needs_plan = false;
         }

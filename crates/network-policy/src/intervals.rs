@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use api_machinery::range::Range;
 use host::ip_family::IpFamily;
+use small_code::StableSort;
 
 /// `::ffff:0:0/96`.
 const IPV4: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
@@ -28,7 +29,7 @@ pub(crate) struct Intervals(Vec<(u128, u128)>);
 impl FromIterator<(u128, u128)> for Intervals {
     fn from_iter<I: IntoIterator<Item = (u128, u128)>>(intervals: I) -> Self {
         let mut all: Vec<_> = intervals.into_iter().filter(|(first, last)| first <= last).collect();
-        all.sort_unstable();
+        all.stable_sort();
         all.dedup_by(|next, kept| {
             let touches = next.0 <= kept.1.saturating_add(1);
             if touches {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use host::nft::{Nft, NftError, NftProgram};
 use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
+use small_code::CollectBTree;
 
 use crate::plan::Plan;
 use crate::script::{self, AddressOwners, OWNERS_CHAIN, TABLE};
@@ -117,7 +118,7 @@ impl PolicyTable {
             rules += &script::bridge_fallback(plan);
         }
         let owners = plan.local_pods.iter().map(|(address, pod)| (*address, pod.network.identity.clone()));
-        let owners: AddressOwners = owners.collect();
+        let owners: AddressOwners = owners.collect_btree();
         let complete = rules.clone() + &script::add_owners(&owners);
         if complete == self.script {
             return Ok(());

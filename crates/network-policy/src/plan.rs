@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use host::ip_family::IpFamily;
+use small_code::{CollectBTree, StableSort};
 
 use crate::intervals::Intervals;
 use crate::pod::{DNS_PORT, PolicyPod, Protocol};
@@ -98,7 +99,7 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
     let is_local = |pod: &PolicyPod| pod.network.node == cluster.node_name;
     let mut pods: Vec<_> = cluster.pods.iter().collect();
     // Of several pods that show one address, the last replaces the others.
-    pods.sort_by_key(|pod| (is_local(pod), pod.network.precedence.clone()));
+    pods.stable_sort_by_key(|pod| (is_local(pod), pod.network.precedence.clone()));
     let mut owners = BTreeMap::<IpAddr, Arc<PolicyPod>>::new();
     for pod in pods {
         owners.extend(pod.addresses().iter().map(|address| (*address, Arc::clone(pod))));
@@ -113,7 +114,7 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
         narrowed.network.addresses.retain(owns);
         (*address, Arc::new(narrowed))
     };
-    let owners: BTreeMap<IpAddr, Arc<PolicyPod>> = owners.iter().map(narrowed).collect();
+    let owners: BTreeMap<IpAddr, Arc<PolicyPod>> = owners.iter().map(narrowed).collect_btree();
     let (local_pods, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
         owners.clone().into_iter().partition(|(_, pod)| is_local(pod));
     let guarded = cluster.pod_cidr.without(&remote.into_keys().collect());

@@ -9,6 +9,7 @@ use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::labels::{self, Labels};
+use small_code::CollectBTree;
 
 use crate::intervals::{self, Intervals};
 pub use crate::pod::Protocol;
@@ -227,7 +228,7 @@ impl Ports {
             ranges.entry(protocol).or_default().extend(range);
         }
         let numbered = ranges.into_iter().map(|(protocol, ranges)| (protocol, Intervals::from_iter(ranges)));
-        Self { numbered: numbered.collect(), named }
+        Self { numbered: numbered.collect_btree(), named }
     }
 
     /// The numbers that the named ports have in a destination pod.

@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use host::ip_family::IpFamily;
+use small_code::CollectBTree;
 
 use crate::intervals::{self, Intervals};
 use crate::plan::{Filter, MAX_COMBINATIONS, Plan, Traffic};
@@ -179,5 +180,5 @@ pub(crate) fn parse_owners(listing: &str) -> AddressOwners {
         let (address, pod) = rule.split_once(" comment ")?;
         Some((address.parse().ok()?, pod.trim_matches('"').to_owned()))
     };
-    listing.lines().filter_map(owner).collect()
+    listing.lines().filter_map(owner).collect_btree()
 }

@@ -6,6 +6,7 @@ use component::api::Object;
 use component::informer::{Informer, Selection};
 use component::{Api, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 
@@ -30,7 +31,7 @@ pub(crate) fn watch<K: Object<DynamicType = ()>>(
         }
     });
     let (waiting, notify) = (informer.clone(), changed.clone());
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
         waiting.synced().await;
         notify.notify_one();
     }));
@@ -86,7 +87,7 @@ impl PeerInformers {
             cluster_dns: one_per_family(dns.cluster_ip.iter().chain(dns.cluster_ips.iter().flatten())),
             policies,
             pods: pods.list(),
-            namespaces: labels.collect(),
+            namespaces: labels.collect_btree(),
         })
     }
 }

@@ -14,6 +14,7 @@ use api_machinery::entropy::Entropy;
 use api_machinery::names::is_dns1123_subdomain;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
+use small_code::CollectBTree;
 
 use crate::error::PkiError;
 use crate::files::{self, write_if_changed};
@@ -129,13 +130,13 @@ impl Names {
         let names = [&self.hostname, &self.node_name]
             .into_iter()
             .filter(|name| is_dns1123_subdomain(name).is_empty());
-        names.cloned().chain(self.addresses.iter().map(IpAddr::to_string)).collect()
+        names.cloned().chain(self.addresses.iter().map(IpAddr::to_string)).collect_btree()
     }
 
     /// The names and addresses of the kubelet. The node name is included even if it is not a DNS name.
     fn of_kubelet(&self) -> BTreeSet<String> {
         let own = [self.node_name.clone()];
-        self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect()
+        self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect_btree()
     }
 
     fn leaves(&self) -> Vec<(&'static str, CertificateSpec)> {

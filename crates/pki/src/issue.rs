@@ -14,6 +14,7 @@ use rcgen::{
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use small_code::CollectBTree;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -395,7 +396,7 @@ fn alternatives(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
         GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
         _ => None,
     };
-    names.iter().filter_map(text).collect()
+    names.iter().filter_map(text).collect_btree()
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {

@@ -8,6 +8,7 @@ use api_machinery::terminal::escape;
 use jiff::Timestamp;
 use pki::rotation::{CertificateInfo, certificates};
 use serde::Serialize;
+use small_code::StableSort;
 
 const DIRECTORIES: [&str; 4] = ["server/tls", "server/tls/etcd", "agent", "agent/pki"];
 /// Every certificate is renewed before this part of its lifetime remains.
@@ -60,7 +61,7 @@ pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
         let mut names: Vec<String> =
             entries.iter().map(|entry| entry.file_name().to_string_lossy().into()).collect();
         names.retain(|name| name.ends_with(".pem") || name.ends_with(".crt"));
-        names.sort();
+        names.stable_sort();
         for name in names {
             let (path, file) = (path.join(&name), format!("{directory}/{name}"));
             let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;

@@ -12,6 +12,7 @@ use data_dir::layout::ENCRYPTION_KEYS;
 use join::token::sha256;
 use pki::KeyFile;
 use serde::{Deserialize, Serialize};
+use small_code::CollectBTree;
 use store::{Compare, KEYS_PREFIX, ListOptions, Outcome, Revision, Store, Txn};
 
 use crate::steps::{self, KeyFiles, Kind};
@@ -39,7 +40,7 @@ pub struct ServerState {
 
 impl ServerState {
     fn new(server: &ServerIdentity, files: &KeyFiles) -> ServerState {
-        let files = files.iter().map(|(name, file)| ((*name).to_owned(), digest(file))).collect();
+        let files = files.iter().map(|(name, file)| ((*name).to_owned(), digest(file))).collect_btree();
         ServerState { server: server.clone(), files }
     }
 

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use pki::rotation::{certificates, new_authority, new_signing_key, switch_authority};
 use pki::{KeyFile, Stage};
 use serde::{Deserialize, Serialize};
+use small_code::CollectBTree;
 use store::EncryptionKey;
 
 const FRONT_PROXY_CA: &str = "server/tls/front-proxy-ca.pem";
@@ -120,7 +121,7 @@ pub fn read(data_dir: &Path) -> Result<KeyFiles> {
             || format!("{} does not exist; run this on a server, with its --data-dir", path.display());
         Ok((name, KeyFile::read(&path)?.with_context(missing)?))
     };
-    all_files().map(read).collect()
+    all_files().map(read).try_collect_btree()
 }
 
 /// Writes each of the files atomically.

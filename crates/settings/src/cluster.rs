@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use retry::Backoff;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use crate::addressing::AddressingFlags;
 use crate::recorded::Recorded;
@@ -64,8 +65,9 @@ impl ClusterSettings {
             values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
         }
         let names = SHARED.into_iter().flatten();
-        let mut values: BTreeMap<String, String> =
-            names.filter_map(|name| Some(((*name).to_owned(), flags.value(name)?.to_owned()))).collect();
+        let mut values: BTreeMap<String, String> = names
+            .filter_map(|name| Some(((*name).to_owned(), flags.value(name)?.to_owned())))
+            .collect_btree();
         values.insert("cluster-cidr".to_owned(), list(&addressing.cluster_cidrs()));
         values.insert("service-cidr".to_owned(), list(&addressing.service_cidrs()));
         values.insert("cluster-dns".to_owned(), list(&addressing.cluster_dns()));
@@ -75,7 +77,7 @@ impl ClusterSettings {
     /// The value of every shared flag, for a server that joins. One that is not set is empty.
     pub fn all(&self) -> BTreeMap<String, String> {
         let value = |name: &&str| ((*name).to_owned(), self.get(name).unwrap_or_default().to_owned());
-        SHARED.into_iter().flatten().map(value).collect()
+        SHARED.into_iter().flatten().map(value).collect_btree()
     }
 
     /// The flags of a server, completed by the settings of the cluster that it joined.

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_machinery::decode::MAX_BYTES;
 use api_machinery::decode::yaml::{self, Setting};
 use clap::Args;
+use small_code::StableSort;
 
 /// The file that is read unless another is named.
 pub const DEFAULT_FILE: &str = "/etc/skiff/config.yaml";
@@ -64,7 +65,7 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
         }
         ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());
     }
-    files.sort();
+    files.stable_sort();
     Ok(files)
 }
 

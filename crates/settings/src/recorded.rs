@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use small_code::CollectBTree;
 
 /// The flags `T`, and the arguments that reproduce them. Changes through `DerefMut` are not recorded.
 #[derive(Clone, Debug)]
@@ -94,7 +95,11 @@ impl<T: Args> FromArgMatches for Recorded<T> {
                 matches.get_raw(flag.get_id().as_str())?.map(OsStr::to_string_lossy).collect();
             Some((flag.get_long()?.to_owned(), values.join(",")))
         });
-        Ok(Self { given: given.collect(), values: values.collect(), flags: T::from_arg_matches(matches)? })
+        Ok(Self {
+            given: given.collect(),
+            values: values.collect_btree(),
+            flags: T::from_arg_matches(matches)?,
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

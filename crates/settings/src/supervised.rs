@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
+use small_code::StableSort;
 
 /// The variable with the fingerprint. An agent that has it reads no configuration file and joins no other server.
 pub const VARIABLE: &str = "SKIFF_AGENT_FINGERPRINT";
@@ -67,7 +68,7 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
     IMPLICIT_FILES.iter().for_each(|path| hash.add_files(Path::new(path), MAX_DEPTH));
     hash.add_files(&data_dir.join("agent/etc"), MAX_DEPTH + 1);
     let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
-    variables.sort();
+    variables.stable_sort();
     for (name, value) in variables {
         if name
             .to_str()
@@ -113,7 +114,7 @@ impl Fingerprint {
             let entries = std::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
             let entries = entries.filter(|entry| !entry.file_name().as_bytes().starts_with(b"config.yaml"));
             let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-            paths.sort();
+            paths.stable_sort();
             // A kubeconfig is what the server writes here, and renews.
             paths.retain(|path| !is_kubeconfig(path));
             paths.iter().for_each(|path| self.add_files(path, depth - 1));

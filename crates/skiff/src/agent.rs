@@ -19,6 +19,7 @@ use pod_network::node::NodeNetwork;
 use settings::cluster::Adoption;
 use settings::recorded::Recorded;
 use settings::registration::Writer;
+use small_code::SpawnBoxedInSet;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -65,8 +66,8 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let (kubelet_context, proxy_context) =
         (base.context(credentials.kubelet), base.context(credentials.proxy));
     if flags.join.server.is_some() {
-        components.spawn(adoption.follow(kubelet_context.clone()));
-        components.spawn(flags.node.registration.clone().apply(
+        components.spawn_boxed(adoption.follow(kubelet_context.clone()));
+        components.spawn_boxed(flags.node.registration.clone().apply(
             kubelet_context.clone(),
             flags.node.name()?,
             Writer::Agent,
@@ -79,14 +80,14 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         .start(&mut components, proxy_context.clone(), flags.node.name()?, marker)
         .await?;
     let link = network.link.clone();
-    components.spawn(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
+    components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let (network_context, own) = (proxy_context.clone(), kubelet_context.client.clone());
-    components.spawn(async move { network.run(network_context, own).await.context("pod network") });
-    components.spawn(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
+    components.spawn_boxed(async move { network.run(network_context, own).await.context("pod network") });
+    components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
-    components.spawn(async move { dns::run(dns_context, dns).await.context("DNS") });
-    components.spawn(run_proxy(flags.node.clone(), ranges, proxy_context));
+    components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
+    components.spawn_boxed(run_proxy(flags.node.clone(), ranges, proxy_context));
 
     let outcome = supervise(components, &shutdown).await;
     tasks.close();

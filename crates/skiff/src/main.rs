@@ -25,6 +25,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::CommandFactory;
 use cli::{Command, Flags};
+use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
@@ -133,7 +134,7 @@ fn end_on_signal(shutdown: CancellationToken) -> Result<tokio::task::AbortHandle
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut tasks = tokio::task::JoinSet::new();
-    let handle = tasks.spawn(async move {
+    let handle = tasks.spawn_boxed(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}

@@ -57,7 +57,7 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
 
 /// Takes the lock, waiting for the agent that holds it to exit.
 async fn locked(path: PathBuf) -> Result<File> {
-    tokio::task::spawn_blocking(move || {
+    small_code::spawn_blocking(move || {
         let file = open(&path)?;
         file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
         Ok(file)

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet::network_gate::NetworkGate;
 use network_policy::{BRIDGE_SYSCTLS, Config, Controller, StartGate};
+use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 
 /// How long a container waits for its pod's rules before its status reports the wait.
@@ -47,7 +48,7 @@ impl NetworkPolicyFlags {
             return Ok(None);
         }
         let gate = PolicyGate(controller.gate());
-        components.spawn(async move {
+        components.spawn_boxed(async move {
             controller.run().await;
             Ok(())
         });

@@ -26,6 +26,7 @@ use pki::Names;
 use rotation::ServerCertificates;
 use settings::cluster::ClusterSettings;
 use settings::registration::Writer;
+use small_code::SpawnBoxedInSet;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -70,34 +71,44 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
-    components.spawn(async move {
+    components.spawn_boxed(async move {
         serving.await;
         Ok(())
     });
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
-    components.spawn(ha.run(own.clone()));
+    components.spawn_boxed(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
     let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
-    components.spawn(settings.publish(context.clone(), &plan.directory).await?);
+    components.spawn_boxed(settings.publish(context.clone(), &plan.directory).await?);
     let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
-    components.spawn(rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept));
+    components.spawn_boxed(rotation::run(
+        certificates,
+        context.clone(),
+        datastore.store(),
+        server.clone(),
+        accept,
+    ));
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
-    components.spawn(addons::run(Context { client, ..context.clone() }, addons));
-    components.spawn(snapshots.run(&datastore, shutdown.clone()));
+    components.spawn_boxed(addons::run(Context { client, ..context.clone() }, addons));
+    components.spawn_boxed(snapshots.run(&datastore, shutdown.clone()));
     if plan.local_storage {
-        components.spawn(local_storage::run(own.clone(), shutdown.clone()));
+        components.spawn_boxed(local_storage::run(own.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
         let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
         let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
-        components.spawn(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
-        components.spawn(node_process::supervise(agent, server, shutdown.clone()));
-        components.spawn(flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server));
+        components.spawn_boxed(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
+        components.spawn_boxed(node_process::supervise(agent, server, shutdown.clone()));
+        components.spawn_boxed(flags.node.registration.clone().apply(
+            context,
+            flags.node.name()?,
+            Writer::Server,
+        ));
     } else {
         installer::processes::stop_outdated_agent(&plan.directory.join("agent/agent.lock"), "none").await?;
     }
@@ -305,10 +316,10 @@ impl ServerConfig {
         let (id, run) =
             (identity(&scheduler, elect)?, move |context| scheduler::run(context, settings.clone()));
         let embedded = embedded.with_default_listener(scheduler::options::PORT, self.directory.join(CA));
-        components.spawn(embedded.run(scheduler, scheduler::options::NAME, id, run));
+        components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
-        components.spawn(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
+        components.spawn_boxed(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
             let ((controllers, embedded), context) =
                 (self.components.cloud.clone(), context(gate::cloud_controller_manager()));
@@ -316,7 +327,7 @@ impl ServerConfig {
             let config = cloud::Config { controllers, ..cloud::Config::new(addresses) };
             let (id, run) = (identity(&context, elect)?, move |context| cloud::run(context, config.clone()));
             let embedded = embedded.with_default_listener(cloud::options::PORT, self.directory.join(CA));
-            components.spawn(embedded.run(context, cloud::options::NAME, id, run));
+            components.spawn_boxed(embedded.run(context, cloud::options::NAME, id, run));
         }
         let controllers = context(gate::controller_manager());
         let authority = certificates.controller_authority();
@@ -337,7 +348,7 @@ impl ServerConfig {
             authority.clone().run_controllers(context, config.clone(), elect)
         });
         let embedded = embedded.with_default_listener(controllers::options::PORT, self.directory.join(CA));
-        components.spawn(embedded.run(controllers, controllers::options::NAME, id, run));
+        components.spawn_boxed(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())
     }
 }

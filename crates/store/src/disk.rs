@@ -9,6 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use small_code::StableSort;
+
 use crate::error::StoreError;
 
 /// One directory of files.
@@ -159,7 +161,7 @@ impl Disk for FileDisk {
                 names.push(name);
             }
         }
-        names.sort();
+        names.stable_sort();
         Ok(names)
     }
 

@@ -132,7 +132,7 @@ impl EmbeddedStore {
     pub async fn close(&self) -> Result<(), StoreError> {
         match &self.changes {
             Changes::Thread(thread) => match thread.close() {
-                Some(handle) => tokio::task::spawn_blocking(|| handle.join())
+                Some(handle) => small_code::spawn_blocking(|| handle.join())
                     .await
                     .ok()
                     .and_then(Result::ok)

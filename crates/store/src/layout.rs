@@ -3,6 +3,8 @@
 
 use std::io;
 
+use small_code::StableSort;
+
 use crate::disk::{Disk, DiskFile};
 use crate::error::{StoreError, is_full};
 use crate::revision::Revision;
@@ -46,8 +48,8 @@ fn sort(names: Vec<String>) -> Listing {
             listing.temporary.push(name);
         }
     }
-    listing.segments.sort_unstable();
-    listing.snapshots.sort_unstable();
+    listing.segments.stable_sort();
+    listing.snapshots.stable_sort();
     listing
 }
 

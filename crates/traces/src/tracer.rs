@@ -6,6 +6,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
+use small_code::SpawnBoxedInSet;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,7 @@ impl Tracer {
         ];
         let ((queue, spans), closing) = (mpsc::channel(MAX_QUEUED_SPANS), CancellationToken::new());
         let mut exporter = JoinSet::new();
-        exporter.spawn(
+        exporter.spawn_boxed(
             Exporter { collector, resource: Resource { attributes }, queue: spans, closing: closing.clone() }
                 .run(),
         );

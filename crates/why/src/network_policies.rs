@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
 use serde_json::Value;
+use small_code::{CollectBTree, StableSort};
 
 use crate::explanation::Cause;
 use crate::snapshot::NetworkView;
@@ -52,20 +53,20 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
     });
     let evaluator = Evaluator {
         view,
-        namespaces: labels.collect(),
+        namespaces: labels.collect_btree(),
         pods: view
             .pods
             .iter()
             .flat_map(|pod| pod.addresses().iter().map(move |address| (*address, pod)))
-            .collect(),
+            .collect_btree(),
         dns: PolicyPod::cluster_dns([0_u8; 4]),
     };
     let mut clients: Vec<_> = view.pods.iter().filter(|pod| !is_pod || key(&pod.metadata) == own).collect();
     let mut services: Vec<_> =
         view.services.iter().filter(|one| is_pod || key(&one.metadata) == own).collect();
     // The text names only the first few objects of a cause: start with the object's own namespace.
-    clients.sort_by_key(|pod| pod.namespace() != own.0);
-    services.sort_by_key(|service| key(&service.metadata).0 != own.0);
+    clients.stable_sort_by_key(|pod| pod.namespace() != own.0);
+    services.stable_sort_by_key(|service| key(&service.metadata).0 != own.0);
     let mut causes = Vec::new();
     for service in services {
         let backends = evaluator.backends(service);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::names;
 use kube::Client;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::explanation::Explanation;
 use crate::follow::Follower;
@@ -142,7 +143,8 @@ pub async fn survey(
 /// The objects that no listed owner's explanation covers, by namespace.
 fn uncovered<'a>(all: &'a [Value], whole: &ClusterSnapshot) -> BTreeMap<&'a str, Vec<&'a Value>> {
     let namespaced = all.iter().filter(|object| object["metadata"]["namespace"].is_string());
-    let listed: BTreeSet<&str> = namespaced.filter_map(|object| object["metadata"]["uid"].as_str()).collect();
+    let listed: BTreeSet<&str> =
+        namespaced.filter_map(|object| object["metadata"]["uid"].as_str()).collect_btree();
     let mut objects = BTreeMap::<&str, Vec<&Value>>::new();
     for object in all {
         let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();

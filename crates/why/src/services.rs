@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Service;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
 use pod_rules::status;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::snapshot::{ClusterSnapshot, event_text};
@@ -142,7 +143,7 @@ fn missing_ports(service: &Service, wanted: &[&Value]) -> Vec<Cause> {
             port["name"].as_str().map(str::to_owned).or_else(|| Some(port["number"].as_i64()?.to_string()))
         })
         .filter(|name| !known.contains(name) && !ports.iter().any(|port| port.name.as_ref() == Some(name)))
-        .collect();
+        .collect_btree();
     let fix = format!("Use one of its ports in the Ingress backend: {}", known.join(", "));
     names.iter().map(|name| Cause::new(format!("has no port {name}")).fix(&fix)).collect()
 }

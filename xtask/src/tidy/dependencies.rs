@@ -137,13 +137,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("fuzz", &["*"]),
     ("instrumentation", &[]),
     ("retry", &[]),
+    ("small-code", &[]),
     ("transport", &[]),
     ("unified", &[]),
     ("xtask", &[]),
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 4] = ["field-support", "instrumentation", "retry", "transport"];
+const SHARED: [&str; 5] = ["field-support", "instrumentation", "retry", "small-code", "transport"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {

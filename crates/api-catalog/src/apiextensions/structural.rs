@@ -4,6 +4,7 @@
 use api_machinery::field::Errors;
 use cel::Pattern;
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use crate::at::At;
 
@@ -22,7 +23,7 @@ pub fn validate(schema: &At, e: &mut Errors) {
     invariants(schema, Level::Root, &mut wrong);
     junctors_are_declared(schema, schema, &mut wrong);
     let mut wrong = wrong.into_vec();
-    wrong.sort_by_cached_key(ToString::to_string);
+    wrong.stable_sort_by_cached_key(ToString::to_string);
     e.extend(wrong);
 }
 

@@ -4,6 +4,7 @@ use api_machinery::field::Errors;
 use api_machinery::resource::{Cell, Column};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use crate::at::At;
 use crate::check;
@@ -64,7 +65,7 @@ pub(crate) fn default(object: &mut Value) {
 fn with_effective_template(set: &Value) -> Value {
     let name_of = |claim: &Value| text(&claim["metadata"], "name").to_owned();
     let mut names: Vec<String> = items(&set["spec"], "volumeClaimTemplates").map(name_of).collect();
-    names.sort();
+    names.stable_sort();
     names.dedup();
     let claimed =
         names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));

@@ -1,6 +1,7 @@
 //! The text of the annotations in which `autoscaling/v1` keeps the fields of `v2`.
 
 use serde_json::Value;
+use small_code::StableSort;
 
 /// An order of field names that agrees with each of the Go structs that upstream encodes.
 const FIELD_ORDER: &str = "type status lastTransitionTime reason message kind name apiVersion target metricName \
@@ -14,7 +15,7 @@ pub(super) fn encode(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", items.iter().map(encode).collect::<Vec<_>>().join(",")),
         Value::Object(fields) => {
             let mut fields: Vec<(&String, &Value)> = fields.iter().collect();
-            fields.sort_by_key(|(name, _)| {
+            fields.stable_sort_by_key(|(name, _)| {
                 FIELD_ORDER.split_whitespace().position(|known| known == name.as_str()).unwrap_or(usize::MAX)
             });
             let member = |(name, value): (&String, &Value)| {

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use api_machinery::field::{Errors, Path};
 use api_machinery::{names, selector};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 
@@ -165,7 +166,7 @@ fn equal(new: Option<&Value>, old: Option<&Value>, ignore_empty_objects: bool) -
         (None, None) => true,
         (Some(new), Some(old)) if new == old => true,
         (Some(Value::Object(new)), Some(Value::Object(old))) => {
-            let keys: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
+            let keys: BTreeSet<&String> = new.keys().chain(old.keys()).collect_btree();
             keys.into_iter().all(|key| equal(new.get(key), old.get(key), ignore_empty_objects))
         }
         (Some(Value::Array(new)), Some(Value::Array(old))) => {

@@ -4,6 +4,7 @@ use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
 use api_machinery::quantity::Quantity;
 use serde_json::Value;
+use small_code::StableSort;
 
 use crate::at::At;
 
@@ -171,7 +172,7 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
     }
     let mut declared: Vec<&str> = declared.array().iter().filter_map(|c| c["name"].as_str()).collect();
     declared.retain(|name| !name.is_empty());
-    declared.sort_unstable();
+    declared.stable_sort();
     declared.dedup();
     let mut seen = std::collections::BTreeSet::<String>::new();
     for claim in at.get("claims").items() {

@@ -7,6 +7,7 @@ use api_machinery::names;
 use api_machinery::resource::{Cell, Column, DerivedFields};
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, embedded_json, resources};
@@ -70,7 +71,7 @@ fn roles(node: &Value, _: Timestamp) -> Value {
             key => key.strip_prefix("node-role.kubernetes.io/"),
         })
         .filter(|role| !role.is_empty())
-        .collect();
+        .collect_btree();
     crate::print::joined(roles.into_iter())
 }
 

@@ -7,6 +7,7 @@ use api_machinery::meta;
 use api_machinery::quantity::Quantity;
 use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, resources};
@@ -135,7 +136,7 @@ pub(crate) fn validate_quota_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let (scopes, scopes_before) = (spec.get("scopes"), before.get("scopes"));
-    if scopes.texts().collect::<BTreeSet<_>>() != scopes_before.texts().collect::<BTreeSet<_>>() {
+    if scopes.texts().collect_btree::<BTreeSet<_>>() != scopes_before.texts().collect_btree::<BTreeSet<_>>() {
         scopes.invalid(e, check::IMMUTABLE);
     }
 }

@@ -23,6 +23,7 @@ use api_machinery::resource::{
 };
 use bytes::Bytes;
 use serde_json::Value;
+use small_code::StableSort;
 
 pub(crate) use defaults::validate_defaults;
 pub use scheme::Scheme;
@@ -99,7 +100,7 @@ fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition
     for version in spec["versions"].as_array().ok_or(Error::Missing("spec.versions"))? {
         versions.push((version, entry(spec, version, text(version))?));
     }
-    versions.sort_by(|(_, a), (_, b)| compare(&a.version, &b.version).reverse());
+    versions.stable_sort_by(|(_, a), (_, b)| compare(&a.version, &b.version).reverse());
     let stored = |(version, _): &(&Value, Resource)| version["storage"] == Value::Bool(true);
     let storage = versions.iter().position(stored).ok_or(Error::Storage)?;
     if versions.iter().filter(|version| stored(version)).count() > 1 {

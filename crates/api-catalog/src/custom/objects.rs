@@ -8,6 +8,7 @@ use api_machinery::meta::validate_embedded_meta;
 use api_machinery::names;
 use api_machinery::resource::ScalePaths;
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 use super::check::{Check, List};
 
@@ -62,7 +63,7 @@ fn list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Er
     let key = |item: &Value| {
         let named =
             keys.iter().filter_map(|key| item.get(&**key).map(|value| (key.to_string(), value.clone())));
-        Value::Object(named.collect())
+        Value::Object(named.collect_btree())
     };
     let named: Vec<Value> = items.iter().map(key).collect();
     for index in duplicates(named.iter()) {

@@ -3,6 +3,7 @@
 //! As upstream does, v2 omits what would make old kubectl versions reject valid objects.
 
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 use super::structure::{MAX_DEPTH, OBJECT_META, flag};
 
@@ -70,7 +71,7 @@ impl Writer<'_> {
         }
         if let Some(properties) = fields.get("properties").and_then(Value::as_object) {
             let below = properties.iter().map(|(name, inner)| (name.clone(), self.below(inner, depth)));
-            out.insert("properties".to_owned(), Value::Object(below.collect()));
+            out.insert("properties".to_owned(), Value::Object(below.collect_btree()));
         }
         for name in ["items", "additionalProperties", "not"] {
             match fields.get(name) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::selector::selectors;
 use super::shared::{
@@ -86,7 +87,7 @@ fn names_of<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
     for request in devices.get("requests").array() {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let alternatives = alternatives.map(|alternative| text(alternative, "name"));
-        names.insert(text(request, "name"), alternatives.collect());
+        names.insert(text(request, "name"), alternatives.collect_btree());
     }
     names
 }
@@ -181,7 +182,7 @@ fn shown_key([driver, pool, device, share]: DeviceKey<'_>) -> Value {
 }
 
 fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
-    items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect()
+    items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect_btree()
 }
 
 /// Drops the status of the devices that this update deallocates: the deallocating client need not know that field.

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::field::{Errors, Path};
 use cel::types::{Field, Object, Schema, Type};
 use cel::{Environment, PER_CALL_LIMIT};
+use small_code::CollectBTree;
 
 use super::shared::{MAX_ATTRIBUTES_AND_CAPACITIES, MAX_SELECTORS, each};
 use crate::at::At;
@@ -32,7 +33,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let fields: BTreeMap<String, Field> = fields
         .into_iter()
         .map(|(name, schema)| (name.to_owned(), Field { json: name.to_owned(), schema: Arc::new(schema) }))
-        .collect();
+        .collect_btree();
     let device = Object { name: "kubernetes.DRADevice".to_owned(), fields };
     Environment::new().with_type("device", Type::Object(Arc::new(device)))
 });

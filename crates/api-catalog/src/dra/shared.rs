@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use api_machinery::field::Errors;
 use api_machinery::names;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
@@ -188,7 +189,7 @@ pub(super) fn binding_conditions(device: &At, e: &mut Errors) {
             }
         }
     }
-    let awaited: BTreeSet<&str> = wanted.texts().collect();
+    let awaited: BTreeSet<&str> = wanted.texts().collect_btree();
     for name in failures.items() {
         if awaited.contains(name.text()) {
             name.invalid(e, "bindingFailureConditions must not overlap with bindingConditions");

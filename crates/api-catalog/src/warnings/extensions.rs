@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use api_machinery::field::go_quote;
 use api_machinery::{meta, names};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::collector::Warnings;
 
@@ -44,9 +45,9 @@ fn unrecognized_formats(crd: &Value) -> BTreeSet<&str> {
 
 /// Finalizers that this write adds and that a built-in kind would refuse.
 pub(super) fn custom_resource(new: &Value, old: Option<&Value>) -> Vec<String> {
-    let known: BTreeSet<&str> = old.into_iter().flat_map(meta::finalizers).collect();
+    let known: BTreeSet<&str> = old.into_iter().flat_map(meta::finalizers).collect_btree();
     let added: BTreeSet<&str> =
-        meta::finalizers(new).into_iter().filter(|name| !known.contains(name)).collect();
+        meta::finalizers(new).into_iter().filter(|name| !known.contains(name)).collect_btree();
     Warnings::collect(new, |_, w| {
         for name in added {
             let mut messages = names::is_qualified_name(name);

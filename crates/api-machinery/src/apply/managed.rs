@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::StableSort;
 
 use super::fields_v1::{self, FieldsError, push_quoted};
 use super::set::FieldSet;
@@ -169,7 +170,7 @@ impl<'a> Managed<'a> {
             return String::new();
         }
         let seconds = |entry: &Entry<'_>| entry.time.map_or(0, Timestamp::as_second);
-        self.0.sort_by(|a, b| {
+        self.0.stable_sort_by(|a, b| {
             let order = a.operation.cmp(&b.operation).then_with(|| seconds(a).cmp(&seconds(b)));
             order.then_with(|| a.order(b)).then_with(|| a.api_version.cmp(&b.api_version))
         });
@@ -212,7 +213,8 @@ impl<'a> Managed<'a> {
             return;
         }
         let seconds = |at: &usize| self.0[*at].time.map_or(0, Timestamp::as_second);
-        updaters.sort_by(|a, b| seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].order(&self.0[*b])));
+        updaters
+            .stable_sort_by(|a, b| seconds(a).cmp(&seconds(b)).then_with(|| self.0[*a].order(&self.0[*b])));
         let mut left = updaters.len();
         let mut firsts: Vec<usize> = Vec::new();
         let mut gone: Vec<usize> = Vec::new();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 use super::set::{Element, FieldSet};
 use super::typed::{Shape, child, element_of, elements, is_empty, shape};
@@ -52,7 +53,7 @@ fn merge_fields(
         });
     }
     merged.extend(live.map(copy));
-    merged.into_iter().collect()
+    merged.into_iter().collect_btree()
 }
 
 type Items<'a> = [(Element<'a>, &'a Value)];
@@ -65,7 +66,7 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
         known.entry(element).and_modify(|item| *item = None).or_insert(Some(item));
     }
     let stated: BTreeMap<&Element<'_>, usize> =
-        applied.iter().enumerate().map(|(at, (element, _))| (element, at)).collect();
+        applied.iter().enumerate().map(|(at, (element, _))| (element, at)).collect_btree();
     let mut merged = Vec::with_capacity(live.len() + applied.len());
     let mut next = 0;
     let take = |at: usize| {

@@ -21,6 +21,7 @@ use std::borrow::Cow;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::StableSort;
 
 pub use self::fields_v1::FieldsError;
 pub use self::managed::ManagedError;
@@ -478,7 +479,7 @@ fn conflicts<'a, 'b>(
     let with =
         |entry: &'b Entry<'a>| (entry, entry.fields.intersection(&changes.seen_by(entry, in_other).taken));
     let mut found: Vec<_> = managed.0.iter().map(with).filter(|(_, fields)| !fields.is_empty()).collect();
-    found.sort_by(|(a, _), (b, _)| a.order(b));
+    found.stable_sort_by(|(a, _), (b, _)| a.order(b));
     found
 }
 

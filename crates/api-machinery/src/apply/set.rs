@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 use std::fmt;
 
 use serde_json::{Number, Value};
+use small_code::StableSort;
 
 use crate::field::go_quote;
 
@@ -148,7 +149,7 @@ pub(super) fn in_order<'a>(mut places: Vec<(Element<'a>, FieldSet<'a>)>) -> Vec<
     if places.is_sorted_by(|(a, _), (b, _)| a < b) {
         return places;
     }
-    places.sort_by(|(a, _), (b, _)| a.cmp(b));
+    places.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut kept: Vec<(Element<'a>, FieldSet<'a>)> = Vec::with_capacity(places.len());
     for (element, inner) in places {
         match kept.last_mut().filter(|(last, _)| *last == element) {

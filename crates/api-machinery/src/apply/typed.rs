@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
+use small_code::StableSort;
 
 use super::set::{Element, FieldSet, compare_values, in_order};
 use crate::field::go_quote;
@@ -115,7 +116,7 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
             names.join(" ")
         ));
     }
-    key.sort_by(|(a, _), (b, _)| a.cmp(b));
+    key.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(Element::Key(key))
 }
 
@@ -253,8 +254,8 @@ impl<'a> Difference<'a> {
         mut after: Vec<(Element<'a>, &'a Value)>,
         schema: Option<View<'a>>,
     ) {
-        before.sort_by(|(a, _), (b, _)| a.cmp(b));
-        after.sort_by(|(a, _), (b, _)| a.cmp(b));
+        before.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
+        after.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
         let (mut left, mut right) = (&before[..], &after[..]);
         loop {
             let element = match (left.first(), right.first()) {

@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
+use small_code::{CollectBTree, StableSort};
 
 use super::{api_version, finalizers, generate_name, metadata, name, namespace, owner_references};
 use crate::field::{Errors, Path};
@@ -127,7 +128,7 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
 
 fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mut Errors) {
     // Earlier releases stored an `apiVersion` with several slashes, and such an object must stay writable.
-    let stored = LazyCell::new(|| BTreeSet::from_iter(old.iter().map(api_version)));
+    let stored = LazyCell::new(|| old.iter().map(api_version).collect_btree::<BTreeSet<_>>());
     let mut first = None;
     for owner in owners {
         let text = |field: &str| owner.get(field).and_then(Value::as_str).unwrap_or("");
@@ -181,7 +182,7 @@ pub fn validate_meta_update(new: &Value, old: &Value, errors: &mut Errors) {
         let before = BTreeSet::from_iter(finalizers(old));
         let mut added: Vec<&str> =
             finalizers(new).into_iter().filter(|finalizer| !before.contains(finalizer)).collect();
-        added.sort_unstable();
+        added.stable_sort();
         added.dedup();
         if !added.is_empty() {
             let quoted: Vec<String> = added.iter().map(|name| crate::field::go_quote(name)).collect();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 use super::schemas::{Catalogue, Style, list_name, reference};
 use crate::resource::{Resource, Subresource, Verb, Verbs, group_version};
@@ -419,7 +420,7 @@ impl Operation {
                 .consumes()
                 .iter()
                 .map(|media| ((*media).to_owned(), json!({"schema": schema})))
-                .collect();
+                .collect_btree();
             let mut body = json!({"content": content});
             if *required {
                 body["required"] = true.into();
@@ -433,7 +434,7 @@ impl Operation {
                 .produces()
                 .iter()
                 .map(|media| ((*media).to_owned(), json!({"schema": schema})))
-                .collect();
+                .collect_btree();
             responses.insert((*code).to_owned(), json!({"description": description, "content": content}));
         }
         responses.insert("401".to_owned(), json!({"description": "Unauthorized"}));

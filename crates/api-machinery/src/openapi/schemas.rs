@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 use crate::resource::{Defined, Resource};
 use crate::schema::{Arena, Descriptions, Extra, Format, Kind, ListType, Node, NodeId};
@@ -88,7 +89,7 @@ impl<'a> Catalogue<'a> {
 
     fn add_arena(&mut self, arena: &'a Arena) -> usize {
         let number = self.names.len();
-        self.names.push(arena.definitions().map(|(name, node)| (node, name)).collect());
+        self.names.push(arena.definitions().map(|(name, node)| (node, name)).collect_btree());
         for (name, node) in arena.definitions() {
             self.definitions.entry(name).or_insert(Definition { arena, number, node });
         }
@@ -258,8 +259,10 @@ impl Writer<'_, '_> {
                 if !required.is_empty() {
                     set("required", required.into());
                 }
-                let properties: Map<String, Value> =
-                    fields.iter().map(|field| (field.name.clone(), self.schema(field.node, false))).collect();
+                let properties: Map<String, Value> = fields
+                    .iter()
+                    .map(|field| (field.name.clone(), self.schema(field.node, false)))
+                    .collect_btree();
                 if !properties.is_empty() {
                     set("properties", properties.into());
                 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
+use small_code::{CollectBTree, StableSort};
 
 use crate::schema::View;
 use crate::status::ApiError;
@@ -168,7 +169,7 @@ fn merge_key<'a>(schema: Option<View<'a>>) -> &'a str {
 fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
     let Some(directive) = patch.get(RETAIN_KEYS) else { return Ok(()) };
     let keys = directive.as_array().ok_or(PatchError::BadRetainKeys)?;
-    let keep: BTreeSet<&str> = keys.iter().filter_map(Value::as_str).collect();
+    let keep: BTreeSet<&str> = keys.iter().filter_map(Value::as_str).collect_btree();
     let stray = patch
         .iter()
         .any(|(key, value)| !is_directive(key) && !value.is_null() && !keep.contains(key.as_str()));
@@ -182,7 +183,7 @@ fn retain_keys(fields: &mut Fields, patch: &Fields) -> Result<(), PatchError> {
 /// `$deleteFromPrimitiveList/NAME`: scalars that go.
 fn delete_from(fields: &mut Fields, name: &str, gone: &Value) -> Result<(), PatchError> {
     let gone = gone.as_array().ok_or(PatchError::BadPrimitiveList)?;
-    let gone: BTreeSet<String> = gone.iter().map(Value::to_string).collect();
+    let gone: BTreeSet<String> = gone.iter().map(Value::to_string).collect_btree();
     if let Some(Value::Array(items)) = fields.get_mut(name) {
         items.retain(|item| !gone.contains(&item.to_string()));
     }
@@ -360,8 +361,8 @@ fn in_order(
             None => others.push((at_server.unwrap_or(usize::MAX), at_server, item)),
         }
     }
-    named.sort_by_key(|(position, ..)| *position);
-    others.sort_by_key(|(position, ..)| *position);
+    named.stable_sort_by_key(|(position, ..)| *position);
+    others.stable_sort_by_key(|(position, ..)| *position);
     let mut result = Vec::with_capacity(named.len() + others.len());
     let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
     loop {
@@ -403,7 +404,7 @@ fn clean_list(items: &[Value], nulls: Nulls) -> Vec<Value> {
 fn without_directives(fields: &Fields, nulls: Nulls) -> Fields {
     let kept =
         fields.iter().filter(|(key, value)| !is_directive(key) && (nulls == Nulls::Keep || !value.is_null()));
-    kept.map(|(key, value)| (key.clone(), clean(value, nulls))).collect()
+    kept.map(|(key, value)| (key.clone(), clean(value, nulls))).collect_btree()
 }
 
 #[cfg(test)]

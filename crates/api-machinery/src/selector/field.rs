@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use small_code::StableSort;
+
 use super::SelectorError;
 
 /// A conjunction of terms.
@@ -22,7 +24,7 @@ pub struct FieldTerm {
 impl FromIterator<FieldTerm> for FieldSelector {
     fn from_iter<I: IntoIterator<Item = FieldTerm>>(terms: I) -> FieldSelector {
         let mut terms: Vec<FieldTerm> = terms.into_iter().collect();
-        terms.sort();
+        terms.stable_sort();
         FieldSelector(terms)
     }
 }
@@ -51,7 +53,7 @@ impl FieldSelector {
             };
             terms.push(FieldTerm { field: field.to_owned(), negated, value: unescape(value)? });
         }
-        terms.sort();
+        terms.stable_sort();
         Ok(FieldSelector(terms))
     }
 

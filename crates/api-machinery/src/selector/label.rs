@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::{Map, Value};
+use small_code::{CollectBTree, StableSort};
 
 use super::SelectorError;
 use crate::field::{Errors, Path, go_quote};
@@ -46,7 +47,8 @@ impl Requirement {
         operator: Operator,
         values: impl IntoIterator<Item = String>,
     ) -> Result<Requirement, SelectorError> {
-        let requirement = Requirement { key: key.into(), operator, values: values.into_iter().collect() };
+        let requirement =
+            Requirement { key: key.into(), operator, values: values.into_iter().collect_btree() };
         let mut errors = Errors::new();
         requirement.check(&mut errors);
         if errors.is_empty() {
@@ -160,14 +162,14 @@ impl LabelSelector {
 
     /// Selects what meets all of these.
     pub fn of(mut requirements: Vec<Requirement>) -> LabelSelector {
-        requirements.sort_by(|a, b| a.key.cmp(&b.key));
+        requirements.stable_sort_by(|a, b| a.key.cmp(&b.key));
         LabelSelector { requirements, nothing: false }
     }
 
     /// Selects what meets these, too.
     pub fn and(mut self, more: impl IntoIterator<Item = Requirement>) -> LabelSelector {
         self.requirements.extend(more);
-        self.requirements.sort_by(|a, b| a.key.cmp(&b.key));
+        self.requirements.stable_sort_by(|a, b| a.key.cmp(&b.key));
         self
     }
 

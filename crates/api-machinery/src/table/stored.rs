@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
+use small_code::StableSort;
 
 use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
 use crate::scan::{self, Cursor};
@@ -138,7 +139,7 @@ fn write_sorted(
     out: &mut Vec<u8>,
     write_value: impl Fn(&[u8], &[u8], &mut Vec<u8>) -> Option<()>,
 ) -> Option<()> {
-    members.sort_by_key(|&(key, _)| scan::unquoted(key));
+    members.stable_sort_by_key(|&(key, _)| scan::unquoted(key));
     members.windows(2).all(|pair| pair[0].0 != pair[1].0).then_some(())?;
     out.push(b'{');
     for (at, (key, json)) in members.into_iter().enumerate() {

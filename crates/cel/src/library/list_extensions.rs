@@ -4,6 +4,8 @@
 
 use std::cmp::Ordering;
 
+use small_code::StableSort;
+
 use super::lists::list;
 use super::operators::{compare, equal};
 use super::{Declaration, Outcome, int};
@@ -115,7 +117,7 @@ pub(crate) fn sort_by_keys<'a>(meter: &mut Meter<'a>, mut pairs: Vec<(Value<'a>,
             return Err(EvalError::failed("list elements must have the same type"));
         }
     }
-    pairs.sort_by(|(a, _), (b, _)| match (a, b) {
+    pairs.stable_sort_by(|(a, _), (b, _)| match (a, b) {
         // Sorting needs a total order, also of NaN.
         (Value::Double(a), Value::Double(b)) => a.total_cmp(b),
         _ => compare(a, b).ok().flatten().unwrap_or(Ordering::Equal),

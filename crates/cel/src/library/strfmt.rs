@@ -1,5 +1,7 @@
 //! `"...%s...".format([...])`.
 
+use small_code::StableSort;
+
 use super::conversions::{shown, type_name};
 use super::strings::quote;
 use super::{Outcome, text};
@@ -176,7 +178,7 @@ fn plain<'a>(
         }
         Value::Map(map) => {
             let mut entries: Vec<_> = map.iter().map(|(key, item)| (literal(&key.value()), item)).collect();
-            entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+            entries.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
             out.push('{');
             for (index, (key, item)) in entries.iter().enumerate() {
                 meter.charge_work(1 + key.len() / 2)?;

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use small_code::CollectBTree;
+
 use super::{Declaration, Outcome, text};
 use crate::cost::Charge::{One, Parse, Text as Walked};
 use crate::meter::Meter;
@@ -55,5 +57,5 @@ fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
     let entries =
         values.into_iter().map(|(key, list)| (Key::String(Text::Owned(key.into())), Value::list(list)));
-    Ok(Value::Map(Map::Owned(Rc::new(entries.collect()))))
+    Ok(Value::Map(Map::Owned(Rc::new(entries.collect_btree()))))
 }

@@ -183,7 +183,7 @@ impl ExecPlugin {
             Some(session) => session.clone(),
             missing => {
                 let plugin = self.clone();
-                missing.insert(Arc::new(tokio::task::spawn_blocking(move || plugin.log_in()).await??)).clone()
+                missing.insert(Arc::new(small_code::spawn_blocking(move || plugin.log_in()).await??)).clone()
             }
         };
         let pool = session.0.clone();

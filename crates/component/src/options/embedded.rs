@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use field_support::flags::Program;
 use retry::Backoff;
+use small_code::SpawnBoxed;
 
 use super::leader_election::LeaderElection;
 use super::log_filter::extend_log_filter;
@@ -131,7 +132,7 @@ impl Embedded {
         };
         tracing::warn!(component = name, error, "health checks and metrics are not served; retrying");
         let (own, leading) = (context.clone(), leading.clone());
-        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
             let mut backoff = LISTEN_BACKOFF;
             backoff.wait().await;
             while serving.start(port, &own, name, leading.clone()).await.is_err() {

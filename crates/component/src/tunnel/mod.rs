@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use retry::Backoff;
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -43,13 +44,13 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
     let mut open: BTreeMap<String, DropGuard> = BTreeMap::new();
     loop {
         let wanted: BTreeSet<String> =
-            servers.borrow_and_update().iter().take(MAX_SERVERS).cloned().collect();
+            servers.borrow_and_update().iter().take(MAX_SERVERS).cloned().collect_btree();
         open.retain(|server, _| wanted.contains(server));
         for server in wanted {
             open.entry(server.clone()).or_insert_with(|| {
                 let end = context.shutdown.child_token();
                 let to = to(context.clone(), config.clone(), server, end.clone());
-                drop(context.tasks.spawn(end.clone().run_until_cancelled_owned(to)));
+                drop(context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(to)));
                 end.drop_guard()
             });
         }
@@ -80,7 +81,11 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
                     why = &mut serving => why,
                     // The successor opens before the old certificate expires; the server drains this one then.
                     () = config.identity.replaced(version) => {
-                        drop(context.tasks.spawn(end.clone().run_until_cancelled_owned(serving)));
+                        let draining = async move {
+                            let why = serving.await;
+                            tracing::debug!(why, "the tunnel with the old certificate closed");
+                        };
+                        context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(draining));
                         continue;
                     }
                 }

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use small_code::CollectBTree;
+
 use super::{Hierarchy, inside};
 
 /// In cgroup v1, a limit at or above this means unlimited.
@@ -138,7 +140,7 @@ impl Hierarchy {
             };
             (device.to_owned(), io)
         };
-        Ok(devices.collect::<BTreeSet<_>>().into_iter().map(of_device).collect())
+        Ok(devices.collect_btree::<BTreeSet<_>>().into_iter().map(of_device).collect_btree())
     }
 
     /// Any process of the cgroup itself; `None` if it has none.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use ipnet::IpNet;
 use rustix::net::{RecvFlags, SocketFlags, netlink::GENERIC};
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
@@ -57,7 +58,7 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, IpvsError> + Send + 'static,
 ) -> Result<T, IpvsError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| IpvsError::Connection(error.into()))?
+    small_code::spawn_blocking(work).await.map_err(|error| IpvsError::Connection(error.into()))?
 }
 
 impl IpvsSocket {
@@ -73,7 +74,7 @@ impl IpvsSocket {
 
     fn destinations(&self, of: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
         let request = wire::destinations_request(self.family, of);
-        Ok(self.socket.dump(&request, |message| wire::destination(message.body))?.into_iter().collect())
+        Ok(self.socket.dump(&request, |message| wire::destination(message.body))?.into_iter().collect_btree())
     }
 
     fn services(&self) -> io::Result<Services> {
@@ -83,7 +84,7 @@ impl IpvsSocket {
             let destinations = self.destinations(service)?;
             Ok((service, ServiceState { scheduling, destinations }))
         };
-        found.into_iter().map(with).collect()
+        found.into_iter().map(with).try_collect_btree()
     }
 
     fn change(&self, changes: &[Change]) -> Result<(), IpvsError> {
@@ -121,7 +122,7 @@ fn stable_dump<K: Ord, V: PartialEq>(
 ) -> io::Result<BTreeMap<K, V>> {
     let mut previous = None;
     for _ in 0..netlink::MAX_DUMP_ATTEMPTS {
-        let current: BTreeMap<K, V> = dump()?.into_iter().collect();
+        let current: BTreeMap<K, V> = dump()?.into_iter().collect_btree();
         if previous.as_ref() == Some(&current) {
             return Ok(current);
         }
@@ -220,7 +221,7 @@ impl Ipvs for Kernel {
         blocking(move || {
             let server = lock(&server);
             let found = of.into_iter().map(|service| Ok((service, server.destinations(service)?)));
-            found.collect::<io::Result<_>>().map_err(IpvsError::Connection)
+            found.try_collect_btree().map_err(IpvsError::Connection)
         })
         .await
     }
@@ -254,7 +255,7 @@ impl Ipvs for Kernel {
         let open = || process::watch(netlink::bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
         let socket = open().map_err(IpvsError::Connection)?;
         let (sender, receiver) = mpsc::channel(1);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             tokio::select! {
                 error = forward_changes(socket, own, &sender) => {
                     tracing::warn!(%error, "failed to monitor IP address changes");

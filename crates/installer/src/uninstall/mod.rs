@@ -22,6 +22,7 @@ use kubelet::podspec::PodGroups;
 use serde_json::Value;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
+use small_code::StableSort;
 
 use crate::environment;
 use crate::processes::{DATA_DIR, is_skiff, terminate_all};
@@ -77,7 +78,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
     let mut cidrs: Vec<&str> = flags.cluster_cidr.split(',').collect();
     cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
-    cidrs.sort_unstable();
+    cidrs.stable_sort();
     cidrs.dedup();
     network(&cidrs.join(",")).await?;
     if let Some(directory) =

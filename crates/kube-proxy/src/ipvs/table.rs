@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use host::ipvs::{Change, Destination, Scheduling, ServiceState, VirtualService};
+use small_code::CollectBTree;
 
 use crate::plan::{Access, Changes, Frontend, FrontendType, PortName, PortPlan, Protocol};
 
@@ -71,7 +72,10 @@ impl Table {
         };
         Target {
             scheduling: Scheduling { scheduler: self.scheduler.clone(), persistence },
-            backends: backends.iter().filter_map(|(address, port)| Some((ipv4(*address)?, *port))).collect(),
+            backends: backends
+                .iter()
+                .filter_map(|(address, port)| Some((ipv4(*address)?, *port)))
+                .collect_btree(),
         }
     }
 
@@ -99,7 +103,7 @@ impl Table {
     }
 
     pub fn frontends(&self) -> BTreeSet<Frontend> {
-        self.claims.keys().copied().collect()
+        self.claims.keys().copied().collect_btree()
     }
 }
 

@@ -10,6 +10,7 @@ use host::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use small_code::CollectBTree;
 
 use super::topology::HintedBackends;
 use super::{
@@ -116,7 +117,7 @@ fn sources(service: &Service, family: IpFamily) -> Vec<Network> {
         Err(_) => Some(Network::no_client(family)),
     };
     let ranges: BTreeSet<Network> =
-        pod_rules::source_ranges::of(service).into_iter().filter_map(parse).collect();
+        pod_rules::source_ranges::of(service).into_iter().filter_map(parse).collect_btree();
     match ranges.iter().any(|range| range.is_everything()) {
         true => Vec::new(),
         false => ranges.into_iter().collect(),
@@ -138,7 +139,7 @@ fn health(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<H
     let port = number(spec.health_check_node_port).filter(|_| local)?;
     let endpoints = slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
     let here = endpoints.filter(|endpoint| on(endpoint, node) && matches!(state(endpoint), State::Ready));
-    let addresses: BTreeSet<&String> = here.filter_map(|endpoint| endpoint.addresses.first()).collect();
+    let addresses: BTreeSet<&String> = here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
     Some(HealthCheck { port, endpoints: addresses.len() })
 }
 

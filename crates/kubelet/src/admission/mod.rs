@@ -17,6 +17,7 @@ use component::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
 use retry::Backoff;
+use small_code::{CollectBTree, StableSort};
 use tokio::task::JoinSet;
 
 use crate::pod::{is_terminal, uid};
@@ -72,7 +73,7 @@ impl AdmissionQueue {
 
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods: Vec<_> = self.pods.values().cloned().collect();
-        pods.sort_by_key(|pod| {
+        pods.stable_sort_by_key(|pod| {
             let version =
                 pod.metadata.resource_version.as_ref().and_then(|version| version.parse::<u64>().ok());
             (pod.metadata.creation_timestamp.as_ref().map(|time| time.0), version)
@@ -90,7 +91,7 @@ impl AdmissionQueue {
             return;
         }
         let (api, name) = (Api::all(self.client.clone()), self.node_name.clone());
-        let (runtime, uids) = (self.runtime.clone(), self.pods.keys().cloned().collect());
+        let (runtime, uids) = (self.runtime.clone(), self.pods.keys().cloned().collect_btree());
         self.recheck.spawn(async move {
             let mut backoff = RECHECK_BACKOFF;
             loop {

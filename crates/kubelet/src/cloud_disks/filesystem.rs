@@ -120,7 +120,7 @@ fn open_exclusively(device: &Device) -> std::io::Result<File> {
 
 async fn require_blank(device: &Device, size: u64, allow_noise: bool) -> Result<()> {
     let (name, owned) = (device.path.display(), device.clone());
-    let written = tokio::task::spawn_blocking(move || {
+    let written = small_code::spawn_blocking(move || {
         first_written_block(&open_exclusively(&owned)?, size, allow_noise)
     });
     match written.await?.with_context(|| format!("cannot check that {name} is blank"))? {

@@ -21,6 +21,7 @@ use host::mount::Mounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Node;
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 
 use self::device::{Cloud, Devices};
@@ -86,7 +87,7 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
         };
         tokio::join!(grpc::serve(listener, server.service(info)), register(&csi, driver.name, &socket));
     };
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(run));
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(run));
 }
 
 async fn provider_id(context: &Context, name: &str) -> String {

@@ -114,7 +114,7 @@ impl NodePlugin {
         }
         // Another mount namespace may keep the file system mounted, and then unmounting writes nothing back.
         let flushed = path.clone();
-        let flush = tokio::task::spawn_blocking(move || -> std::io::Result<()> {
+        let flush = small_code::spawn_blocking(move || -> std::io::Result<()> {
             let file = File::open(&flushed)?;
             if flushed.is_dir() { Ok(rustix::fs::syncfs(&file)?) } else { file.sync_all() }
         });

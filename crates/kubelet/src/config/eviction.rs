@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api_machinery::quantity::{Notation, Quantity};
+use small_code::{CollectBTree, StableSort};
 
 /// An eviction signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -258,7 +259,7 @@ impl Settings {
                 && threshold.amount != Amount::Share(0.0)
                 && threshold.amount != Amount::Share(1.0)
         });
-        thresholds.sort_by_key(|threshold| (threshold.signal, threshold.grace.is_some()));
+        thresholds.stable_sort_by_key(|threshold| (threshold.signal, threshold.grace.is_some()));
         Ok(Settings { thresholds, transition: Duration::from_secs(300), max_pod_grace: Duration::ZERO })
     }
 
@@ -266,7 +267,7 @@ impl Settings {
     #[must_use]
     pub fn reported(&self, soft: bool) -> BTreeMap<&'static str, String> {
         let wanted = self.thresholds.iter().filter(|threshold| threshold.grace.is_some() == soft);
-        wanted.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect()
+        wanted.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect_btree()
     }
 
     /// The part of `whole` that eviction thresholds take from the node's allocatable resources.

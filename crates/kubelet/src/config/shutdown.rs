@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use small_code::StableSort;
 
 use crate::config::eviction::Invalid;
 use crate::pod::{CRITICAL_PRIORITY, spec};
@@ -56,7 +57,7 @@ impl Settings {
                 return Err(Invalid { field, words: format!("cannot be specified together with {GRACE}") });
             }
             let mut periods = configured.by_priority.clone();
-            periods.sort_by_key(|period| period.priority);
+            periods.stable_sort_by_key(|period| period.priority);
             return Ok(Self(periods));
         }
         if configured.grace.is_zero() {

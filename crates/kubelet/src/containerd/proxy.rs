@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
+use small_code::CollectBTree;
+
 const VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"];
 
@@ -29,7 +31,7 @@ fn parse(environment: &[u8]) -> Variables {
 }
 
 fn select(value: impl Fn(&str) -> Option<OsString>) -> Variables {
-    VARIABLES.into_iter().filter_map(|name| Some((name, value(name)?))).collect()
+    VARIABLES.into_iter().filter_map(|name| Some((name, value(name)?))).collect_btree()
 }
 
 #[cfg(test)]

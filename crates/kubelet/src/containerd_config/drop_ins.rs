@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use host::process::{Command, LinuxRunner, ProcessError, Runner as _};
+use small_code::CollectBTree;
 
 use super::input::read_text;
 use super::toml_text::{self, CRI, Document, Key, dotted};
@@ -75,7 +76,11 @@ pub(super) fn cgroup_driver_keys(document: &Document) -> BTreeSet<Key> {
         ["containerd", "runtimes", name, "runtime_type"] if value == RUNC_SHIM => Some(name.to_owned()),
         _ => None,
     };
-    document.iter().filter_map(runtime).map(|name| runtime_key(&name, &["options", SYSTEMD_CGROUP])).collect()
+    document
+        .iter()
+        .filter_map(runtime)
+        .map(|name| runtime_key(&name, &["options", SYSTEMD_CGROUP]))
+        .collect_btree()
 }
 
 fn files(data_dir: &Path) -> Result<Vec<PathBuf>> {
@@ -202,7 +207,7 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
         }
     };
     // containerd 2 moves settings to other plugins, so only their last names are comparable.
-    let known: BTreeSet<_> = known.iter().filter_map(|setting| setting.key.last()).collect();
+    let known: BTreeSet<_> = known.iter().filter_map(|setting| setting.key.last()).collect_btree();
     let unknown =
         settings.iter().filter(|setting| !setting.key.last().is_some_and(|name| known.contains(name)));
     Ok(unknown.map(|setting| format!("{setting}: this version of containerd ignores the setting")).collect())
@@ -211,7 +216,7 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
 /// The configuration as containerd understands it, or its error message.
 async fn dump(settings: &[DropInSetting], program: &Path) -> Result<Result<String, String>> {
     let mut document: Document =
-        settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect();
+        settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect_btree();
     document.insert(vec!["version".to_owned()], "2".to_owned());
     // A file, because containerd 2 reads it twice.
     let file = settings[0].file.with_file_name(format!(".verify-{}", std::process::id()));

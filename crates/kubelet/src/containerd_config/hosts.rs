@@ -4,15 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use small_code::CollectBTree;
+
 use super::registries::{Endpoint, Host, Registries, Tls, WILDCARD};
 use super::toml_text::{CRI, Document, quote};
 
 /// The text of each `hosts.toml`, by the name of its directory.
 pub(super) fn render(registries: &Registries, mirrors_only: bool) -> BTreeMap<String, String> {
     let with_tls = registries.configs.iter().filter(|(_, config)| config.tls.is_some()).map(|(host, _)| host);
-    let hosts: BTreeSet<&Host> = registries.mirrors.keys().chain(with_tls).collect();
+    let hosts: BTreeSet<&Host> = registries.mirrors.keys().chain(with_tls).collect_btree();
     let directory = |host: &Host| if host.0 == WILDCARD { "_default".to_owned() } else { host.0.clone() };
-    hosts.into_iter().map(|host| (directory(host), hosts_file(registries, host, mirrors_only))).collect()
+    hosts
+        .into_iter()
+        .map(|host| (directory(host), hosts_file(registries, host, mirrors_only)))
+        .collect_btree()
 }
 
 /// containerd tries each `[host]` in order, and then the server that the top level describes.

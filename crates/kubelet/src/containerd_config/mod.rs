@@ -14,6 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use sha2::{Digest as _, Sha256};
+use small_code::CollectBTree;
 
 use self::drop_ins::{DropInSetting, SYSTEMD_CGROUP};
 use self::registries::Registries;
@@ -61,7 +62,7 @@ impl ContainerdAdditions {
     pub fn drop_in_digest(data_dir: &Path) -> String {
         let settings = drop_ins::read(data_dir).map_err(|error| error.to_string());
         let settings =
-            settings.map(|all| all.into_iter().map(|one| (one.key, one.value)).collect::<Document>());
+            settings.map(|all| all.into_iter().map(|one| (one.key, one.value)).collect_btree::<Document>());
         format!("{:x}", Sha256::digest(format!("{settings:?}")))
     }
 
@@ -87,7 +88,8 @@ impl ContainerdAdditions {
             return base;
         }
         let settings = toml_text::parse(&base).expect("Skiff's own configuration is valid TOML");
-        let mut merged: Document = settings.into_iter().map(|setting| (setting.key, setting.value)).collect();
+        let mut merged: Document =
+            settings.into_iter().map(|setting| (setting.key, setting.value)).collect_btree();
         let runc_cgroups = drop_ins::runtime_key("runc", &["options", SYSTEMD_CGROUP]);
         let systemd = merged.get(&runc_cgroups).cloned().unwrap_or_else(|| "false".to_owned());
         merged.extend(self.drop_ins.iter().map(|setting| (setting.key.clone(), setting.value.clone())));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use small_code::StableSort;
 use toml::de::{DeTable, DeValue};
 
 /// The CRI plugin's name in version 2 of containerd's configuration, which containerd 1.6 to 2 all read.
@@ -37,7 +38,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Setting>, String> {
             }
         }
     }
-    settings.sort_by_key(|setting| setting.line);
+    settings.stable_sort_by_key(|setting| setting.line);
     Ok(settings)
 }
 

@@ -7,6 +7,7 @@ use api_machinery::names::is_qualified_name;
 use jiff::SignedDuration;
 use serde::Deserialize;
 use serde_json::json;
+use small_code::CollectBTree;
 
 use super::provider::VERSIONS;
 use crate::lifecycle::go_duration;
@@ -136,7 +137,7 @@ impl TokenAttributes {
         }
         validate_keys(&required_path, required, errors);
         validate_keys(&path.child("optionalServiceAccountAnnotationKeys"), optional, errors);
-        let both: BTreeSet<_> = required.iter().filter(|key| optional.contains(key)).collect();
+        let both: BTreeSet<_> = required.iter().filter(|key| optional.contains(key)).collect_btree();
         if !both.is_empty() {
             errors.invalid(path, json!(both), "annotation keys cannot be both required and optional");
         }

@@ -4,6 +4,7 @@ use base64::Engine;
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
+use small_code::StableSort;
 
 /// The default registry.
 const DOCKER_HUB: &str = "docker.io";
@@ -88,7 +89,7 @@ pub(super) fn choose(
     repository: &str,
 ) -> Vec<AuthConfig> {
     let mut found: Vec<_> = all.into_iter().filter(|(pattern, _)| means(pattern, repository)).collect();
-    found.sort_by(|(one, _), (other, _)| other.cmp(one));
+    found.stable_sort_by(|(one, _), (other, _)| other.cmp(one));
     found.into_iter().map(|(_, auth)| auth).collect()
 }
 

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use small_code::CollectBTree;
 
 use super::account::{Account, account};
 use super::configuration::{ProviderConfiguration, validate};
@@ -77,8 +78,12 @@ impl Provider {
             .args(&self.reported.args)
             .stdin(question.to_string())
             .limit(EXEC_TIMEOUT);
-        command.env =
-            self.reported.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect();
+        command.env = self
+            .reported
+            .env
+            .iter()
+            .map(|entry| ((&entry.name).into(), (&entry.value).into()))
+            .collect_btree();
         let output = runner.run(&command).await.map_err(|error| error.to_string())?;
         // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use pod_rules::attachments;
 use serde::{Deserialize, Serialize};
+use small_code::StableSort;
 
 use crate::paths::Paths;
 
@@ -142,7 +143,7 @@ pub(super) fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
 /// The volumes for the Node's `volumesInUse`, which must not be detached.
 pub(crate) fn in_use(paths: &Paths) -> io::Result<Vec<String>> {
     let mut found: Vec<_> = persistent(paths)?.iter().map(|volume| volume.record.unique_name()).collect();
-    found.sort();
+    found.stable_sort();
     found.dedup();
     Ok(found)
 }

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
+use small_code::CollectBTree;
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};
@@ -61,7 +62,8 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64,
     };
     let capabilities: NodeGetCapabilitiesResponse =
         driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, INFO_TIMEOUT).await?;
-    driver.capabilities = capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect();
+    driver.capabilities =
+        capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect_btree();
     let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
     let _alone = csi.writer.lock().await;
     let own = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await;

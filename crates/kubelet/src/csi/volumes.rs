@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use pod_rules::attachments;
 use serde_json::json;
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use super::messages::*;
@@ -46,7 +47,7 @@ impl CsiManager {
         let text = |(key, value): (String, k8s_openapi::ByteString)| {
             String::from_utf8(value.0).map(|value| (key, value)).map_err(|error| error.to_string())
         };
-        found.data.unwrap_or_default().into_iter().map(text).collect()
+        found.data.unwrap_or_default().into_iter().map(text).try_collect_btree()
     }
 
     /// A driver's CSIDriver, read at most `max_age` ago. Without the object, upstream's defaults apply.

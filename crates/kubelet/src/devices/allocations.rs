@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ResourceHealth, ResourceStatus};
 use serde::{Deserialize, Serialize};
+use small_code::CollectBTree;
 
 use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALTHY};
 
@@ -96,7 +97,7 @@ impl DeviceAllocations {
     /// Replaces the devices of a resource.
     pub fn list(&mut self, resource: &str, plugin: u64, devices: Vec<Device>) {
         if let Some(resource) = self.of(resource, plugin) {
-            resource.devices = devices.into_iter().map(|device| (device.id.clone(), device)).collect();
+            resource.devices = devices.into_iter().map(|device| (device.id.clone(), device)).collect_btree();
             resource.is_served = true;
         }
     }
@@ -121,7 +122,7 @@ impl DeviceAllocations {
             allocatable: resource.usable().count(),
             is_served: resource.is_served,
         };
-        self.resources.iter().map(|(name, resource)| (name.clone(), amount(resource))).collect()
+        self.resources.iter().map(|(name, resource)| (name.clone(), amount(resource))).collect_btree()
     }
 
     /// The candidates for a request, or why it cannot be satisfied.
@@ -133,11 +134,11 @@ impl DeviceAllocations {
         if resource.usable().next().is_none() {
             return Err(format!("no healthy devices present; cannot allocate unhealthy devices {name}"));
         }
-        let kept: Ids = left.iter().take(count).cloned().collect();
+        let kept: Ids = left.iter().take(count).cloned().collect_btree();
         let held = self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
-        let held: BTreeSet<&String> = held.flat_map(|given| &given.ids).collect();
+        let held: BTreeSet<&String> = held.flat_map(|given| &given.ids).collect_btree();
         let free = resource.usable().map(|device| &device.id).filter(|id| !held.contains(id));
-        let free: Ids = free.cloned().collect();
+        let free: Ids = free.cloned().collect_btree();
         let needed = count - kept.len();
         if free.len() < needed {
             let there = free.len();

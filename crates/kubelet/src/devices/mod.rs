@@ -22,6 +22,7 @@ use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use pod_rules::resources::{Resources, is_extended};
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -269,11 +270,11 @@ impl Drop for Attempt<'_> {
 /// Serves a gRPC service at `kubelet.sock` in `directory`. The node keeps running if that fails.
 pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service) {
     match listen(directory) {
-        Ok(listener) => drop(
-            context
-                .tasks
-                .spawn(context.shutdown.clone().run_until_cancelled_owned(grpc::serve(listener, service))),
-        ),
+        Ok(listener) => {
+            drop(context.tasks.spawn_boxed(
+                context.shutdown.clone().run_until_cancelled_owned(grpc::serve(listener, service)),
+            ))
+        }
         Err(error) => {
             tracing::error!(%error, directory = %directory.display(), "failed to listen on kubelet.sock")
         }

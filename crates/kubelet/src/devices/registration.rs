@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_machinery::names::is_qualified_name;
 use grpc::{Service, Status};
 use pod_rules::resources::is_extended;
+use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::DeviceManager;
@@ -95,7 +96,7 @@ async fn connect(
     tracing::info!(resource = name, "registered device plugin");
     devices.write_checkpoint();
     let following = follow(devices.clone(), name, plugin, number, removed);
-    devices.context.tasks.spawn(stop.run_until_cancelled_owned(following));
+    devices.context.tasks.spawn_boxed(stop.run_until_cancelled_owned(following));
     Ok(())
 }
 

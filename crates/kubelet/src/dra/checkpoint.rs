@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
+use small_code::CollectBTree;
 
 use super::messages::{Claim, Device};
 use crate::files;
@@ -62,8 +63,8 @@ impl ClaimState {
             namespace: claim.metadata.namespace.clone().unwrap_or_default(),
             name: claim.metadata.name.clone().unwrap_or_default(),
             uid: claim.metadata.uid.clone().unwrap_or_default(),
-            allocated: results.iter().map(device).collect(),
-            drivers: results.iter().map(|result| driver(&result.driver)).collect(),
+            allocated: results.iter().map(device).collect_btree(),
+            drivers: results.iter().map(|result| driver(&result.driver)).collect_btree(),
             ..Self::default()
         }
     }

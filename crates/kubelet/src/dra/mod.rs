@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use pod_rules::resource_claims::{self, ClaimReference, covers_request};
 use pod_rules::status::is_terminal;
+use small_code::SpawnBoxed;
 use tokio::time::timeout;
 
 use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
@@ -57,7 +58,7 @@ impl DraManager {
     /// Starts cleaning up after drivers and pods that are gone.
     pub fn start(self: &Arc<Self>) {
         let (manager, shutdown) = (self.clone(), self.context.shutdown.clone());
-        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(async move {
+        self.context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
             let wipe =
                 slices::wipe_abandoned(manager.context.client.clone(), &manager.node, &manager.plugins);
             tokio::join!(wipe, manager.sweep());

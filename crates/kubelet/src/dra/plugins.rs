@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use grpc::Connection;
+use small_code::CollectBTree;
 use tokio::sync::watch;
 
 use super::messages::{
@@ -91,7 +92,7 @@ impl Plugins {
         let socket = |plugin: &Weak<Plugin>| Some(plugin.upgrade()?.connection.socket().to_owned());
         let sockets =
             drivers.iter().map(|(name, plugins)| (name.clone(), plugins.iter().filter_map(socket).collect()));
-        let sockets = sockets.collect();
+        let sockets = sockets.collect_btree();
         drivers.retain(|_, plugins| !plugins.is_empty());
         sockets
     }

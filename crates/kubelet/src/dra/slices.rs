@@ -8,6 +8,7 @@ use component::Api;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, ListParams, Preconditions};
 use retry::Backoff;
+use small_code::CollectBTree;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,8 +24,11 @@ pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &P
     let api = Api::<ResourceSlice>::all(client);
     let mut registrations = plugins.registrations();
     // Since when each driver has been away; `None` once its slices are deleted.
-    let mut away: BTreeMap<String, Option<Instant>> =
-        drivers_at_start(&api, node).await.into_iter().map(|driver| (driver, Some(Instant::now()))).collect();
+    let mut away: BTreeMap<String, Option<Instant>> = drivers_at_start(&api, node)
+        .await
+        .into_iter()
+        .map(|driver| (driver, Some(Instant::now())))
+        .collect_btree();
     loop {
         registrations.mark_unchanged();
         let drivers = plugins.sockets();

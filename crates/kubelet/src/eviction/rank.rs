@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api_machinery::quantity::{Notation, Quantity};
 use host::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use small_code::StableSort;
 
 use super::thresholds::MetThreshold;
 use crate::pod::{all_containers, name, namespace, spec};
@@ -30,7 +31,7 @@ pub(crate) struct Candidate {
 
 /// Sorts into eviction order: usage above requests first, then lower priority, then the larger excess.
 pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
-    candidates.sort_by_cached_key(|candidate| {
+    candidates.stable_sort_by_cached_key(|candidate| {
         let pod = &candidate.pod;
         let priority = spec(pod).priority.unwrap_or(0);
         let who = (namespace(pod).to_owned(), name(pod).to_owned());

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use small_code::CollectBTree;
 
 use crate::config::eviction::{Condition, Settings, Signal, Threshold};
 
@@ -71,8 +72,8 @@ pub(crate) fn evaluate(
             .is_none_or(|grace| memory.since.get(key).is_some_and(|at| *at + grace <= now))
     };
     short.retain(|key, shortage| is_due(key, shortage));
-    memory.acting = short.keys().copied().collect();
-    Verdict { conditions: memory.last.keys().copied().collect(), shortage: short.into_values().next() }
+    memory.acting = short.keys().copied().collect_btree();
+    Verdict { conditions: memory.last.keys().copied().collect_btree(), shortage: short.into_values().next() }
 }
 
 #[cfg(test)]

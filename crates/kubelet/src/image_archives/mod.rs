@@ -202,7 +202,7 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
     ensure!(path.metadata()?.is_file(), "not a regular file");
     let Some(compression) = Compression::of(path)? else {
         let input = io::BufReader::with_capacity(1 << 16, std::fs::File::open(path)?);
-        if let Some(digest) = tokio::task::spawn_blocking(|| damaged_blob(input)).await? {
+        if let Some(digest) = small_code::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?);
@@ -210,7 +210,7 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
     let (input, (reader, writer)) = (std::fs::File::open(path)?, io::pipe()?);
     let mut command = loader.command(None)?.limit(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
-    let decompressed = tokio::task::spawn_blocking(move || compression.decompress(input, writer));
+    let decompressed = small_code::spawn_blocking(move || compression.decompress(input, writer));
     let imported = LinuxRunner.run(&command).await;
     // Closes the pipe, which stops the thread if the program did not read everything.
     drop(command);

@@ -11,6 +11,7 @@ use component::events::EventType;
 use cri::messages::Image;
 use host::system::Disk;
 use jiff::Timestamp;
+use small_code::{CollectBTree, StableSort};
 use tokio::sync::Mutex;
 
 use crate::config::Config;
@@ -70,7 +71,7 @@ fn choose(
         .filter_map(|image| Some((records.get(&image.id)?, image)))
         .filter(|(record, _)| record.first_seen + settings.least_age <= now)
         .collect();
-    idle.sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
+    idle.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
     let mut left = wanted;
     let mut chosen = Vec::new();
     for (record, image) in idle {
@@ -154,7 +155,7 @@ impl ImageGcManager {
         let mut used: BTreeSet<String> = containers
             .into_iter()
             .flat_map(|container| [container.image_ref, container.image.unwrap_or_default().image])
-            .collect();
+            .collect_btree();
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
         let now = self.clock.now();

@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cri::messages::Image;
 use serde::{Deserialize, Serialize};
+use small_code::CollectBTree;
 
 use crate::credentials::repository;
 
@@ -96,7 +97,7 @@ impl PullRecords {
             *other == own || records.pulling.iter().any(|pulling| repository(pulling) == *other)
         };
         let others = image.repo_tags.iter().map(|tag| repository(tag)).filter(|other| !is_new(other));
-        let others = others.map(|other| (other, Access::Everybody)).collect();
+        let others = others.map(|other| (other, Access::Everybody)).collect_btree();
         let known = records.pulled.entry(image.id.clone()).or_insert(others);
         match (known.entry(own).or_insert(Access::Holders(BTreeSet::new())), holder) {
             (Access::Holders(known), Some(holder)) => drop(known.insert(holder)),

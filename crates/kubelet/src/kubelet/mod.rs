@@ -16,6 +16,7 @@ use host::mount::LinuxMounts;
 use host::system::Machine;
 use k8s_openapi::api::core::v1::Pod;
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -235,7 +236,7 @@ impl Kubelet {
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.context.shutdown.clone();
         let future: BoxFuture<'static, ()> = Box::pin(future);
-        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(future));
+        self.context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(future));
     }
 
     /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use host::cgroup::Limits;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use small_code::{CollectBTree, StableSort};
 
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
 pub use backoff::Backoff;
@@ -87,10 +88,10 @@ pub struct RuntimePod {
 impl RuntimePod {
     pub fn sort(&mut self) {
         self.sandboxes
-            .sort_by(|a, b| (b.attempt, b.created_at, &b.id).cmp(&(a.attempt, a.created_at, &a.id)));
+            .stable_sort_by(|a, b| (b.attempt, b.created_at, &b.id).cmp(&(a.attempt, a.created_at, &a.id)));
         let age =
             |container: &Container| (container.restart_count, container.created_at, container.id.clone());
-        self.containers.sort_by_key(|container| std::cmp::Reverse(age(container)));
+        self.containers.stable_sort_by_key(|container| std::cmp::Reverse(age(container)));
     }
 
     pub fn has_running_containers(&self) -> bool {
@@ -351,5 +352,5 @@ impl Decision {
 
 fn living(runtime: &RuntimePod) -> BTreeSet<&str> {
     let living = runtime.containers.iter().filter(|container| container.state == State::Running);
-    living.map(|container| container.name.as_str()).collect()
+    living.map(|container| container.name.as_str()).collect_btree()
 }

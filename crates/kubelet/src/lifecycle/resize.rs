@@ -7,6 +7,7 @@ use api_machinery::quantity::Quantity;
 use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequirements};
 use serde::Serialize;
+use small_code::CollectBTree;
 
 use super::{Action, Container, Decision, Inputs, Op, RuntimePod, State, WorkerState};
 use crate::pod::{init_containers, is_sidecar, spec};
@@ -23,7 +24,7 @@ pub fn requested(pod: &Pod) -> Grants {
     let of =
         |container: &ContainerSpec| (container.name.clone(), container.resources.clone().unwrap_or_default());
     let whole = spec(pod).resources.clone().map(|resources| (WHOLE.to_owned(), resources));
-    all.map(of).chain(whole).collect()
+    all.map(of).chain(whole).collect_btree()
 }
 
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their

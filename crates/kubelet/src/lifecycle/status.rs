@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
     PodIP, PodStatus, ResourceRequirements, VolumeMountStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use small_code::StableSort;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
@@ -60,7 +61,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let conditions = conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
     let Statuses { init, mut regular, ephemeral } = statuses;
-    regular.sort_by(|one, other| one.name.cmp(&other.name));
+    regular.stable_sort_by(|one, other| one.name.cmp(&other.name));
     let whole = spec(inputs.pod).resources.as_ref();
     PodStatus {
         conditions: Some(conditions),

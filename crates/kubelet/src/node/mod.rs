@@ -21,6 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
+use small_code::SpawnBoxed;
 use tokio::sync::watch;
 
 use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, request};
@@ -97,7 +98,7 @@ impl NodeStatusManager {
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         let (name, uid) = (self.config.node_name.clone(), node.metadata.uid.clone().unwrap_or_default());
         let renewal = lease::renew(self.context.clone(), name, uid, timing.node_lease);
-        self.context.tasks.spawn(self.context.shutdown.clone().run_until_cancelled_owned(renewal));
+        self.context.tasks.spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(renewal));
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut shown = self.shown();

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use component::options::{ConfigFile, read_yaml};
 use serde::Deserialize;
+use small_code::StableSort;
 
 use crate::credentials::{Provider, ProviderConfiguration};
 
@@ -67,7 +68,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>> {
             found.push(file);
         }
     }
-    found.sort();
+    found.stable_sort();
     Ok(found)
 }
 

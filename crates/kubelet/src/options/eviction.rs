@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
+use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
 use crate::config::eviction::{Fields, Settings};
@@ -70,7 +71,7 @@ impl EvictionFlags {
         for (signal, text) in either(&self.eviction_soft_grace_period, &file.eviction_soft_grace_period) {
             soft_grace.insert(signal, time("evictionSoftGracePeriod", &text)?);
         }
-        let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect());
+        let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect_btree());
         let mut settings = Settings::new(&Fields {
             hard: hard.or_else(|| file.eviction_hard.clone()),
             soft: either(&self.eviction_soft, &file.eviction_soft),
@@ -117,7 +118,7 @@ impl EvictionFlags {
 }
 
 fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect())
+    flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect_btree())
 }
 
 fn time(field: &str, text: &str) -> Result<Duration> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, bail};
 use api_machinery::quantity::Quantity;
+use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
 use crate::config::Reserved;
@@ -38,7 +39,7 @@ pub(super) fn apply(
         pids: kube.pids + system.pids,
     };
     let Some(levels) = &file.enforce_node_allocatable else { return Ok(()) };
-    config.enforcement.levels = levels.iter().map(|level| level.trim().to_owned()).collect();
+    config.enforcement.levels = levels.iter().map(|level| level.trim().to_owned()).collect_btree();
     for level in &config.enforcement.levels {
         let owner = level.strip_suffix("-compressible").unwrap_or(level);
         let (field, cgroup, mut reserved) = match owner {

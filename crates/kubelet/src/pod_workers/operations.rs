@@ -9,6 +9,7 @@ use component::events::EventType;
 use host::cgroup::Limits;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use super::PodWorker;
@@ -66,7 +67,7 @@ impl Operations {
 
     fn start(&mut self, op: Op, future: impl Future<Output = Outcome> + Send + 'static) {
         self.abort(&op);
-        let handle = self.tasks.spawn(future);
+        let handle = self.tasks.spawn_boxed(future);
         self.running.insert(op, handle);
     }
 

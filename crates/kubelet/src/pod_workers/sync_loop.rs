@@ -10,6 +10,7 @@ use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use retry::Backoff;
+use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -171,7 +172,7 @@ impl SyncLoop {
             let has_static_name = |pod: &Pod| self.static_by_name.values().any(|own| name(own) == name(pod));
             let all = self.informer.list().into_iter().filter(|pod| is_mirror(pod) || has_static_name(pod));
             let all = all.map(|pod| (ObjectKey::of(pod.as_ref()), pod));
-            all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect()
+            all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect_btree()
         });
         for step in static_pods::plan(wanted, &self.static_by_name, shown.as_ref()) {
             match step {
@@ -249,7 +250,7 @@ impl SyncLoop {
     }
 
     fn evaluate(&self, pod: &Pod, node: &Node) -> Verdict {
-        let devices = self.deps.devices.amounts().borrow().keys().cloned().collect();
+        let devices = self.deps.devices.amounts().borrow().keys().cloned().collect_btree();
         admission::evaluate(pod, node, &self.admitted(), &devices)
     }
 
@@ -336,7 +337,7 @@ impl SyncLoop {
         // Mirror pods do not count: static pods are known by their workers.
         let pods = self.informer.list();
         let pods = pods.iter().filter(|pod| !is_mirror(pod));
-        let mut known: BTreeSet<String> = pods.map(|pod| uid(pod).to_owned()).collect();
+        let mut known: BTreeSet<String> = pods.map(|pod| uid(pod).to_owned()).collect_btree();
         known.extend(self.workers.lock().keys().cloned());
         let runtime = &self.deps.runtime;
         let mut orphans: BTreeMap<String, Pod> = BTreeMap::new();

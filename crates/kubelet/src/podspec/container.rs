@@ -6,6 +6,7 @@ use cri::messages::{
     ProfileType, SecurityProfile, StringMap,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
+use small_code::CollectBTree;
 
 use super::security::has_seccomp_profile;
 use super::{ClusterFacts, NodeResources, container_hash, container_resources, expand, security_context};
@@ -92,7 +93,7 @@ pub fn labels(pod: &Pod, container: &Container) -> StringMap {
         ("io.kubernetes.pod.uid", uid(pod)),
         ("io.kubernetes.container.name", &container.name),
     ];
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_btree()
 }
 
 /// The annotations of a container: enough to stop it properly when its pod is no longer known.
@@ -112,5 +113,5 @@ pub fn annotations(pod: &Pod, container: &Container, restart_count: u32) -> Stri
         ("io.kubernetes.container.preStopHandler", hook.and_then(|hook| json(serde_json::to_string(hook)))),
         ("io.kubernetes.container.ports", ports.and_then(|ports| json(serde_json::to_string(ports)))),
     ];
-    pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+    pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect_btree()
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use api_machinery::quantity::Quantity;
 use cri::messages::HugepageLimit;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use small_code::CollectBTree;
 
 use crate::pod::{all_containers, spec};
 
@@ -20,7 +21,7 @@ fn limits(resources: Option<&ResourceRequirements>) -> impl Iterator<Item = (u64
 
 /// A container's own limits, and the pod-level ones for other page sizes.
 pub(super) fn container_limits(pod: &Pod, container: &Container) -> Vec<HugepageLimit> {
-    let mut all: BTreeMap<_, _> = limits(spec(pod).resources.as_ref()).collect();
+    let mut all: BTreeMap<_, _> = limits(spec(pod).resources.as_ref()).collect_btree();
     all.extend(limits(container.resources.as_ref()));
     let cgroup_name = |size: u64| match size.trailing_zeros() {
         30.. => format!("{}GB", size >> 30),

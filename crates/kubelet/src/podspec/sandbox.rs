@@ -5,6 +5,7 @@ use cri::messages::{
     PortMapping, ProfileType, Protocol, SecurityProfile, StringMap,
 };
 use k8s_openapi::api::core::v1::Pod;
+use small_code::CollectBTree;
 
 use super::security::{namespaces, selinux_options, supplemental_groups};
 use super::{ClusterFacts, Resolver, sandbox_dns};
@@ -88,7 +89,7 @@ fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
             run_as_group: context.run_as_user.and(context.run_as_group).map(|value| Int64Value { value }),
             ..LinuxSandboxSecurityContext::default()
         }),
-        sysctls: sysctls.collect(),
+        sysctls: sysctls.collect_btree(),
         ..LinuxPodSandboxConfig::default()
     }
 }

@@ -8,6 +8,7 @@ use api_machinery::entropy::Entropy;
 use component::events::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
+use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
@@ -135,7 +136,7 @@ impl PodProbers {
             update.outcome = outcome.or(update.outcome.take());
             signals.raise(Signal::Probes);
         };
-        let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), report).await });
+        let handle = self.tasks.spawn_boxed(async move { prober.run(runtime.as_ref(), report).await });
         self.running.insert(key, handle);
     }
 

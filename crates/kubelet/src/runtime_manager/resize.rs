@@ -2,6 +2,7 @@
 
 use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use small_code::StableSort;
 
 use super::{RuntimeManager, text};
 use crate::lifecycle::Container as Found;
@@ -41,7 +42,7 @@ impl RuntimeManager {
             }
             updates.push((name, id, wanted, container.resources.clone().unwrap_or_default()));
         }
-        updates.sort_by_key(|(_, _, wanted, _)| (wanted.memory_limit_in_bytes, wanted.cpu_quota));
+        updates.stable_sort_by_key(|(_, _, wanted, _)| (wanted.memory_limit_in_bytes, wanted.cpu_quota));
         self.cgroups.apply(pod, meanwhile(&resize.before, &after)).await?;
         let mut has = Vec::new();
         for (name, id, wanted, resources) in updates {

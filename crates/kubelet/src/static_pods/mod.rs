@@ -18,6 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::Client;
 use kube::api::PostParams;
 use retry::Backoff;
+use small_code::{SpawnBoxed, SpawnBoxedInSet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -39,7 +40,7 @@ pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<Desi
     let files = read(&context.clock, config, &directory, &BTreeMap::new()).unwrap_or_default();
     let (sender, receiver) = watch::channel(manifest::by_name(&files));
     let reading = keep_reading(context.clock.clone(), config.clone(), directory, files, sender);
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(reading));
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(reading));
     receiver
 }
 
@@ -179,7 +180,7 @@ impl MirrorPodWriter {
             return;
         }
         let (client, node_name) = (self.client.clone(), self.node_name.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let result = match &step {
                 Step::Create(pod) => request(create(&client, &node_name, pod)).await,
                 Step::Delete(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use host::cgroup::{Hierarchy, Io};
+use small_code::CollectBTree;
 
 use super::Sample;
 use super::disks::read_or_log;
@@ -35,7 +36,7 @@ pub(super) fn page(hierarchy: &Hierarchy, sample: &Sample) -> String {
     let mut series = Vec::new();
     for (values, _) in labelled_groups(sample, &sample.machine) {
         let counters = match values[1] {
-            "/" => devices.iter().map(|(number, (_, io))| (number.clone(), *io)).collect(),
+            "/" => devices.iter().map(|(number, (_, io))| (number.clone(), *io)).collect_btree(),
             group => read_or_log(Path::new(group), |_| hierarchy.io_by_device(group)).unwrap_or_default(),
         };
         series.extend(named(counters, &devices).into_iter().map(|(device, io)| (values, device, io)));
@@ -61,7 +62,7 @@ fn parse_diskstats(text: &str, is_disk: impl Fn(&str) -> bool) -> Devices {
         let number = format!("{}:{}", fields[0], fields[1]);
         (io != Io::default() && is_disk(&number)).then(|| (number, (format!("/dev/{}", fields[2]), io)))
     };
-    text.lines().filter_map(device).collect()
+    text.lines().filter_map(device).collect_btree()
 }
 
 /// Replaces device numbers with paths. A cgroup without I/O gets zeros for the first real disk, so that its series exist.

@@ -89,7 +89,7 @@ impl Stats {
                 pods: found,
             })
         };
-        Ok(tokio::task::spawn_blocking(work).await??)
+        Ok(small_code::spawn_blocking(work).await??)
     }
 
     async fn of_runtime(&self) -> (Option<Filesystem>, Option<Filesystem>) {

@@ -118,13 +118,13 @@ impl Stats {
         let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
         let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
         let work = move || disks::of_pod(&pods_dir, &logs_dir, &pod, layers);
-        Ok(tokio::task::spawn_blocking(work).await?)
+        Ok(small_code::spawn_blocking(work).await?)
     }
 
     /// The `container_fs_*` families of `/metrics/cadvisor`, for the cgroups of a sample.
     pub async fn block_io(&self, sample: Arc<Sample>) -> Result<String, StatsError> {
         let hierarchy = self.hierarchy.clone();
-        Ok(tokio::task::spawn_blocking(move || block_io::page(&hierarchy, &sample)).await?)
+        Ok(small_code::spawn_blocking(move || block_io::page(&hierarchy, &sample)).await?)
     }
 
     pub async fn samples(&self) -> Result<SamplePair, StatsError> {

@@ -66,7 +66,7 @@ impl Stats {
         let subjects = self.subjects();
         let (hierarchy, groups) = (self.hierarchy.clone(), self.groups.clone());
         let work = move || sample(&hierarchy, &groups, subjects, at);
-        let (mut sample, lost) = tokio::task::spawn_blocking(work).await??;
+        let (mut sample, lost) = small_code::spawn_blocking(work).await??;
         if lost {
             self.fill_from_runtime(&mut sample).await;
         }

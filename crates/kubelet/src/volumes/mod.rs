@@ -250,7 +250,7 @@ impl VolumeManager {
 /// Runs work that blocks for as long as a volume's server is down. The kubelet's shutdown does not wait for it. There is no
 /// timeout, so that each operation of a pod holds at most one thread.
 async fn blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Result<(), String> {
-    let result = tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+    let result = small_code::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
     result.map_err(|error| error.to_string())
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use host::files::Projected;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
+use small_code::CollectBTree;
 
 use crate::podspec::{ConfigError, Downward, field, resource_field};
 use crate::volume_ownership::{fs_group, fs_user};
@@ -56,7 +57,7 @@ fn projected(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Pr
 fn pick(data: &BTreeMap<String, Vec<u8>>, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let Some(items) = style.items.filter(|items| !items.is_empty()) else {
         let all = data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), style.access)?)));
-        return all.collect();
+        return all.try_collect_btree();
     };
     let mut files = Files::new();
     for item in items {
@@ -92,7 +93,8 @@ pub(crate) fn config_map(map: &ConfigMap, style: &SourceOptions<'_>) -> Result<F
 }
 
 pub(crate) fn secret(secret: &Secret, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
-    let data = secret.data.iter().flatten().map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect();
+    let data =
+        secret.data.iter().flatten().map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect_btree();
     pick(&data, style)
 }
 

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Pod, PodCertificateProjection, ProjectedVolumeSource, Volume, VolumeProjection,
 };
+use small_code::CollectBTree;
 
 use super::payload::{self, FileAccess, Files, SourceOptions};
 use super::trust_bundles;
@@ -141,7 +142,7 @@ impl Source<'_> {
             Some(payload::credential_file(path, text, access))
         });
         let files = files.collect::<Result<Vec<_>, _>>()?;
-        Ok((files.into_iter().flatten().collect(), Some(issued.renew_at)))
+        Ok((files.into_iter().flatten().collect_btree(), Some(issued.renew_at)))
     }
 
     async fn projection(

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Arg, Command};
+use small_code::CollectBTree;
 
 use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
 use crate::supervised;
@@ -42,7 +43,7 @@ impl Origin {
     pub fn own() -> Self {
         // Without a working directory, relative paths stay as they are and fail where they are used.
         let directory = std::env::current_dir().unwrap_or_default();
-        Self { environment: std::env::vars_os().collect(), directory, root: "/".into() }
+        Self { environment: std::env::vars_os().collect_btree(), directory, root: "/".into() }
     }
 
     /// That of a running process.
@@ -53,7 +54,7 @@ impl Origin {
             Some((name.to_owned(), value?.to_owned()))
         });
         let directory = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
-        Ok(Self { environment: environment.collect(), directory, root: "/".into() })
+        Ok(Self { environment: environment.collect_btree(), directory, root: "/".into() })
     }
 
     /// A variable, unless it is empty.

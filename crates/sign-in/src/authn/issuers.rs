@@ -8,6 +8,7 @@ use api_machinery::field::{Errors, Path};
 use instrumentation::{API_SERVER, Histogram};
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::StableSort;
 use tokio::time::Instant;
 
 use super::config::{AuthenticationConfiguration, JwtAuthenticator};
@@ -164,7 +165,7 @@ fn compile(
         };
         let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
         let (hash, mut audiences) = (format!("sha256:{hex}"), issuer.audiences.clone());
-        audiences.sort();
+        audiences.stable_sort();
         issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });
     }
     Ok(issuers)

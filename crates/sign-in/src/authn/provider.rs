@@ -11,6 +11,7 @@ use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
 use http::{Request, Uri};
 use http_client::Client;
 use serde_json::Value;
+use small_code::SpawnBoxedInSet;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -124,7 +125,7 @@ impl Provider {
             (state.replenished, state.is_fetching) = (Some(replenished), true);
             let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
             while tasks.try_join_next().is_some() {}
-            tasks.spawn(self.shared.clone().refresh());
+            tasks.spawn_boxed(self.shared.clone().refresh());
         }
         Some(self.shared.fetched.subscribe())
     }

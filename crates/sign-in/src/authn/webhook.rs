@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http_client::CallError;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::{Identity, intersection};
 use crate::cache::{Cache, digest};
@@ -89,7 +90,7 @@ fn identity(status: &Value, own: &[String], wanted: &[String]) -> Result<Option<
         name: field(info, "username")?,
         uid: field(info, "uid")?,
         groups: field(info, "groups")?,
-        extra: extra.into_iter().map(|(key, values)| (key, values.unwrap_or_default())).collect(),
+        extra: extra.into_iter().map(|(key, values)| (key, values.unwrap_or_default())).collect_btree(),
     };
     if user.name.is_empty() {
         return Err(ReviewError::Malformed("the user has no username".to_owned()));

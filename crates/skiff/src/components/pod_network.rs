@@ -10,6 +10,7 @@ use component::options::BaseContext;
 use kubelet::options::node_name;
 use pod_network::firewall;
 use pod_network::options::PodNetwork;
+use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::policy_enforcement::NetworkPolicyFlags;
@@ -57,9 +58,9 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     let firewall =
         firewall::Config { bridge: kubelet::network::BRIDGE, families, services: vec![], dns: vec![] };
     let firewall = firewall::run(context.clone(), firewall);
-    components.spawn(async move { firewall.await.context("firewall") });
+    components.spawn_boxed(async move { firewall.await.context("firewall") });
     let network = pod_network::run(context.clone(), own, config);
-    components.spawn(async move { network.await.context("pod network") });
+    components.spawn_boxed(async move { network.await.context("pod network") });
     let outcome = supervise(components, &shutdown).await;
     drain(&context).await;
     outcome

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use retry::Backoff;
+use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -153,7 +154,7 @@ impl Cluster {
         if probes.is_empty() {
             for member in &self.members {
                 let (member, request, down) = (member.clone(), self.probe.clone(), self.down.clone());
-                probes.spawn(async move {
+                probes.spawn_boxed(async move {
                     let reading = member.unary::<_, RangeResponse>(RANGE, request);
                     if matches!(timeout(CALL_TIMEOUT, reading).await, Ok(Ok(_))) {
                         down.store(false, Ordering::Release);

@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
+use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -105,7 +106,7 @@ impl EtcdStore {
             options.endpoints.join(", ")
         );
         let (inner, mut polling) = (Arc::new(inner), JoinSet::new());
-        polling.spawn(metrics::poll_status(Arc::downgrade(&inner)));
+        polling.spawn_boxed(metrics::poll_status(Arc::downgrade(&inner)));
         inner.polling.get_or_init(|| polling);
         Ok(EtcdStore(inner))
     }

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes};
+use small_code::StableSort;
 
 use self::delta::Pieces;
 use crate::cipher::PROVIDER_PREFIX;
@@ -188,7 +189,7 @@ impl Packer {
         // Objects in the same state have almost the same size.
         let others = std::iter::once_with(|| {
             let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
-            others.sort_by_key(|base| base.size().abs_diff(value_len));
+            others.stable_sort_by_key(|base| base.size().abs_diff(value_len));
             others
         });
         let packed = pack_against(value, relative.iter().chain(others.flatten()));

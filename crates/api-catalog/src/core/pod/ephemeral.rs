@@ -6,6 +6,7 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Part;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::validate;
 use crate::at::At;
@@ -28,7 +29,8 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
     let (spec, before) = (root.get("spec"), before.get("spec"));
     let (list, known) = (spec.get("ephemeralContainers"), before.get("ephemeralContainers"));
     // Of several containers with one name, the last counts.
-    let current: BTreeMap<&str, &Value> = list.array().iter().map(|new| (text(new, "name"), new)).collect();
+    let current: BTreeMap<&str, &Value> =
+        list.array().iter().map(|new| (text(new, "name"), new)).collect_btree();
     for old in known.items() {
         let name = old.get("name").text().to_owned();
         match current.get(name.as_str()).copied() {

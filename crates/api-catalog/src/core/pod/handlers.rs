@@ -1,6 +1,7 @@
 //! Validation of probes and lifecycle hooks.
 
 use api_machinery::field::Errors;
+use small_code::StableSort;
 
 use crate::at::At;
 use crate::check;
@@ -34,7 +35,7 @@ fn stop_signal(signal: &At, os: &At, e: &mut Errors) {
             let mut known: Vec<String> = SIGNALS.split(' ').map(|name| format!("SIG{name}")).collect();
             known.extend((1..=15).map(|offset| format!("SIGRTMIN+{offset}")));
             known.extend((1..=14).map(|offset| format!("SIGRTMAX-{offset}")));
-            known.sort();
+            known.stable_sort();
             check::one_of(signal, &known.iter().map(String::as_str).collect::<Vec<_>>(), e);
         }
         _ => {}

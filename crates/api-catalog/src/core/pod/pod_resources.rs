@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use api_machinery::field::Errors;
 use api_machinery::quantity::Quantity;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::resources::{self, is_pod_level};
@@ -16,7 +17,7 @@ type Amounts = BTreeMap<String, Quantity>;
 
 fn amounts(holder: &Value, side: &str) -> Amounts {
     let entries = holder["resources"][side].as_object().into_iter().flatten();
-    entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect()
+    entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect_btree()
 }
 
 fn sum(mut total: Amounts, more: &Amounts) -> Amounts {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::field::Errors;
 use api_machinery::names;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
@@ -167,10 +168,11 @@ fn label_keys(term: &At, e: &mut Errors) {
         }
     }
     // A pod's keys have been merged into its selector by now, so only a second use is the client's.
-    let mut selected: BTreeSet<&str> = selector.get("matchLabels").entries().map(|(key, _)| key).collect();
+    let mut selected: BTreeSet<&str> =
+        selector.get("matchLabels").entries().map(|(key, _)| key).collect_btree();
     let listed = matching.array().iter().enumerate();
     let last: BTreeMap<&str, usize> =
-        listed.filter_map(|(index, key)| Some((key.as_str()?, index))).collect();
+        listed.filter_map(|(index, key)| Some((key.as_str()?, index))).collect_btree();
     for requirement in selector.get("matchExpressions").items() {
         let key = requirement.get("key").text();
         let index = last.get(key).copied();
@@ -178,7 +180,7 @@ fn label_keys(term: &At, e: &mut Errors) {
             term.index(index).invalid_as(e, key, "exists in both matchLabelKeys and labelSelector");
         }
     }
-    let mismatching: BTreeSet<&str> = mismatching.texts().collect();
+    let mismatching: BTreeSet<&str> = mismatching.texts().collect_btree();
     for key in matching.items().filter(|key| mismatching.contains(key.text())) {
         key.invalid_text(e, "exists in both matchLabelKeys and mismatchLabelKeys");
     }
@@ -198,7 +200,7 @@ const SPREAD: &Table = &[
 pub(crate) fn spread(constraints: &At, e: &mut Errors) {
     let pairs =
         constraints.array().iter().map(|one| [text(one, "topologyKey"), text(one, "whenUnsatisfiable")]);
-    let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect();
+    let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect_btree();
     for (place, constraint) in constraints.items().enumerate() {
         let (skew, least) = (constraint.get("maxSkew"), constraint.get("minDomains"));
         let (key, when) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the CPU and memory of containers.
 pub fn qos_class(spec: &Value) -> &'static str {
@@ -28,8 +29,8 @@ fn compute(list: &Value) -> impl Iterator<Item = (&str, Quantity)> {
 fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
     let (mut any, mut guaranteed) = (false, true);
     for resources in all {
-        let requests: BTreeMap<&str, Quantity> = compute(&resources["requests"]).collect();
-        let limits: BTreeMap<&str, Quantity> = compute(&resources["limits"]).collect();
+        let requests: BTreeMap<&str, Quantity> = compute(&resources["requests"]).collect_btree();
+        let limits: BTreeMap<&str, Quantity> = compute(&resources["limits"]).collect_btree();
         any |= !requests.is_empty() || !limits.is_empty();
         // A missing request defaults to the limit, but one of zero does not.
         guaranteed &= limits.len() == 2

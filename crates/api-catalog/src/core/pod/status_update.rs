@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::field::Errors;
 use api_machinery::resource::copy_field;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::security::MAX_ID;
 use crate::at::At;
@@ -208,7 +209,7 @@ fn linux_user(user: &At, spec: &At, e: &mut Errors) {
 /// A terminated container that does not restart may not leave that state.
 fn no_revival(new: &At, old: &At, spec: &Value, e: &mut Errors) {
     let running = new.array().iter().filter(|now| at(now, &["state", "terminated"]).is_none());
-    let running: BTreeSet<&str> = running.map(|now| text(now, "name")).collect();
+    let running: BTreeSet<&str> = running.map(|now| text(now, "name")).collect_btree();
     for (index, before) in old.array().iter().enumerate() {
         let (Some(ended), name) = (at(before, &["state", "terminated"]), text(before, "name")) else {
             continue;

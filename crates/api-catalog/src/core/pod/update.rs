@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
+use small_code::{CollectBTree, StableSort};
 
 use super::annotations::MIRROR;
 use crate::at::At;
@@ -74,7 +75,7 @@ fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
     fn essence(toleration: &Value) -> [&str; 4] {
         ["key", "operator", "value", "effect"].map(|field| text(toleration, field))
     }
-    let now: BTreeSet<[&str; 4]> = new.array().iter().map(essence).collect();
+    let now: BTreeSet<[&str; 4]> = new.array().iter().map(essence).collect_btree();
     if !old.array().iter().all(|toleration| now.contains(&essence(toleration))) {
         new.forbidden(e, "existing toleration can not be modified except its tolerationSeconds");
     }
@@ -83,7 +84,7 @@ fn only_added_tolerations(new: &At, old: &At, e: &mut Errors) {
 fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
     // A name that is added twice is reported at its last index.
     let last: BTreeMap<&str, usize> =
-        new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect();
+        new.array().iter().enumerate().map(|(index, gate)| (text(gate, "name"), index)).collect_btree();
     let known = old.positions_by_name();
     for (index, gate) in new.items().enumerate() {
         let name = gate.get("name").text();
@@ -169,7 +170,7 @@ fn changed_fields(new: &Value, old: &Value) -> String {
         |v: &Value| v.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect::<Vec<_>>();
     let mut names: Vec<String> = keys(new);
     names.extend(keys(old));
-    names.sort();
+    names.stable_sort();
     names.dedup();
     let differing = names.into_iter().filter(|name| !check::unchanged(new.get(name), old.get(name)));
     let line = |name: String| {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::{Errors, go_quote};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::containers::{VOLUME_FIELDS, field_ref, resource_ref};
 use super::in_tree;
@@ -83,7 +84,7 @@ pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, e: &mut Errors) -> Volumes<'v> {
     let mut valid = Volumes::new();
     let ephemeral = list.array().iter().filter(|volume| volume["ephemeral"].is_object());
-    let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect();
+    let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect_btree();
     for volume in list.items() {
         let (before, name) = (e.len(), volume.get("name"));
         sources(&volume, pod_name, e);
@@ -404,7 +405,7 @@ pub(crate) fn mounts(container: &At, volumes: &Volumes, e: &mut Errors) {
 /// The names and paths of mounts or devices. Of several with one name, the path of the last counts.
 fn names_and_paths<'v>(list: &At<'_, 'v>, path: &str) -> (BTreeSet<&'v str>, BTreeSet<&'v str>) {
     let by_name: BTreeMap<&'v str, &'v str> =
-        list.array().iter().map(|item| (text(item, "name"), text(item, path))).collect();
+        list.array().iter().map(|item| (text(item, "name"), text(item, path))).collect_btree();
     by_name.into_iter().unzip()
 }
 
@@ -424,7 +425,7 @@ pub(crate) fn no_tokens(volumes: &At, e: &mut Errors) {
 pub(crate) fn files_of_environments(spec: &At, e: &mut Errors) {
     // Of several volumes with one name, the last counts.
     let volumes: Volumes =
-        spec.get("volumes").array().iter().map(|volume| (text(volume, "name"), volume)).collect();
+        spec.get("volumes").array().iter().map(|volume| (text(volume, "name"), volume)).collect_btree();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             for variable in container.get("env").items() {

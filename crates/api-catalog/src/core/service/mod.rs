@@ -14,6 +14,7 @@ use api_machinery::names;
 use api_machinery::resource::{Cell, Column};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
@@ -213,7 +214,7 @@ fn addresses(spec: &mut Value, old: &Value) {
 /// Restores omitted node ports by port name, and drops them all when the new type has none and the client chose no new one.
 fn node_ports(spec: &mut Value, old: &Value) {
     let numbers = |spec: &Value| -> BTreeSet<i64> {
-        items(spec, "ports").map(|port| number(&port["nodePort"])).filter(|port| *port != 0).collect()
+        items(spec, "ports").map(|port| number(&port["nodePort"])).filter(|port| *port != 0).collect_btree()
     };
     let may_have = |spec: &Value| matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER);
     let taken = numbers(spec);

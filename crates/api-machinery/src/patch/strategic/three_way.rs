@@ -4,6 +4,7 @@
 
 use proptest::prelude::*;
 use serde_json::json;
+use small_code::StableSort;
 
 use super::tests::schema;
 use super::*;
@@ -151,7 +152,7 @@ fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
     for (name, order) in orders {
         let key = schema.and_then(|schema| schema.field(&name)).map_or("", |inner| merge_key(Some(inner)));
         if let Some(Value::Array(items)) = patch.get_mut(&name) {
-            items.sort_by_key(|item| {
+            items.stable_sort_by_key(|item| {
                 let at = order.iter().position(|other| identity(other, key) == identity(item, key));
                 at.unwrap_or(usize::MAX)
             });
@@ -217,7 +218,7 @@ fn unordered(value: &Value, schema: Option<View<'_>>) -> Value {
             let mut items: Vec<Value> =
                 items.iter().map(|item| unordered(item, schema.and_then(View::items))).collect();
             if merges(schema) {
-                items.sort_by_key(Value::to_string);
+                items.stable_sort_by_key(Value::to_string);
             }
             items.into()
         }

@@ -1,0 +1,11 @@
+//! Replacements for generic functions that the compiler would copy, at several kilobytes each, for every call.
+//!
+//! Each hands its work to code that exists once in the binary. See ADR 39.
+
+mod collect;
+mod sort;
+mod task;
+
+pub use collect::CollectBTree;
+pub use sort::StableSort;
+pub use task::{NoOutput, SpawnBoxed, SpawnBoxedInSet, spawn_blocking};

@@ -1,20 +1,23 @@
 //! A gRPC client for one unix socket or TCP address. Each call has its own deadline and reconnects if needed, so a client
 //! survives restarts of the server.
 
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic_prost::ProstCodec;
+use transport::stream::Stream;
 
+use crate::codec::{self, BytesCodec};
 use crate::error::Error;
 
 /// Limit on a response. A node's full container list fits many times over.
@@ -23,9 +26,6 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const NO_DEADLINE: Duration = Duration::ZERO;
 /// How long a TCP connection may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A connection to a gRPC server. Clones share it.
 #[derive(Clone, Debug)]
@@ -37,12 +37,17 @@ pub struct Connection {
 
 /// A stream of responses.
 #[derive(Debug)]
-pub struct Streaming<T>(tonic::Streaming<T>);
+pub struct Streaming<T> {
+    encoded: tonic::Streaming<Bytes>,
+    message: PhantomData<fn() -> T>,
+}
 
-impl<T> Streaming<T> {
+impl<T: prost::Message + Default> Streaming<T> {
     /// The next message; `None` when the server closed the stream.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
-        self.0.message().await.map_err(|status| Error::from_status(&status, NO_DEADLINE))
+        let encoded = self.encoded.message().await;
+        let decoded = encoded.and_then(|bytes| bytes.map(codec::decode).transpose());
+        decoded.map_err(|status| Error::from_status(&status, NO_DEADLINE))
     }
 }
 
@@ -86,8 +91,8 @@ impl Connection {
         Ok(grpc)
     }
 
-    fn request<Q>(&self, question: Q) -> Request<Q> {
-        let mut request = Request::new(question);
+    fn request(&self, message: Bytes) -> Request<Bytes> {
+        let mut request = Request::new(message);
         if let Some((key, value)) = self.metadata {
             request.metadata_mut().insert(key, MetadataValue::from_static(value));
         }
@@ -95,43 +100,62 @@ impl Connection {
     }
 
     /// A unary call. `path` is `/package.Service/Method`.
-    pub async fn unary<Q, A>(&self, path: &'static str, question: Q, deadline: Duration) -> Result<A, Error>
+    pub async fn unary<Q, A>(&self, path: &'static str, request: Q, deadline: Duration) -> Result<A, Error>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let call = async {
+        let response = self.unary_encoded(path, codec::encode(&request), deadline).await?;
+        codec::decode(response).map_err(|status| Error::from_status(&status, deadline))
+    }
+
+    fn unary_encoded(
+        &self,
+        path: &'static str,
+        message: Bytes,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, Error>> {
+        let call = async move {
             let mut grpc = self.ready().await?;
-            let mut request = self.request(question);
+            let mut request = self.request(message);
             request.set_timeout(deadline);
-            let codec = ProstCodec::<Q, A>::default();
-            grpc.unary(request, PathAndQuery::from_static(path), codec)
+            grpc.unary(request, PathAndQuery::from_static(path), BytesCodec)
                 .await
                 .map(tonic::Response::into_inner)
                 .map_err(|status| Error::from_status(&status, deadline))
         };
-        timeout(deadline, call).await.map_err(|_| Error::Deadline(deadline))?
+        Box::pin(async move { timeout(deadline, call).await.map_err(|_| Error::Deadline(deadline))? })
     }
 
     /// A server-streaming call.
-    pub async fn stream<Q, A>(&self, path: &'static str, question: Q) -> Result<Streaming<A>, Error>
+    pub async fn stream<Q, A>(&self, path: &'static str, request: Q) -> Result<Streaming<A>, Error>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let mut grpc = self.ready().await?;
-        let codec = ProstCodec::<Q, A>::default();
-        grpc.server_streaming(self.request(question), PathAndQuery::from_static(path), codec)
-            .await
-            .map(|response| Streaming(response.into_inner()))
-            .map_err(|status| Error::from_status(&status, NO_DEADLINE))
+        let encoded = self.stream_encoded(path, codec::encode(&request)).await?;
+        Ok(Streaming { encoded, message: PhantomData })
+    }
+
+    fn stream_encoded(
+        &self,
+        path: &'static str,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<tonic::Streaming<Bytes>, Error>> {
+        Box::pin(async move {
+            let mut grpc = self.ready().await?;
+            grpc.server_streaming(self.request(message), PathAndQuery::from_static(path), BytesCodec)
+                .await
+                .map(tonic::Response::into_inner)
+                .map_err(|status| Error::from_status(&status, NO_DEADLINE))
+        })
     }
 
     /// A server-streaming call whose few responses are collected.
     pub async fn gather<Q, A>(
         &self,
         path: &'static str,
-        question: Q,
+        request: Q,
         deadline: Duration,
         mut take: impl FnMut(A),
     ) -> Result<(), Error>
@@ -140,7 +164,7 @@ impl Connection {
         A: prost::Message + Default + 'static,
     {
         let read = async {
-            let mut stream = self.stream(path, question).await?;
+            let mut stream = self.stream(path, request).await?;
             while let Some(part) = stream.next().await? {
                 take(part);
             }
@@ -150,8 +174,8 @@ impl Connection {
     }
 }
 
-async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioIo<Box<dyn Io>>> {
-    let stream: Box<dyn Io> = match tcp {
+async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioIo<Stream>> {
+    let stream: Stream = match tcp {
         Some(address) => Box::new(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??),
         None => Box::new(UnixStream::connect(&socket).await.map_err(|error| {
             std::io::Error::new(error.kind(), format!("dial unix {}: {error}", socket.display()))

@@ -3,6 +3,7 @@
 //! There are no messages here, no code generation and no retries. The caller decides what a failed call means.
 
 mod authority;
+mod codec;
 mod connection;
 mod error;
 mod server;

@@ -4,28 +4,38 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{FutureExt, Stream};
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use small_code::SpawnBoxedInSet;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
-use tonic_prost::ProstCodec;
 use transport::accept::ConnectionLimit;
 
 use crate::authority::localized;
+use crate::codec::{self, BytesCodec};
 
 /// Limit on a request, the same as in grpc-go.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Limit on concurrent connections; further clients wait.
 const MAX_CONNECTIONS: usize = 128;
 
-type Method = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+/// A method that takes and returns encoded messages.
+enum Method {
+    Unary(Box<dyn Fn(Bytes) -> Result<EncodedResponse, Status> + Send + Sync>),
+    ServerStreaming(Box<dyn Fn(Bytes) -> Result<EncodedResponses, Status> + Send + Sync>),
+}
+
+type EncodedResponse = BoxFuture<'static, Result<Bytes, Status>>;
+type EncodedResponses = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The methods that a server implements.
 #[derive(Default)]
@@ -39,21 +49,18 @@ impl Service {
     pub fn unary<Q, A, F>(
         mut self,
         path: &'static str,
-        method: impl Fn(Q) -> F + Clone + Send + Sync + 'static,
+        method: impl Fn(Q) -> F + Send + Sync + 'static,
     ) -> Self
     where
         Q: prost::Message + Default + 'static,
         A: prost::Message + 'static,
         F: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let response = move |request| {
-            let method = method.clone();
-            let service = tower::service_fn(move |question: tonic::Request<Q>| {
-                method(question.into_inner()).map(|response| response.map(tonic::Response::new))
-            });
-            async move { grpc::<Q, A>().unary(service, request).await }.boxed()
+        let encoded = move |request| {
+            let response = method(codec::decode(request)?);
+            Ok(response.map(|response| Ok(codec::encode(&response?))).boxed())
         };
-        self.methods.insert(path, Box::new(response));
+        self.methods.insert(path, Method::Unary(Box::new(encoded)));
         self
     }
 
@@ -62,38 +69,40 @@ impl Service {
     pub fn stream<Q, A, S>(
         mut self,
         path: &'static str,
-        method: impl Fn(Q) -> S + Clone + Send + Sync + 'static,
+        method: impl Fn(Q) -> S + Send + Sync + 'static,
     ) -> Self
     where
         Q: prost::Message + Default + 'static,
         A: prost::Message + 'static,
         S: Stream<Item = Result<A, Status>> + Send + 'static,
     {
-        let response = move |request| {
-            let method = method.clone();
-            let service = tower::service_fn(move |question: tonic::Request<Q>| {
-                std::future::ready(Ok(tonic::Response::new(method(question.into_inner()))))
-            });
-            async move { grpc::<Q, A>().server_streaming(service, request).await }.boxed()
+        let encoded = move |request| {
+            let responses = method(codec::decode(request)?);
+            Ok(responses.map(|response| Ok(codec::encode(&response?))).boxed())
         };
-        self.methods.insert(path, Box::new(response));
+        self.methods.insert(path, Method::ServerStreaming(Box::new(encoded)));
         self
     }
 
     async fn reply(&self, request: Request<Incoming>) -> Response<Body> {
+        let mut grpc = Grpc::new(BytesCodec).max_decoding_message_size(MAX_REQUEST_BYTES);
         match self.methods.get(request.uri().path()) {
-            Some(method) => method(request).await,
+            Some(Method::Unary(method)) => {
+                let service = tower::service_fn(|request: tonic::Request<Bytes>| {
+                    let response = method(request.into_inner());
+                    async move { response?.await.map(tonic::Response::new) }
+                });
+                grpc.unary(service, request).await
+            }
+            Some(Method::ServerStreaming(method)) => {
+                let service = tower::service_fn(|request: tonic::Request<Bytes>| {
+                    std::future::ready(method(request.into_inner()).map(tonic::Response::new))
+                });
+                grpc.server_streaming(service, request).await
+            }
             None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
         }
     }
-}
-
-fn grpc<Q, A>() -> Grpc<ProstCodec<A, Q>>
-where
-    Q: prost::Message + Default + 'static,
-    A: prost::Message + 'static,
-{
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 /// Serves until the future is dropped.
@@ -104,7 +113,7 @@ pub async fn serve(listener: UnixListener, service: Service) {
     loop {
         tokio::select! {
             (stream, _, permit) = limit.accept(&listener) => {
-                connections.spawn(connection(stream, service.clone()).map(|()| drop(permit)));
+                connections.spawn_boxed(connection(stream, service.clone()).map(|()| drop(permit)));
             }
             Some(ended) = connections.join_next() => if let Err(error) = ended {
                 tracing::error!(%error, "gRPC connection task failed");
@@ -166,6 +175,8 @@ mod tests {
             let refused = send_request("/t.T/Half", 7).await.expect_err("it is odd").to_string();
             assert_eq!(refused, "rpc error: code = InvalidArgument desc = odd");
             assert!(send_request("/t.T/None", 7).await.expect_err("there is none").is_unimplemented());
+            let malformed = connection.unary::<_, Number>("/t.T/Half", "text".to_owned(), LIMIT).await;
+            assert!(matches!(malformed, Err(crate::Error::Failed { code: "Internal", .. })), "{malformed:?}");
             let mut numbers =
                 connection.stream::<_, Number>("/t.T/Count", Number { value: 3 }).await.expect("a stream");
             let mut seen = Vec::new();

@@ -1,7 +1,7 @@
 //! The streaming protocols of `exec`, `attach` and `portforward`: SPDY and WebSocket framing, and the translation from a
 //! client's WebSocket to a kubelet's SPDY connection.
 
-mod connection;
+mod error;
 mod port_forward;
 mod remote_command;
 pub mod spdy;
@@ -9,6 +9,7 @@ mod translation;
 pub mod upgrade;
 pub mod websocket;
 
-pub use connection::{Connection, FrameError, Stream};
+pub use error::FrameError;
 pub use remote_command::Streams;
 pub use translation::Translation;
+pub use transport::stream::{Connection, Stream};

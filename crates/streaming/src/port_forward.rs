@@ -5,8 +5,9 @@ use std::io;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use transport::stream::Stream;
 
-use crate::connection::{FrameError, Stream};
+use crate::error::FrameError;
 use crate::websocket;
 
 /// The prefix of the WebSocket subprotocol, followed by the name of the tunneled protocol.

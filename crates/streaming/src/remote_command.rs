@@ -10,11 +10,13 @@ use std::time::Duration;
 use api_machinery::status::ApiError;
 use bytes::{Buf, BytesMut};
 use futures::StreamExt;
+use small_code::CollectBTree;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio_util::codec::FramedRead;
+use transport::stream::Stream;
 
-use crate::connection::{FrameError, Stream};
+use crate::error::FrameError;
 use crate::spdy::{self, Frame, Frames};
 use crate::websocket;
 
@@ -54,7 +56,7 @@ impl Streams {
     /// The requested ones among `channels`.
     fn among(self, channels: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
         let requested = [self.stdin, self.stdout, self.stderr, true, self.tty];
-        channels.into_iter().filter(|channel| requested[usize::from(*channel)]).collect()
+        channels.into_iter().filter(|channel| requested[usize::from(*channel)]).collect_btree()
     }
 
     fn open(self, into: &mut BytesMut) {
@@ -170,7 +172,7 @@ async fn outputs(
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
-    let mut untaken: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect();
+    let mut untaken: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect_btree();
     let mut open = streams.among([STDOUT, STDERR, STATUS]);
     let begin = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
     tokio::pin!(begin);

@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, BytesMut};
 use tokio_util::codec::Decoder;
 
-use crate::connection::FrameError;
+use crate::error::FrameError;
 
 const VERSION: u16 = 0x8003;
 const SYN_STREAM: u16 = 1;

@@ -10,8 +10,8 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderValue, Method, Request};
+use transport::stream::Stream;
 
-use crate::connection::Stream;
 use crate::remote_command::{self, Streams};
 use crate::{port_forward, upgrade, websocket};
 

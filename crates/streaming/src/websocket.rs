@@ -17,8 +17,9 @@ use ring::digest;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio_util::codec::{Decoder, FramedRead};
+use transport::stream::Stream;
 
-use crate::connection::{FrameError, Stream};
+use crate::error::FrameError;
 
 /// The GUID that RFC 6455 appends to the client's key.
 const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

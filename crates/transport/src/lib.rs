@@ -4,4 +4,5 @@ pub mod accept;
 pub mod cork;
 pub mod fair;
 pub mod relay;
+pub mod stream;
 pub mod tls;

@@ -17,6 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use host::cgroup::Driver;
 use jiff::Timestamp;
+use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -117,7 +118,7 @@ pub trait Runtime: Send + Sync {
 }
 
 fn by_uid(uid: Option<&str>) -> StringMap {
-    uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect()
+    uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect_btree()
 }
 
 #[async_trait]
@@ -327,14 +328,14 @@ async fn opened<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>,
     }
 }
 
-fn forward<T: Send + 'static>(
+fn forward<T: prost::Message + Default + 'static>(
     tasks: &TaskTracker,
     stop: CancellationToken,
     stream: Opening<T>,
     sender: mpsc::Sender<Changed>,
     read: fn(T) -> Option<Changed>,
 ) {
-    tasks.spawn(async move {
+    tasks.spawn_boxed(async move {
         let follow = async {
             let Ok(mut stream) = stream.await else { return };
             while let Ok(Some(message)) = stream.next().await {

@@ -3,31 +3,28 @@
 //!
 //! TLS is optional, for loopback listeners. The only health check is `ping`: an unhealthy component exits.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
+use http_body_util::{BodyExt, Full};
 use instrumentation::{Component, POD_RESOURCES};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::NonResourceAttributes;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use small_code::SpawnBoxed;
 use tokio::net::{TcpListener, TcpStream};
-
 use tokio_rustls::TlsAcceptor;
 use transport::fair::FairConnectionLimit;
+use transport::stream::Stream;
 use transport::tls::TlsOptions;
 
 use crate::Context;
 use crate::clients::{Client, Clients};
+use crate::http_connection::{self, Handler};
 use crate::reload::Reloading;
 use crate::reviews::{self, Wanted};
 
@@ -163,7 +160,7 @@ impl Server {
     /// Serves until the context's shutdown, in tasks of the context.
     pub fn start(self, context: &Context, metrics: Option<Metrics>) {
         let context = context.clone();
-        context.tasks.clone().spawn(async move {
+        context.tasks.clone().spawn_boxed(async move {
             let shutdown = context.shutdown.clone();
             shutdown.run_until_cancelled(self.serve(context, metrics)).await;
         });
@@ -177,7 +174,7 @@ impl Server {
             let tls = self.tls.as_ref().map(Reloading::get);
             let (serving, shutdown) =
                 (connection(stream, tls, context.clone(), routes.clone()), context.shutdown.clone());
-            context.tasks.spawn(shutdown.run_until_cancelled_owned(slot.run(serving)));
+            context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
     }
 }
@@ -201,29 +198,28 @@ fn secured(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<Secur
 async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, routes: Arc<Routes>) {
     let seconds = u64::try_from(context.clock.now().as_second()).unwrap_or(0);
     let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-    let service = |peer: Client| {
-        service_fn(move |request: Request<Incoming>| {
-            let (peer, client, routes) = (peer.clone(), context.client.clone(), routes.clone());
-            async move { Ok::<_, Infallible>(respond(&request, &peer, &client, &routes).await) }
-        })
-    };
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
-    let served = match tls {
-        None => builder.serve_connection(TokioIo::new(stream), service(Client::Unknown)).await,
+    let (stream, peer): (Stream, Client) = match tls {
+        None => (Box::new(stream), Client::Unknown),
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.acceptor.accept(stream)).await {
             Ok(Ok(stream)) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let peer = tls.clients.of(chain, now);
-                builder.serve_connection(TokioIo::new(stream), service(peer)).await
+                (Box::new(stream), peer)
             }
             Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => return tracing::debug!("TLS handshake timed out"),
         },
     };
-    if let Err(error) = served {
-        tracing::debug!(%error, "connection closed with an error");
-    }
+    let handler: Handler = Box::new(move |request| {
+        let peer = peer.clone();
+        let client = context.client.clone();
+        let routes = routes.clone();
+        Box::pin(async move {
+            let response = respond(&request, &peer, &client, &routes).await;
+            response.map(|text| text.map_err(|never| match never {}).boxed_unsync())
+        })
+    });
+    http_connection::serve(stream, HANDSHAKE_TIMEOUT, handler).await;
 }
 
 async fn respond<B>(

@@ -2,14 +2,17 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::Full;
 use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use retry::Backoff;
+use small_code::SpawnBoxed;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -42,10 +45,21 @@ pub(crate) fn serve(
     listener: impl Future<Output = TcpListener> + Send + 'static,
     tasks: &TaskTracker,
     stop: &CancellationToken,
-    handler: impl Fn(&str) -> Response + Clone + Send + Sync + 'static,
+    handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) {
-    let (connections, stopped) = (tasks.clone(), stop.clone());
-    tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+    serve_boxed(Box::pin(listener), tasks, stop, Arc::new(handler));
+}
+
+/// Not generic, so that hyper's server is compiled once.
+fn serve_boxed(
+    listener: BoxFuture<'static, TcpListener>,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+    handler: Arc<dyn Fn(&str) -> Response + Send + Sync>,
+) {
+    let connections = tasks.clone();
+    let stopped = stop.clone();
+    let accepting: BoxFuture<'static, ()> = Box::pin(async move {
         let (listener, limit) = (listener.await, FairConnectionLimit::new(MAX_CONNECTIONS));
         loop {
             let (stream, _, slot) = limit.accept(&listener).await;
@@ -58,13 +72,14 @@ pub(crate) fn serve(
                 .header_read_timeout(READ_TIMEOUT)
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service);
-            connections.spawn(stopped.clone().run_until_cancelled_owned(async move {
+            connections.spawn_boxed(stopped.clone().run_until_cancelled_owned(async move {
                 if let Some(Err(error)) = slot.run(connection).await {
                     tracing::debug!(%error, "health check connection failed");
                 }
             }));
         }
-    }));
+    });
+    tasks.spawn_boxed(stop.clone().run_until_cancelled_owned(accepting));
 }
 
 /// A JSON body with status 200 if `healthy`, otherwise 503.

@@ -14,13 +14,16 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::stream::Stream;
 
 use super::Config;
 use super::targets::Targets;
 use crate::connect::{self, ConnectError};
+use crate::http_connection::{self, ClientConnection};
 
 /// The timeout for the server's response to the upgrade request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,16 +60,14 @@ pub enum OpenError {
 /// Requests the node's tunnel from a server.
 pub async fn open(config: &Config, server: &str) -> Result<Upgraded, OpenError> {
     let (stream, host) = connect::dedicated(server, &config.authority, &config.identity).await?;
-    let requesting = send_request(config, TokioIo::new(stream), &host);
+    let requesting = send_request(config, Box::new(stream), &host);
     tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.map_err(|_| OpenError::Timeout)?
 }
 
-async fn send_request<T>(config: &Config, stream: T, host: &str) -> Result<Upgraded, OpenError>
-where
-    T: hyper::rt::Read + hyper::rt::Write + Send + Unpin + 'static,
-{
-    let mut builder = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = builder.max_buf_size(MAX_HEAD_BYTES).handshake(stream).await?;
+async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upgraded, OpenError> {
+    let mut options = hyper::client::conn::http1::Builder::new();
+    options.max_buf_size(MAX_HEAD_BYTES);
+    let ClientConnection { mut sender, driver } = http_connection::handshake(stream, options).await?;
     let request = Request::get(format!("{PATH}/{}", config.node))
         .header(HOST, host)
         .header(CONNECTION, "Upgrade")
@@ -83,7 +84,7 @@ where
     tokio::select! {
         outcome = &mut exchange => outcome,
         // After the response the connection is upgraded, which ends the HTTP/1 future.
-        ended = connection.with_upgrades() => { ended?; exchange.await }
+        ended = driver => { ended?; exchange.await }
     }
 }
 
@@ -147,7 +148,7 @@ async fn reply(
         Ok(Err(error)) => return no(StatusCode::BAD_GATEWAY, dial_error(&error)),
         Err(_) => return no(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
     };
-    drop(tasks.spawn(ended.run_until_cancelled_owned(carry(upgrade, stream, address))));
+    drop(tasks.spawn_boxed(ended.run_until_cancelled_owned(carry(upgrade, stream, address))));
     Response::new(Full::default())
 }
 

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use component::http_connection::{self, ClientConnection};
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1;
 use k8s_openapi::api::core::v1::HTTPGetAction;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use transport::stream::Stream;
 
 use super::{Outcome, join, words};
 
@@ -195,7 +196,7 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
         .await
         .map_err(|error| format!("dial tcp {address}: connect: {}", words(&error)))?;
     if !target.tls {
-        return exchange(stream, target).await;
+        return exchange(Box::new(stream), target).await;
     }
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
     let config = component::connect::any_certificate().map_err(|error| error.to_string())?;
@@ -208,16 +209,12 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
             _ => error.to_string(),
         }
     })?;
-    exchange(stream, target).await
+    exchange(Box::new(stream), target).await
 }
 
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-    target: &HttpTarget,
-) -> Result<Response, String> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
+async fn exchange(stream: Stream, target: &HttpTarget) -> Result<Response, String> {
+    let ClientConnection { mut sender, driver } =
+        http_connection::handshake(stream, http1::Builder::new()).await.map_err(|error| error.to_string())?;
     let mut request = Request::get(&target.path);
     if !target.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         request = request.header("Host", join(&target.host, target.port));
@@ -249,7 +246,7 @@ async fn exchange(
     tokio::pin!(reply);
     tokio::select! {
         result = &mut reply => result,
-        result = connection => match result {
+        result = driver => match result {
             // The response may still be buffered when the connection closes.
             Ok(()) => reply.await,
             Err(error) => Err(error.to_string()),

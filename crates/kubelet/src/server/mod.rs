@@ -14,22 +14,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use component::http_connection::{self, Body, Handler};
 use component::informer::Informer;
 use component::reload::Reloading;
 use component::{Context, ObjectKey};
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::server::WebPkiClientVerifier;
+use small_code::SpawnBoxed;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
@@ -47,8 +46,6 @@ use crate::runtime::Runtime;
 use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
 use crate::worker_registry::WorkerRegistry;
-
-type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// The limit on open connections. Those without an authorized request give way to new ones.
 const MAX_CONNECTIONS: usize = 256;
@@ -146,7 +143,7 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
         source
             .context
             .tasks
-            .spawn(source.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
+            .spawn_boxed(source.context.shutdown.clone().run_until_cancelled_owned(slot.run(serving)));
     }
 }
 
@@ -158,16 +155,13 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerStat
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let client = certificate.map(|certificate| Arc::new(component::clients::holder(certificate)));
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (source, client, handle) = (source.clone(), client.clone(), handle.clone());
-        async move { Ok::<_, std::convert::Infallible>(reply(&source, client.as_deref(), &handle, request).await) }
+    let handler: Handler = Box::new(move |request| {
+        let source = source.clone();
+        let client = client.clone();
+        let handle = handle.clone();
+        Box::pin(async move { reply(&source, client.as_deref(), &handle, request).await })
     });
-    let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
-    builder.http2().timer(TokioTimer::new());
-    if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "connection closed with an error");
-    }
+    http_connection::serve(Box::new(stream), HANDSHAKE_TIMEOUT, handler).await;
 }
 
 fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
@@ -233,7 +227,7 @@ fn log(
     let (path, subject) = subject(source, &found, container, options.previous).map_err(bad)?;
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = source.context.shutdown.clone();
-    source.context.tasks.spawn(async move {
+    source.context.tasks.spawn_boxed(async move {
         let sending = log_reader::send(&path, &options, subject, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
             let detail = format!("failed to read the log: {error}");

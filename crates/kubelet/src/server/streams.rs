@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use component::ObjectKey;
+use component::http_connection::{self, ClientConnection};
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::FutureExt;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, UPGRADE};
@@ -16,15 +17,17 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::Incoming;
+use hyper::client::conn::http1;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsConnector;
 use transport::relay::relay;
+use transport::stream::Stream;
 
 use super::idle::{self, Observed};
 use super::{Body, ServerState, text};
@@ -184,7 +187,12 @@ async fn begin(
                 () = carry(client, runtime, place, idle_timeout) => {}
             }
         };
-        drop(source.context.tasks.spawn(source.context.shutdown.clone().run_until_cancelled_owned(carrying)));
+        drop(
+            source
+                .context
+                .tasks
+                .spawn_boxed(source.context.shutdown.clone().run_until_cancelled_owned(carrying)),
+        );
     }
     Ok(response)
 }
@@ -240,14 +248,11 @@ fn streaming_url(text: &str) -> Result<Uri, String> {
     format!("{scheme}://{host}{rest}").parse().map_err(|error: http::uri::InvalidUri| error.to_string())
 }
 
-trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
 /// As upstream, the certificate is not verified: runtimes sign their own, and the address came from the CRI socket.
 async fn connect(
     authority: &Authority,
     tls: bool,
-) -> Result<Box<dyn Connection>, Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Stream, Box<dyn std::error::Error + Send + Sync>> {
     let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
     let host = authority.host().trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, port)).await?;
@@ -267,9 +272,10 @@ async fn dial(
 ) -> Result<(Response<Body>, Option<Upgraded>), Box<dyn std::error::Error + Send + Sync>> {
     let authority = url.authority().ok_or("the streaming URL has no host")?;
     let stream = connect(authority, url.scheme_str() == Some("https")).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let ClientConnection { mut sender, driver } =
+        http_connection::handshake(stream, http1::Builder::new()).await?;
     // It completes once the response has arrived, and must not be polled again.
-    let mut connection = pin!(connection.with_upgrades().fuse());
+    let mut connection = pin!(driver.fuse());
     let mut response = pin!(sender.send_request(passed_on(url, authority, request)?));
     let mut response = tokio::select! {
         response = response.as_mut() => response?,

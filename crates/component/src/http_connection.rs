@@ -1,0 +1,57 @@
+//! Both ends of a single HTTP connection. Streams, handlers and bodies are boxed, because hyper is compiled again, at
+//! over 100 kB, for each combination of their types.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use http_body_util::Empty;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use transport::stream::Stream;
+
+/// The body of a server's response.
+pub type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+/// Responds to the requests of a connection.
+pub type Handler = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
+/// Serves HTTP/1.1, with upgrades, or HTTP/2 until the connection closes. An error is the client's, and only logged.
+pub fn serve(stream: Stream, header_timeout: Duration, handler: Handler) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let service = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout);
+        builder.http2().timer(TokioTimer::new());
+        if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
+            tracing::debug!(%error, "connection closed with an error");
+        }
+    })
+}
+
+/// The client's end of an HTTP/1.1 connection, for requests without a body.
+pub struct ClientConnection {
+    /// Sends requests.
+    pub sender: http1::SendRequest<Empty<Bytes>>,
+    /// Must be polled for requests to make progress. It completes when the connection is closed or upgraded.
+    pub driver: BoxFuture<'static, hyper::Result<()>>,
+}
+
+/// Starts HTTP/1.1 on a stream.
+pub fn handshake(
+    stream: Stream,
+    options: http1::Builder,
+) -> BoxFuture<'static, hyper::Result<ClientConnection>> {
+    Box::pin(async move {
+        let (sender, connection) = options.handshake(TokioIo::new(stream)).await?;
+        Ok(ClientConnection { sender, driver: connection.with_upgrades().boxed() })
+    })
+}

@@ -235,6 +235,16 @@ fn encode<T: Serialize>(object: &T) -> Result<Vec<u8>> {
     serde_json::to_vec(object).map_err(Error::SerdeError)
 }
 
+/// `serde_json::to_value` by way of text, because that would compile a second encoder for the type and all its parts.
+pub fn to_json_value(object: &impl Serialize) -> serde_json::Result<serde_json::Value> {
+    serde_json::from_slice(&serde_json::to_vec(object)?)
+}
+
+/// Decodes a pod that a user wrote. Unlike [`Decode::decode`] it tolerates nothing, and its errors quote values.
+pub fn decode_pod_strictly(json: &str) -> serde_json::Result<k8s_openapi::api::core::v1::Pod> {
+    serde_json::from_str(json)
+}
+
 pub(crate) fn built(
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<http::Request<Vec<u8>>> {

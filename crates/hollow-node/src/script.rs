@@ -33,6 +33,6 @@ impl NodeScript {
 }
 
 /// Decodes JSON that this crate built.
-pub(crate) fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).expect("the hollow node writes well-formed objects")
+pub(crate) fn from_json<T: component::api::Decode>(value: Value) -> T {
+    T::decode(&value.to_string()).expect("the hollow node writes well-formed objects")
 }

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, delete_pod};
 use crate::events::EventRecorder;
@@ -155,7 +156,7 @@ const MERGE_KEYS: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"),
 
 /// The strategic merge patch from the object's status to the wanted one; `None` when they are the same.
 fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
-    let object = |status: &PodStatus| match serde_json::to_value(status) {
+    let object = |status: &PodStatus| match component::api::to_json_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
@@ -192,7 +193,7 @@ fn items(old: Option<&Value>, new: &Value, key: &str) -> Value {
             .chain(
                 item.as_object().into_iter().flatten().map(|(field, value)| (field.clone(), value.clone())),
             )
-            .collect::<Map<_, _>>()
+            .collect_btree::<Map<_, _>>()
             .into()
     });
     Value::Array(changed.chain(gone).collect())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use component::api::Decode;
+use component::api::{Decode, to_json_value};
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
@@ -212,7 +212,7 @@ impl ClusterSnapshot {
             K: kube::Resource + serde::Serialize + 'a,
         {
             let owned = all.filter(|object| owned_by(object.meta(), uid));
-            owned.filter_map(|object| serde_json::to_value(object).ok()).collect()
+            owned.filter_map(|object| to_json_value(object).ok()).collect()
         }
         let workloads = self.workloads.iter().filter(|workload| {
             workload["metadata"]["ownerReferences"]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use component::api::to_json_value;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
@@ -130,7 +131,7 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
         return problems;
     }
     let terminating = pods.iter().filter(|pod| status::is_deleting(*pod)).filter_map(|pod| {
-        let cause = deletion::of(snapshot, &serde_json::to_value(&**pod).ok()?, &Vec::new)?;
+        let cause = deletion::of(snapshot, &to_json_value(&**pod).ok()?, &Vec::new)?;
         Some(Cause::new("is being deleted").about(pods::name(pod)).because(cause.because))
     });
     merged(terminating.collect())
@@ -158,7 +159,7 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String
 
 /// A budget has a problem if it has fewer healthy pods than it requires.
 pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
-    let known = serde_json::to_value(&budget.status).unwrap_or_default();
+    let known = to_json_value(&budget.status).unwrap_or_default();
     let number = |field: &str| known[field].as_i64().unwrap_or(0);
     let (healthy, wanted) = (number("currentHealthy"), number("desiredHealthy"));
     let state = format!("allows {} disruptions", number("disruptionsAllowed"));
@@ -217,7 +218,7 @@ fn cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {
     let newest = jobs.max_by_key(|job| job.metadata.creation_timestamp.as_ref().map(|time| time.0));
     let about = |job: &k8s_openapi::api::batch::v1::Job| {
         let name = job.metadata.name.clone().unwrap_or_default();
-        let value = serde_json::to_value(job).ok()?;
+        let value = to_json_value(job).ok()?;
         let (state, causes) = self::job(snapshot, &Workload(&value));
         (!causes.is_empty()).then(|| Cause::new(state).about(format!("Job {name}")).because(causes))
     };

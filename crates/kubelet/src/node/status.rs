@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::resources::is_extended;
 use serde_json::{Value, json};
+use small_code::{CollectBTree, StableSort};
 
 use super::{Facts, cloud};
 use crate::config::Config;
@@ -113,7 +114,7 @@ fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>
     });
     let mut handlers: Vec<_> = handlers.collect();
     // containerd lists them in random order.
-    handlers.sort_by(|a, b| a.name.cmp(&b.name));
+    handlers.stable_sort_by(|a, b| a.name.cmp(&b.name));
     let features = status.features.map(|features| NodeFeatures {
         supplemental_groups_policy: Some(features.supplemental_groups_policy),
     });
@@ -137,7 +138,7 @@ fn capacity_and_allocatable(config: &Config, facts: &Facts) -> (Amounts, Amounts
     let pods = config.max_pods.to_string();
     let amounts = |cpu: String, memory: String, disk: String| {
         let list = [("cpu", cpu), ("memory", memory), ("ephemeral-storage", disk), ("pods", pods.clone())];
-        list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect::<Amounts>()
+        list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect_btree::<Amounts>()
     };
     let usable = resources(config, &facts.machine, disk);
     let capacity = amounts(facts.machine.cpus.to_string(), kibi(facts.machine.memory), kibi(disk));
@@ -173,7 +174,7 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
 
 fn images(facts: &Facts, max: usize) -> Vec<ContainerImage> {
     let mut images: Vec<_> = facts.images.iter().collect();
-    images.sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
+    images.stable_sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
     images.truncate(max);
     let listed = images.into_iter().map(|image| ContainerImage {
         names: Some(
@@ -343,7 +344,7 @@ pub(super) fn withdrawn<'a>(shown: &'a NodeStatus, wanted: &NodeStatus) -> Vec<&
 
 /// The strategic merge patch that brings the status about, other writers' conditions aside.
 pub(super) fn patch(wanted: &NodeStatus) -> Value {
-    let mut status = serde_json::to_value(wanted).unwrap_or_default();
+    let mut status = component::api::to_json_value(wanted).unwrap_or_default();
     // Addresses are merged by their kind, of which there may be two: replace the list.
     if let Some(addresses) = status.get_mut("addresses").and_then(Value::as_array_mut) {
         addresses.push(json!({"$patch": "replace"}));

@@ -8,6 +8,7 @@ use api_machinery::decode::yaml;
 use api_machinery::patch::merge;
 use component::options::{ConfigFile, read_yaml};
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use super::config_file::KubeletConfiguration;
 use super::field_flags::Override;
@@ -31,7 +32,7 @@ pub(super) fn load(
     }
     let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
-        serde_json::from_value::<KubeletConfiguration>(document.clone()).context(flag)?;
+        validate_flag(&document).context(flag)?;
         merged = merge::apply(&merged, &document);
     }
     // A file alone keeps its unquoted scalars as they are written, such as a taint's value `yes`.
@@ -46,6 +47,14 @@ pub(super) fn load(
             files.map(|path| path.display().to_string()).chain(["flags".to_owned()]).collect();
         format!("invalid kubelet configuration (from {})", sources.join(", "))
     })
+}
+
+/// Read as YAML like the files, so that the configuration's decoder is compiled once.
+fn validate_flag(document: &Value) -> Result<()> {
+    match yaml::from_str::<KubeletConfiguration>(&document.to_string()) {
+        Ok(_) => Ok(()),
+        Err(error) => anyhow::bail!("{}", error.to_string().trim_start_matches("yaml: line 1: ")),
+    }
 }
 
 fn read(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {
@@ -78,6 +87,6 @@ fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
             }
         }
     }
-    files.sort();
+    files.stable_sort();
     Ok(files)
 }

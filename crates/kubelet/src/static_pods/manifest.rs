@@ -88,12 +88,12 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err("the manifest is not a v1 Pod".to_owned());
     }
-    let written: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    let mut value = serde_json::json!(written);
+    let written = decode_pod(&value)?;
+    let mut value = component::api::to_json_value(&written).map_err(|error| error.to_string())?;
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));
     (config.default_pod)(&mut value);
-    let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut pod = decode_pod(&value)?;
     let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     let name = pod.metadata.name.take().unwrap_or_default();
     pod.metadata.name = Some(format!("{name}-{node}"));
@@ -144,6 +144,14 @@ fn check(pod: &Pod) -> Result<(), String> {
     }
     debug_assert!(!uid(pod).is_empty(), "it was just given one");
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+}
+
+fn decode_pod(value: &serde_json::Value) -> Result<Pod, String> {
+    component::api::decode_pod_strictly(&value.to_string()).map_err(|error| {
+        // The position is one in the JSON text, which the user has never seen.
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        error.to_string().trim_end_matches(&position).to_owned()
+    })
 }
 
 #[cfg(test)]

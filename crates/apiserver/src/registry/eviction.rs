@@ -7,7 +7,7 @@ use api_machinery::clock::rfc3339;
 use api_machinery::empty_fields::EmptyFields;
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
-use api_machinery::status::{ApiError, Cause};
+use api_machinery::status::{ApiError, Cause, Reason};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -37,8 +37,7 @@ pub async fn evict(
     if !matches!(meta::kind(&eviction), "" | "Eviction") {
         return Err(ApiError::bad_request(format!("expected Eviction, found {}", meta::kind(&eviction))));
     }
-    let name = meta::name(&eviction);
-    if !name.is_empty() && name != call.info.name {
+    if meta::name(&eviction) != call.info.name {
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }
     let value = options.to_value("CreateOptions");
@@ -72,7 +71,8 @@ async fn attempt(
         .ok_or_else(|| call.not_found())?;
     let budgets = budgets_of(registry, call, &pod).await?;
     if budgets.len() > 1 && !ignores_budgets(&pod) {
-        return Err(ApiError::internal(
+        return Err(ApiError::new(
+            Reason::Unknown,
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
         ));
     }
@@ -239,7 +239,7 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
         ));
     }
     let allowed = number(&budget, "/status/disruptionsAllowed");
-    let forbidden = |why| Err(ApiError::forbidden("policy", "poddisruptionbudgets", &name, why));
+    let forbidden = |why| Err(ApiError::forbidden("policy", "poddisruptionbudget", &name, why));
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
     }
@@ -248,12 +248,7 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {
-        let why = format!(
-            "The disruption budget {name} needs {} healthy pods and has {} currently",
-            number(&budget, "/status/desiredHealthy"),
-            number(&budget, "/status/currentHealthy")
-        );
-        return Err(refusal(why, 0));
+        return Err(refusal(exhaustion_cause(&budget), 0));
     }
     budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
     if !budget["status"]["disruptedPods"].is_object() {
@@ -264,6 +259,28 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
         exhausted(&mut budget, now);
     }
     Ok(budget)
+}
+
+/// Why a budget allows no disruption. After a failed sync its counts are stale, and would mislead.
+fn exhaustion_cause(budget: &Value) -> String {
+    let name = meta::name(budget);
+    let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
+    let mut denials = conditions.filter(|one| one["type"] == "DisruptionAllowed" && one["status"] == "False");
+    let denial = denials.next().unwrap_or(&Value::Null);
+    let reason = denial["reason"].as_str().unwrap_or_default();
+    let message = denial["message"].as_str().unwrap_or_default();
+    let desired = number(budget, "/status/desiredHealthy");
+    let healthy = number(budget, "/status/currentHealthy");
+    let refuses = format!("The disruption budget {name} does not allow evicting pods currently");
+    if reason == "SyncFailed" && !message.is_empty() {
+        format!("{refuses} because it failed sync: {message}")
+    } else if healthy <= desired {
+        format!("The disruption budget {name} needs {desired} healthy pods and has {healthy} currently")
+    } else if message.is_empty() {
+        refuses
+    } else {
+        format!("{refuses} ({reason}): {message}")
+    }
 }
 
 fn exhausted(budget: &mut Value, now: Timestamp) {
@@ -313,6 +330,20 @@ mod tests {
         stale["metadata"]["generation"] = 3.into();
         assert_eq!(taken(stale, "p", now).expect_err("not yet looked at").code(), 429);
         assert_eq!(taken(budget(-1), "p", now).expect_err("nonsense").code(), 403);
+    }
+
+    #[test]
+    fn a_refusal_names_its_cause() {
+        let mut budget = budget(0);
+        assert_eq!(
+            exhaustion_cause(&budget),
+            "The disruption budget b needs 2 healthy pods and has 2 currently"
+        );
+        let refuses = "The disruption budget b does not allow evicting pods currently";
+        budget["status"]["currentHealthy"] = 3.into();
+        assert_eq!(exhaustion_cause(&budget), refuses);
+        budget["status"]["conditions"] = json!([{"type": "DisruptionAllowed", "status": "False", "reason": "SyncFailed", "message": "no scale"}]);
+        assert_eq!(exhaustion_cause(&budget), format!("{refuses} because it failed sync: no scale"));
     }
 
     #[test]

@@ -3,13 +3,17 @@
 //! Reads PDBs, pods and the scale of their owners. Status writes are conditional, so a concurrent eviction wins and the
 //! PDB is evaluated again. Triggered by PDBs, their pods, owners that scale, and evictions that time out.
 //!
-//! The API server does the evicting. Only ReplicaSets, Deployments and StatefulSets are supported as owners: for
-//! others, a PDB that depends on the scale allows no disruption and says why.
+//! The API server does the evicting. The scale of owners other than the built-in workloads is read from their `scale`
+//! subresource, again at an interval. If a PDB depends on a scale that is unknown, it allows no disruption and says why.
 
+mod owners;
 mod plan;
+mod stale_conditions;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +25,7 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
@@ -31,19 +33,13 @@ use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::{ByLabel, BySelector, Selector};
 use crate::wiring::{self, Cache};
-use crate::{Informers, controller_ref};
-use plan::{OwnerScale, Plan, SelectedPod};
+use crate::{Informers, controller_ref, go_format};
+use owners::Owners;
+use plan::{OwnerScale, Plan, SelectedPod, SyncFailure};
 
 const WORKERS: usize = 2;
-
-/// Why a PDB could not be reconciled.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Api(#[from] kube::Error),
-    #[error("spec.selector: {0}")]
-    Selector(#[from] SelectorError),
-}
+/// How often a scale is read again that no informer follows.
+const SCALE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Controller {
     client: kube::Client,
@@ -51,83 +47,116 @@ struct Controller {
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<PartialPod>,
     pods_by_label: ByLabel<PartialPod>,
-    replica_sets: Informer<ReplicaSet>,
-    deployments: Informer<Deployment>,
-    stateful_sets: Informer<StatefulSet>,
+    owners: Owners,
     writes: Expectations,
     statuses: Batching,
     queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
+/// The pods of a PDB.
+struct Selection {
+    pods: Vec<SelectedPod>,
+    /// When the scales of their owners must be read again.
+    poll: Next,
+}
+
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    wake(&queue, informers);
+    let events = Recorder::new(context, "controllermanager", None);
+    enqueue_budgets(&queue, informers, &events);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
         budgets: informers.pod_disruption_budgets.clone(),
         pods: informers.pods.clone(),
         pods_by_label: informers.pods_by_label.clone(),
-        replica_sets: informers.replica_sets.clone(),
-        deployments: informers.deployments.clone(),
-        stateful_sets: informers.stateful_sets.clone(),
+        owners: Owners::new(&context.client, informers),
         writes: Expectations::default(),
         statuses: Batching::new(MAX_STATUS_DELAY),
         queue: queue.clone(),
-        events: Recorder::new(context, "controllermanager", None),
+        events,
     });
-    let caches: [&dyn Cache; 5] = [
+    let caches: [&dyn Cache; 6] = [
         &informers.pod_disruption_budgets,
         &informers.pods,
         &informers.replica_sets,
+        &informers.replication_controllers,
         &informers.deployments,
         &informers.stateful_sets,
     ];
     wiring::run(context, ("disruption", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    stale_conditions::start(context, informers);
 }
 
-fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+fn enqueue_budgets(queue: &WorkQueue<ObjectKey>, informers: &Informers, events: &Recorder) {
     wiring::enqueue_on_change(queue, &informers.pod_disruption_budgets);
     let budgets = BySelector::of(&informers.pod_disruption_budgets, |budget| {
         budget.spec.as_ref()?.selector.as_ref().map(Selector::Full)
     });
-    let (keys, selecting) = (queue.clone(), budgets.clone());
-    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+    enqueue_by_pod(queue.clone(), &informers.pods, budgets.clone(), events.clone());
+    enqueue_by_size(queue, informers, &budgets, &informers.deployments, |set| set.spec.replicas);
+    enqueue_by_size(queue, informers, &budgets, &informers.stateful_sets, |set| set.spec.replicas);
+    enqueue_by_size(queue, informers, &budgets, &informers.replication_controllers, |set| {
+        set.spec.as_ref()?.replicas
+    });
+    enqueue_by_size(queue, informers, &budgets, &informers.replica_sets, |set| {
+        let owner = controller_ref::controller_of(&set.metadata);
+        let has_deployment = owner.is_some_and(owners::is_deployment);
+        set.spec.replicas.filter(|_| !has_deployment)
+    });
+}
+
+/// Queues the budgets of a pod whose labels, owner or health have changed.
+fn enqueue_by_pod(
+    queue: WorkQueue<ObjectKey>,
+    pods: &Informer<PartialPod>,
+    budgets: BySelector<PodDisruptionBudget>,
+    events: Recorder,
+) {
+    pods.on_change(move |change: Change<'_, PartialPod>| {
         let health = |pod: &Arc<PartialPod>| (status::is_ready(pod), status::is_deleting(pod));
-        let old = match (change.old, change.new) {
+        match (change.old, change.new) {
             (Some(old), Some(new)) if controller_ref::same_claim(&old.metadata, &new.metadata) => {
                 if health(old) == health(new) {
                     return;
                 }
-                None
             }
-            (old, _) => old,
-        };
-        for pod in [old, change.new].into_iter().flatten() {
-            selecting.each_selecting(&pod.metadata, |budget| keys.add(budget));
+            (Some(old), Some(_)) => budgets.each_selecting(&old.metadata, |budget| queue.add(budget)),
+            _ => {}
         }
-    });
-    wake_by_size(queue, informers, &budgets, &informers.deployments, |set| set.spec.replicas);
-    wake_by_size(queue, informers, &budgets, &informers.stateful_sets, |set| set.spec.replicas);
-    wake_by_size(queue, informers, &budgets, &informers.replica_sets, |set| {
-        let above = controller_ref::controller_of(&set.metadata);
-        set.spec.replicas.filter(|_| above.is_none_or(|above| above.kind != "Deployment"))
+        let pod = change.latest();
+        let names = RefCell::new(BTreeSet::new());
+        budgets.each_selecting(&pod.metadata, |budget| {
+            names.borrow_mut().insert(budget.name.clone());
+            queue.add(budget);
+        });
+        // Such a pod cannot be evicted at all.
+        let names = names.into_inner();
+        if let Some(first) = names.first().filter(|_| names.len() > 1) {
+            let ObjectKey { namespace, name } = ObjectKey::of(&**pod);
+            let note = format!(
+                "Pod {namespace:?}/{name:?} matches multiple PodDisruptionBudgets.  Chose {first:?} arbitrarily."
+            );
+            events.event(&reference(&**pod), EventType::Warning, "MultiplePodDisruptionBudgets", note);
+        }
     });
 }
 
 /// Queues the budgets of an owner's pods when it appears, disappears, or changes its own owner or the size that counts.
-fn wake_by_size<K: Object>(
+fn enqueue_by_size<K: Object>(
     queue: &WorkQueue<ObjectKey>,
     informers: &Informers,
     budgets: &BySelector<PodDisruptionBudget>,
     owners: &Informer<K>,
     size: fn(&K) -> Option<i32>,
 ) {
-    let (keys, budgets, pods) = (queue.clone(), budgets.clone(), informers.pods.clone());
-    let (pods_by_owner, sets_by_owner) =
-        (informers.pods_by_owner.clone(), informers.replica_sets_by_owner.clone());
+    let keys = queue.clone();
+    let budgets = budgets.clone();
+    let pods = informers.pods.clone();
+    let pods_by_owner = informers.pods_by_owner.clone();
+    let sets_by_owner = informers.replica_sets_by_owner.clone();
     owners.on_change(move |change: Change<'_, K>| {
         let same = change.old.zip(change.new).is_some_and(|(old, new)| {
             size(old) == size(new) && controller_ref::same_claim(old.meta(), new.meta())
@@ -151,7 +180,7 @@ fn wake_by_size<K: Object>(
 }
 
 impl Controller {
-    async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
+    async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let seen = self.budgets.revision();
         let Some(budget) = self.budgets.get(key) else {
             self.writes.forget(key);
@@ -161,16 +190,20 @@ impl Controller {
         if !self.writes.met(key, seen, |_| false) {
             return Ok(AWAIT_CACHE);
         }
-        let guarded = self.selected(key, &budget)?;
-        batching::pace(&self.queue, key, guarded.len());
         let now = self.clock.now();
-        let plan = plan::plan(&budget, &guarded, now);
+        let (plan, selected, poll) = match self.select_pods(key, &budget).await {
+            Ok(Selection { pods, poll }) => (plan::plan(&budget, &pods, now), pods.len(), poll),
+            Err(error) => {
+                (plan::fail_safe(&budget, SyncFailure::Selector(error.to_string()), now), 0, Next::Done)
+            }
+        };
+        batching::pace(&self.queue, key, selected);
         let changed = plan::differs(budget.status.as_ref(), &plan.status);
-        let urgent = !changed || plan::is_urgent(budget.status.as_ref(), &plan.status, guarded.len());
+        let urgent = !changed || plan::is_urgent(budget.status.as_ref(), &plan.status, selected);
         if let Some(wait) = self.statuses.wait(key, urgent) {
             return Ok(Next::After(wait));
         }
-        self.report(&budget, guarded.is_empty(), &plan);
+        self.record_events(&budget, selected, &plan);
         let wait = plan.recheck.and_then(|recheck| Duration::try_from(recheck.duration_since(now)).ok());
         if changed {
             // A concurrent eviction conflicts; its change requeues the PDB.
@@ -178,64 +211,69 @@ impl Controller {
             let budget = PodDisruptionBudget { status: Some(plan.status), ..(*budget).clone() };
             self.writes.write_status(key, &api, &budget).await?;
         }
-        Ok(wait.map_or(Next::Done, Next::After))
+        Ok(wait.map_or(Next::Done, Next::After).or_sooner(poll))
     }
 
-    fn selected(&self, key: &ObjectKey, budget: &PodDisruptionBudget) -> Result<Vec<SelectedPod>, Error> {
+    async fn select_pods(
+        &self,
+        key: &ObjectKey,
+        budget: &PodDisruptionBudget,
+    ) -> Result<Selection, SelectorError> {
         let selector = labels::compile(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))?;
         let candidates = self.pods_by_label.selectable(&key.namespace, &selector);
-        let pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
-        let mut selected: Vec<SelectedPod> = Vec::new();
-        for pod in pods.into_iter().filter(|pod| labels::matches(&selector, pod.metadata.labels.as_ref())) {
-            let sibling = selected
-                .last()
-                .filter(|last| last.pod.metadata.owner_references == pod.metadata.owner_references);
-            let owner_scale = sibling.map_or_else(|| self.owner_scale(&pod), |last| last.owner_scale.clone());
-            selected.push(SelectedPod { pod, owner_scale });
+        let mut pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
+        pods.retain(|pod| labels::matches(&selector, pod.metadata.labels.as_ref()));
+
+        let mut scales_by_uid: BTreeMap<&str, OwnerScale> = BTreeMap::new();
+        let mut poll = Next::Done;
+        let owners = pods.iter().filter_map(|pod| controller_ref::controller_of(&pod.metadata));
+        for owner in owners {
+            if !plan::depends_on_scale(budget) || scales_by_uid.contains_key(owner.uid.as_str()) {
+                continue;
+            }
+            let scale = match self.owners.cached(&key.namespace, owner) {
+                Some(scale) => scale,
+                None => {
+                    poll = Next::After(SCALE_POLL_INTERVAL);
+                    self.owners.read(&key.namespace, owner).await
+                }
+            };
+            let is_known = matches!(scale, OwnerScale::Known { .. });
+            scales_by_uid.insert(&owner.uid, scale);
+            // The first unknown scale decides the result, and each further one may cost a timeout.
+            if !is_known {
+                break;
+            }
         }
-        Ok(selected)
-    }
-
-    /// The owner whose scale applies to a pod: the Deployment, if one controls its ReplicaSet.
-    fn owner_scale(&self, pod: &PartialPod) -> OwnerScale {
-        let Some(owner) = controller_ref::controller_of(&pod.metadata) else { return OwnerScale::Unmanaged };
-        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        let key = |name: &str| ObjectKey::new(namespace.clone(), name.to_owned());
-        let same = |meta: &ObjectMeta, uid: &str| meta.uid.as_deref() == Some(uid);
-        let found = match owner.kind.as_str() {
-            "ReplicaSet" => {
-                let set = self.replica_sets.get(&key(&owner.name));
-                set.filter(|set| same(&set.metadata, &owner.uid)).and_then(|set| {
-                    let above = controller_ref::controller_of(&set.metadata);
-                    match above.filter(|above| above.kind == "Deployment") {
-                        Some(above) => {
-                            let deployment = self.deployments.get(&key(&above.name))?;
-                            same(&deployment.metadata, &above.uid).then_some(deployment.spec.replicas)
-                        }
-                        None => Some(set.spec.replicas),
-                    }
-                    .map(|size| (above.map_or(&owner.uid, |above| &above.uid).clone(), size))
-                })
-            }
-            "StatefulSet" => {
-                let set = self.stateful_sets.get(&key(&owner.name));
-                set.filter(|set| same(&set.metadata, &owner.uid))
-                    .map(|set| (owner.uid.clone(), set.spec.replicas))
-            }
-            _ => None,
+        let with_scale = |pod: &Arc<PartialPod>| {
+            let owner = controller_ref::controller_of(&pod.metadata);
+            let scale = owner.and_then(|owner| scales_by_uid.get(owner.uid.as_str()));
+            SelectedPod { pod: pod.clone(), owner_scale: scale.cloned().unwrap_or(OwnerScale::Unmanaged) }
         };
-        found.map_or(OwnerScale::Unknown, |(uid, size)| OwnerScale::Owner(uid, size.unwrap_or(1)))
+        Ok(Selection { pods: pods.iter().map(with_scale).collect(), poll })
     }
 
-    fn report(&self, budget: &PodDisruptionBudget, empty: bool, plan: &Plan) {
+    fn record_events(&self, budget: &PodDisruptionBudget, selected: usize, plan: &Plan) {
         let about = reference(budget);
-        if empty {
+        if let Some(SyncFailure::Selector(error)) = &plan.failure {
+            return self.events.event(
+                &about,
+                EventType::Warning,
+                "NoPods",
+                format!("Failed to get pods: {error}"),
+            );
+        }
+        if selected == 0 {
             self.events.event(&about, EventType::Normal, "NoPods", "No matching pods found");
         }
         if plan.unmanaged {
-            let note = "Pods selected by this PodDisruptionBudget were found to be unmanaged. As a result, the status \
-                        of the PDB cannot be calculated correctly, which may result in undefined behavior. To account \
-                        for these pods please set \".spec.minAvailable\" field of the PDB to an integer value.";
+            let selector =
+                go_format::label_selector(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+            let note = format!(
+                "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a \
+                 result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
+                 To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
+            );
             self.events.event(&about, EventType::Warning, "UnmanagedPods", note);
         }
         if let Some(failure) = &plan.failure {
@@ -243,10 +281,8 @@ impl Controller {
             self.events.event(&about, EventType::Warning, "CalculateExpectedPodCountFailed", note);
         }
         for pod in &plan.not_deleted {
-            let ObjectMeta { namespace, name, .. } = &budget.metadata;
-            let (namespace, name) =
-                (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
-            let note = format!("Pod was expected by PDB {namespace}/{name} to be deleted but it wasn't");
+            let note =
+                format!("Pod was expected by PDB {} to be deleted but it wasn't", ObjectKey::of(budget));
             self.events.event(&reference(&**pod), EventType::Warning, "NotDeleted", note);
         }
     }

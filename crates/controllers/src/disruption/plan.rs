@@ -19,10 +19,31 @@ const ALLOWED: &str = "DisruptionAllowed";
 pub(crate) enum OwnerScale {
     /// The pod has no controller.
     Unmanaged,
-    /// Its controller is of an unsupported kind or does not exist.
-    Unknown,
-    /// The controller's UID and replicas.
-    Owner(String, i32),
+    /// Its controller does not exist.
+    Missing,
+    Unreadable(SyncFailure),
+    /// Pods with the same `uid` share these replicas.
+    Known {
+        uid: String,
+        replicas: i32,
+    },
+}
+
+/// Why the status of a PDB could not be computed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SyncFailure {
+    #[error("{0}")]
+    Selector(String),
+    #[error("found no controllers for pod {0:?}")]
+    NoController(String),
+    #[error("{0} does not implement the scale subresource")]
+    NoScale(String),
+    #[error("{0}")]
+    Lookup(String),
+    #[error("timed out reading the scale of {kind} {name:?}")]
+    Timeout { kind: String, name: String },
+    #[error("invalid value for IntOrString: {0:?}")]
+    InvalidPercentage(String),
 }
 
 /// A pod that the PDB selects.
@@ -43,149 +64,171 @@ pub(crate) struct Plan {
     /// Pods that were to be deleted and were not.
     pub not_deleted: Vec<Arc<PartialPod>>,
     /// Why no disruption is allowed.
-    pub failure: Option<String>,
+    pub failure: Option<SyncFailure>,
+}
+
+/// Whether the PDB is relative to the number of pods that should exist, rather than to those that do.
+pub(crate) fn depends_on_scale(budget: &PodDisruptionBudget) -> bool {
+    budget.spec.as_ref().is_some_and(|spec| {
+        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+    })
 }
 
 /// Evaluates a PDB against its pods.
 pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Plan {
-    let (disrupted, recheck, not_deleted) = disrupted(budget, pods, now);
-    let (numbers, unmanaged) = match numbers(budget, pods) {
-        Ok(found) => found,
-        Err(failure) => return failed(budget, failure, now),
+    let counts = match required_counts(budget, pods) {
+        Ok(counts) => counts,
+        Err(failure) => return fail_safe(budget, failure, now),
     };
-    let healthy = pods.iter().filter(|guarded| {
-        let pod = &guarded.pod;
+    let Evictions { pending, recheck, not_deleted } = unobserved_evictions(budget, pods, now);
+    let healthy = pods.iter().map(|selected| &selected.pod).filter(|pod| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        !status::is_deleting(pod) && !disrupted.contains_key(name) && status::is_ready(pod)
+        !status::is_deleting(pod) && !pending.contains_key(name) && status::is_ready(pod)
     });
-    let healthy = whole(healthy.count());
-    let spare = healthy.saturating_sub(numbers.desired);
-    let allowed = if numbers.expected <= 0 { 0 } else { spare.max(0) };
-    let reason = if allowed > 0 { "SufficientPods" } else { "InsufficientPods" };
+    let healthy = saturating_count(healthy.count());
+    let spare = healthy.saturating_sub(counts.desired_healthy);
+    let allowed = if counts.expected <= 0 { 0 } else { spare.max(0) };
+    let condition = Condition {
+        type_: ALLOWED.to_owned(),
+        status: if allowed > 0 { "True" } else { "False" }.to_owned(),
+        reason: if allowed > 0 { "SufficientPods" } else { "InsufficientPods" }.to_owned(),
+        message: String::new(),
+        observed_generation: budget.metadata.generation,
+        last_transition_time: Time(now),
+    };
     let status = PodDisruptionBudgetStatus {
         current_healthy: Some(healthy),
-        desired_healthy: Some(numbers.desired),
-        expected_pods: Some(numbers.expected),
+        desired_healthy: Some(counts.desired_healthy),
+        expected_pods: Some(counts.expected),
         disruptions_allowed: Some(allowed),
-        disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
+        disrupted_pods: (!pending.is_empty()).then_some(pending),
         observed_generation: budget.metadata.generation,
-        conditions: Some(conditions(budget, allowed > 0, reason, "", now)),
+        conditions: Some(conditions_with(budget, condition)),
     };
-    Plan { status, recheck, unmanaged, not_deleted, failure: None }
+    let has_unmanaged = pods.iter().any(|selected| selected.owner_scale == OwnerScale::Unmanaged);
+    Plan { status, recheck, unmanaged: has_unmanaged && depends_on_scale(budget), not_deleted, failure: None }
 }
 
-/// The previous status with no disruptions allowed: fail safe.
-fn failed(budget: &PodDisruptionBudget, failure: String, now: Timestamp) -> Plan {
+/// The previous status with no disruptions allowed. Its counts are not those of a new spec, so `observedGeneration`
+/// stays too.
+pub(crate) fn fail_safe(budget: &PodDisruptionBudget, failure: SyncFailure, now: Timestamp) -> Plan {
     let mut status = budget.status.clone().unwrap_or_default();
+    let condition = Condition {
+        type_: ALLOWED.to_owned(),
+        status: "False".to_owned(),
+        reason: "SyncFailed".to_owned(),
+        message: failure.to_string(),
+        observed_generation: status.observed_generation,
+        last_transition_time: Time(now),
+    };
     status.disruptions_allowed = Some(0);
-    status.observed_generation = budget.metadata.generation;
-    status.conditions = Some(conditions(budget, false, "SyncFailed", &failure, now));
+    status.conditions = Some(conditions_with(budget, condition));
     Plan { status, recheck: None, unmanaged: false, not_deleted: Vec::new(), failure: Some(failure) }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Numbers {
+struct RequiredCounts {
     expected: i32,
-    desired: i32,
+    desired_healthy: i32,
 }
 
-/// How many pods there should be and how many of them must be healthy; and whether some do not count.
-fn numbers(budget: &PodDisruptionBudget, pods: &[SelectedPod]) -> Result<(Numbers, bool), String> {
+fn required_counts(
+    budget: &PodDisruptionBudget,
+    pods: &[SelectedPod],
+) -> Result<RequiredCounts, SyncFailure> {
     let spec = budget.spec.clone().unwrap_or_default();
     match (spec.max_unavailable, spec.min_available) {
-        (Some(most), _) => {
-            let (expected, unmanaged) = wanted(pods)?;
-            let most = resolve(&most, expected)?;
-            Ok((Numbers { expected, desired: expected.saturating_sub(most).max(0) }, unmanaged))
+        (Some(max_unavailable), _) => {
+            let expected = total_scale(pods)?;
+            let max_unavailable = resolve_rounding_up(&max_unavailable, expected)?;
+            Ok(RequiredCounts { expected, desired_healthy: expected.saturating_sub(max_unavailable).max(0) })
         }
-        (None, Some(IntOrString::Int(desired))) => {
-            Ok((Numbers { expected: whole(pods.len()), desired }, false))
+        (None, Some(IntOrString::Int(desired_healthy))) => {
+            Ok(RequiredCounts { expected: saturating_count(pods.len()), desired_healthy })
         }
-        (None, Some(share)) => {
-            let (expected, unmanaged) = wanted(pods)?;
-            Ok((Numbers { expected, desired: resolve(&share, expected)? }, unmanaged))
+        (None, Some(percentage)) => {
+            let expected = total_scale(pods)?;
+            Ok(RequiredCounts { expected, desired_healthy: resolve_rounding_up(&percentage, expected)? })
         }
-        (None, None) => Ok((Numbers { expected: 0, desired: 0 }, false)),
+        (None, None) => Ok(RequiredCounts { expected: 0, desired_healthy: 0 }),
     }
 }
 
-fn wanted(pods: &[SelectedPod]) -> Result<(i32, bool), String> {
-    let mut owners: BTreeMap<&str, i32> = BTreeMap::new();
-    let mut unmanaged = false;
-    for guarded in pods {
-        match &guarded.owner_scale {
-            OwnerScale::Unmanaged => unmanaged = true,
-            OwnerScale::Unknown => {
-                let name = guarded.pod.metadata.name.as_deref().unwrap_or_default();
-                return Err(format!("found no controllers for pod {name:?}"));
+/// The replicas of the pods' controllers, each counted once.
+fn total_scale(pods: &[SelectedPod]) -> Result<i32, SyncFailure> {
+    let mut replicas_by_owner: BTreeMap<&str, i32> = BTreeMap::new();
+    for selected in pods {
+        match &selected.owner_scale {
+            OwnerScale::Unmanaged => {}
+            OwnerScale::Missing => {
+                return Err(SyncFailure::NoController(
+                    selected.pod.metadata.name.clone().unwrap_or_default(),
+                ));
             }
-            OwnerScale::Owner(uid, replicas) => drop(owners.insert(uid, *replicas)),
+            OwnerScale::Unreadable(failure) => return Err(failure.clone()),
+            OwnerScale::Known { uid, replicas } => {
+                replicas_by_owner.insert(uid, *replicas);
+            }
         }
     }
-    Ok((owners.values().fold(0_i32, |sum, replicas| sum.saturating_add(*replicas)), unmanaged))
+    Ok(replicas_by_owner.into_values().fold(0, i32::saturating_add))
 }
 
-/// A number, or a percentage of `whole`, rounded up.
-fn resolve(value: &IntOrString, whole: i32) -> Result<i32, String> {
+/// A number, or a percentage of `total`.
+fn resolve_rounding_up(value: &IntOrString, total: i32) -> Result<i32, SyncFailure> {
     match value {
         IntOrString::Int(number) => Ok(*number),
         IntOrString::String(text) => {
             let percent: Option<i64> = text.strip_suffix('%').and_then(|number| number.parse().ok());
-            let percent = percent.ok_or_else(|| format!("invalid value for IntOrString: {text:?}"))?;
-            let up = (percent.saturating_mul(i64::from(whole)).saturating_add(99)).div_euclid(100);
-            Ok(i32::try_from(up).unwrap_or(i32::MAX))
+            let percent = percent.ok_or_else(|| SyncFailure::InvalidPercentage(text.clone()))?;
+            let rounded = (percent.saturating_mul(i64::from(total)).saturating_add(99)).div_euclid(100);
+            Ok(i32::try_from(rounded).unwrap_or(i32::MAX))
         }
     }
 }
 
-type Disrupted = (BTreeMap<String, Time>, Option<Timestamp>, Vec<Arc<PartialPod>>);
+/// The evictions that the API server has allowed, and whose pods are not terminating in the cache.
+#[derive(Default)]
+struct Evictions {
+    pending: BTreeMap<String, Time>,
+    /// When the first pending one times out.
+    recheck: Option<Timestamp>,
+    /// The pods of those that timed out.
+    not_deleted: Vec<Arc<PartialPod>>,
+}
 
-/// The evictions that are allowed but not yet observed, their next timeout, and those that timed out.
-fn disrupted(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Disrupted {
+fn unobserved_evictions(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Evictions {
     let reported = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
-    let (mut open, mut recheck, mut not_deleted) = (BTreeMap::new(), None::<Timestamp>, Vec::new());
-    for pod in pods.iter().map(|guarded| &guarded.pod).filter(|pod| !status::is_deleting(pod)) {
+    let mut evictions = Evictions::default();
+    for pod in pods.iter().map(|selected| &selected.pod).filter(|pod| !status::is_deleting(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let Some(time) = reported.and_then(|reported| reported.get(name)) else { continue };
         let until = time.0.saturating_add(DELETION_TIMEOUT).unwrap_or(Timestamp::MAX);
         if until <= now {
-            not_deleted.push(pod.clone());
+            evictions.not_deleted.push(pod.clone());
         } else {
-            recheck = Some(recheck.map_or(until, |recheck| recheck.min(until)));
-            open.insert(name.to_owned(), time.clone());
+            evictions.recheck = Some(evictions.recheck.map_or(until, |recheck| recheck.min(until)));
+            evictions.pending.insert(name.to_owned(), time.clone());
         }
     }
-    (open, recheck, not_deleted)
+    evictions
 }
 
-fn conditions(
-    budget: &PodDisruptionBudget,
-    allowed: bool,
-    reason: &str,
-    message: &str,
-    now: Timestamp,
-) -> Vec<Condition> {
+/// The PDB's conditions with this one set. Its transition time changes only with its status.
+fn conditions_with(budget: &PodDisruptionBudget, mut condition: Condition) -> Vec<Condition> {
     let mut all = budget.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    let state = if allowed { "True" } else { "False" };
-    let old = all.iter().find(|condition| condition.type_ == ALLOWED);
-    let since =
-        old.filter(|old| old.status == state).map_or(Time(now), |old| old.last_transition_time.clone());
-    let condition = Condition {
-        type_: ALLOWED.to_owned(),
-        status: state.to_owned(),
-        reason: reason.to_owned(),
-        message: message.to_owned(),
-        observed_generation: budget.metadata.generation,
-        last_transition_time: since,
-    };
-    match all.iter_mut().find(|condition| condition.type_ == ALLOWED) {
-        Some(old) => *old = condition,
+    match all.iter_mut().find(|old| old.type_ == condition.type_) {
+        Some(old) => {
+            if old.status == condition.status {
+                condition.last_transition_time = old.last_transition_time.clone();
+            }
+            *old = condition;
+        }
         None => all.push(condition),
     }
     all
 }
 
-fn whole(count: usize) -> i32 {
+fn saturating_count(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
@@ -206,7 +249,7 @@ pub(crate) fn is_urgent(
     let is_edited = |old: &PodDisruptionBudgetStatus| {
         old.observed_generation > Some(0) && old.observed_generation != new.observed_generation
     };
-    let all = Some(whole(selected));
+    let all = Some(saturating_count(selected));
     old.is_some_and(|old| allowed(new) < allowed(old) || is_edited(old) || (is_met(old) && !is_met(new)))
         || (selected > 0 && new.current_healthy == all && new.expected_pods == all)
 }

@@ -38,7 +38,7 @@ fn pod(name: &str, ready: bool, deleting: bool, owner_scale: OwnerScale) -> Sele
 }
 
 fn owned(size: i32) -> OwnerScale {
-    OwnerScale::Owner("set".to_owned(), size)
+    OwnerScale::Known { uid: "set".to_owned(), replicas: size }
 }
 
 /// `healthy` ready pods and `other` that are not, of an owner that wants `size`.
@@ -104,7 +104,7 @@ fn evictions_that_do_not_show_yet_count_until_they_are_late() {
 #[test]
 fn an_unknown_scale_allows_no_disruption() {
     let spec = json!({"maxUnavailable": 1});
-    let lost = [pod("p", true, false, OwnerScale::Unknown)];
+    let lost = [pod("p", true, false, OwnerScale::Missing)];
     let reported = plan(
         &budget(
             &spec,
@@ -114,7 +114,8 @@ fn an_unknown_scale_allows_no_disruption() {
         now(),
     );
     assert_eq!((reported.status.disruptions_allowed, reported.status.current_healthy), (Some(0), Some(4)));
-    assert_eq!(reported.failure.as_deref(), Some("found no controllers for pod \"p\""));
+    assert_eq!(reported.failure.expect("one").to_string(), "found no controllers for pod \"p\"");
+    assert_eq!(reported.status.observed_generation, None, "the counts are not those of this spec");
     assert_eq!(reported.status.conditions.expect("one")[0].reason, "SyncFailed");
     let bare = [pod("p", true, false, OwnerScale::Unmanaged)];
     let reported = plan(&budget(&spec, &Value::Null), &bare, now());
@@ -151,4 +152,19 @@ fn a_stricter_status_never_waits() {
     {
         assert_eq!(super::plan::is_urgent(Some(&status(old)), &status(new), 10), urgent, "{old} to {new}");
     }
+}
+
+#[test]
+fn only_a_disruption_that_does_not_take_place_becomes_stale() {
+    let stale_at = |reason: &str, changes: Value| {
+        let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "lastTransitionTime": ago(20)});
+        let pod = json!({"metadata": {}, "status": {"phase": "Running", "conditions": [condition]}});
+        let pod = api_machinery::patch::merge::apply(&pod, &changes);
+        super::stale_conditions::stale_at(&serde_json::from_value(pod).expect("a pod"))
+    };
+    let preemption = "PreemptionByScheduler";
+    assert_eq!(stale_at(preemption, json!({})), Some(now() + SignedDuration::from_secs(100)));
+    assert_eq!(stale_at("TerminationByKubelet", json!({})), None);
+    assert_eq!(stale_at(preemption, json!({"status": {"phase": "Failed"}})), None);
+    assert_eq!(stale_at(preemption, json!({"metadata": {"deletionTimestamp": ago(1)}})), None);
 }

@@ -7,10 +7,10 @@ use k8s_openapi::api::autoscaling::v2::{
     ResourceMetricStatus,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::plan::View;
 use super::replicas::{self, Counted, PodTarget, Readings, Tolerances};
+use crate::go_format;
 
 /// A metric's value.
 #[derive(Clone, Debug, PartialEq)]
@@ -232,7 +232,16 @@ impl Evaluation<'_> {
             let whole = format!("failed to get object metric value: {inner}");
             Failure { reason: "FailedGetObjectMetric", why, whole }
         })?;
-        let name = format!("{} metric {}", object.kind, metric.name);
+        // Upstream's events call an object metric with an average target an external one.
+        let name = if each {
+            format!(
+                "external metric {}({})",
+                metric.name,
+                go_format::label_selector(metric.selector.as_ref())
+            )
+        } else {
+            format!("{} metric {}", object.kind, metric.name)
+        };
         let status = ObjectMetricStatus { current, described_object: object.clone(), metric: metric.clone() };
         let status = MetricStatus { type_: kind, object: Some(status), ..MetricStatus::default() };
         Ok(Proposal { replicas, name, status })
@@ -241,7 +250,7 @@ impl Evaluation<'_> {
     fn external(&self, source: &ExternalMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ExternalMetricSource { metric, target } = source;
         let MetricIdentifier { name, selector } = metric;
-        let selector = written(selector.as_ref());
+        let selector = go_format::label_selector(selector.as_ref());
         let each = target.average_value.is_some();
         let found = match each || target.value.is_some() {
             true => self
@@ -281,18 +290,4 @@ fn amount(resource: &str, millis: i64) -> Text {
     let whole = (resource == "memory" && millis % 1000 == 0)
         .then(|| Quantity::from_units(millis / 1000, Notation::BinarySi));
     Text(whole.unwrap_or_else(|| Quantity::from_millis(millis)).to_string())
-}
-
-/// A selector as Go prints it: it is part of upstream's texts.
-fn written(selector: Option<&LabelSelector>) -> String {
-    let Some(selector) = selector else { return "nil".to_owned() };
-    let labels = selector.match_labels.iter().flatten().map(|(key, value)| format!("{key}: {value},"));
-    let expressions = selector.match_expressions.iter().flatten().map(|one| {
-        let values = one.values.as_deref().unwrap_or_default().join(" ");
-        format!("LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},", one.key, one.operator)
-    });
-    let (labels, expressions) = (labels.collect::<String>(), expressions.collect::<String>());
-    format!(
-        "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},MatchExpressions:[]LabelSelectorRequirement{{{expressions}}},}}"
-    )
 }

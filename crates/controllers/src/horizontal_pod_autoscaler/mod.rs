@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::LabelSelector;
-use component::api::Decode;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
@@ -29,21 +28,17 @@ use futures::future::join_all;
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use kube::api::PostParams;
-use kube::core::Request;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
 use crate::expectations::Expectations;
 use crate::indices::ByLabel;
+use crate::scale::{ScaleError, ScaleTarget};
 use crate::wiring::{self, Cache};
 use crate::{Informers, Resources, api_errors};
 use limits::History;
 use plan::{Pass, View};
 use readings::MetricsClient;
-
-/// The most attempts to write a conflicting scale in one reconcile.
-const MAX_SCALE_ATTEMPTS: usize = 5;
 
 /// The settings for all HPAs.
 #[derive(Clone, Debug, PartialEq)]
@@ -116,46 +111,10 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
         writes: Expectations::default(),
         events: Recorder::new(context, "horizontal-pod-autoscaler", None),
     });
-    let caches: [&dyn Cache; 3] = [&informers.autoscalers, &informers.pods, resources];
+    // Not the informers of all kinds: one that cannot be listed would stop all autoscaling.
+    let caches: [&dyn Cache; 2] = [&informers.autoscalers, &informers.pods];
     let name = "horizontalpodautoscaler";
     wiring::run(context, (name, queue, workers), &caches, controller, wiring::call!(reconcile));
-}
-
-/// The `scale` subresource of a target.
-struct Target {
-    client: kube::Client,
-    request: Request,
-    name: String,
-}
-
-impl Target {
-    async fn send(&self, request: http::Request<Vec<u8>>) -> kube::Result<Scale> {
-        let text = self.client.request_text(request).await?;
-        Scale::decode(&text).map_err(kube::Error::SerdeError)
-    }
-
-    async fn scale(&self) -> kube::Result<Scale> {
-        let request = self.request.get_subresource("scale", &self.name);
-        self.send(request.map_err(kube::Error::BuildRequest)?).await
-    }
-
-    /// Sets the replicas, retrying on conflicts.
-    async fn resize(&self, mut scale: Scale, replicas: i32) -> kube::Result<()> {
-        for _ in 1..MAX_SCALE_ATTEMPTS {
-            match self.replace(&mut scale, replicas).await {
-                Err(error) if api_errors::is_conflict(&error) => scale = self.scale().await?,
-                other => return other,
-            }
-        }
-        self.replace(&mut scale, replicas).await
-    }
-
-    async fn replace(&self, scale: &mut Scale, replicas: i32) -> kube::Result<()> {
-        scale.spec.get_or_insert_default().replicas = Some(replicas);
-        let body = serde_json::to_vec(scale).map_err(kube::Error::SerdeError)?;
-        let request = self.request.replace_subresource("scale", &self.name, &PostParams::default(), body);
-        self.send(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
-    }
 }
 
 impl Controller {
@@ -176,7 +135,7 @@ impl Controller {
         let mut pass = Pass::new(&autoscaler, self.clock.now());
         match self.target(&autoscaler).await {
             Ok((target, scale)) => self.adjust(key, &autoscaler, &target, scale, &mut pass).await,
-            Err(why) => pass.no_scale(&why),
+            Err(error) => pass.no_scale(&error.to_string()),
         }
         let about = reference(&*autoscaler);
         for note in pass.notes {
@@ -190,25 +149,22 @@ impl Controller {
                 ..HorizontalPodAutoscaler::clone(&autoscaler)
             };
             if let Err(error) = self.writes.write_status(key, &api, &changed).await {
+                // Retried with the next period: a growing backoff would delay scaling too.
                 let why = api_errors::message(&error);
                 self.events.event(&about, EventType::Warning, "FailedUpdateStatus", why);
-                return Err(error);
             }
         }
         Ok(next)
     }
 
     /// Resolves an HPA's target and reads its scale.
-    async fn target(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<(Target, Scale), String> {
+    async fn target(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<(ScaleTarget, Scale), ScaleError> {
         let reference = &autoscaler.spec.scale_target_ref;
         let api_version = reference.api_version.as_deref().unwrap_or_default();
-        let kind = self.metrics.resources.of_kind(api_version, &reference.kind);
-        let kind = kind.ok_or_else(|| readings::unknown_kind(api_version, &reference.kind))?;
+        let resource = self.metrics.find_resource(api_version, &reference.kind).await?;
         let namespace = autoscaler.metadata.namespace.as_deref().unwrap_or_default();
-        let access = kind.kind.access(&self.metrics.client, namespace);
-        let request = Request::new(access.resource_url());
-        let target = Target { client: access.into_client(), request, name: reference.name.clone() };
-        let scale = target.scale().await.map_err(|error| api_errors::message(&error))?;
+        let target = ScaleTarget::new(&self.metrics.client, &resource, namespace, &reference.name)?;
+        let scale = target.get().await?;
         Ok((target, scale))
     }
 
@@ -216,7 +172,7 @@ impl Controller {
         &self,
         key: &ObjectKey,
         autoscaler: &HorizontalPodAutoscaler,
-        target: &Target,
+        target: &ScaleTarget,
         scale: Scale,
         pass: &mut Pass<'_>,
     ) {

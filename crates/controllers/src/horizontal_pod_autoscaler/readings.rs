@@ -6,16 +6,18 @@ use std::collections::BTreeMap;
 use api_machinery::duration;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::LabelSelector;
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, MetricIdentifier, MetricSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pod_rules::labels;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::metric::Measured;
 use super::replicas::{Reading, Readings};
+use crate::scale::{self, ScaleError, ServedResource};
 use crate::{Resources, api_errors};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
@@ -24,9 +26,10 @@ const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 /// The window of a value that states none.
 const DEFAULT_WINDOW: SignedDuration = SignedDuration::from_secs(60);
 
+// Metrics servers are written in Go, which encodes an empty list and an unset time as `null`.
 #[derive(Deserialize)]
 struct List<T> {
-    items: Vec<T>,
+    items: Option<Vec<T>>,
 }
 
 #[derive(Deserialize)]
@@ -38,15 +41,16 @@ struct Named {
 #[derive(Deserialize)]
 struct PodMetrics {
     metadata: Named,
-    timestamp: Time,
+    timestamp: Option<Time>,
+    #[serde(default)]
     window: String,
-    containers: Vec<ContainerMetrics>,
+    containers: Option<Vec<ContainerMetrics>>,
 }
 
 #[derive(Deserialize)]
 struct ContainerMetrics {
     name: String,
-    usage: BTreeMap<String, String>,
+    usage: Option<BTreeMap<String, Value>>,
 }
 
 /// A custom or external metric value. External ones describe no object.
@@ -54,20 +58,10 @@ struct ContainerMetrics {
 #[serde(rename_all = "camelCase")]
 struct MetricValue {
     described_object: Option<Named>,
-    timestamp: Time,
+    timestamp: Option<Time>,
     #[serde(alias = "window")]
     window_seconds: Option<i64>,
-    value: String,
-}
-
-#[derive(Deserialize)]
-struct Group {
-    versions: Vec<GroupVersion>,
-}
-
-#[derive(Deserialize)]
-struct GroupVersion {
-    version: String,
+    value: Value,
 }
 
 pub(super) struct MetricsClient {
@@ -79,11 +73,47 @@ fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-fn millis(text: &str) -> Result<i64, String> {
-    Quantity::parse(text).map(Quantity::millis).map_err(|error| error.to_string())
+/// A quantity, which JSON may hold as a string or a number, in thousandths.
+fn millis(quantity: &Value) -> Result<i64, String> {
+    let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
+    Quantity::parse(&text).map(Quantity::millis).map_err(|error| error.to_string())
+}
+
+fn measured_at(timestamp: Option<Time>) -> Timestamp {
+    timestamp.map_or(Timestamp::UNIX_EPOCH, |time| time.0)
+}
+
+/// The usage of each pod, or of one container of each. A pod is left out if any of those containers lacks the metric.
+fn resource_readings(pods: Vec<PodMetrics>, resource: &str, container: &str) -> Result<Readings, String> {
+    let mut readings = Readings::new();
+    for pod in pods {
+        let containers = pod.containers.iter().flatten();
+        let measured = containers.filter(|metrics| container.is_empty() || metrics.name == container);
+        let used: Option<Vec<&Value>> =
+            measured.map(|metrics| metrics.usage.as_ref()?.get(resource)).collect();
+        let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
+        let value = used.into_iter().map(millis).sum::<Result<i64, String>>()?;
+        let window = duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
+        readings.insert(pod.metadata.name, Reading { at: measured_at(pod.timestamp), window, value });
+    }
+    Ok(readings)
 }
 
 impl MetricsClient {
+    /// The resource of a kind, in any version. The watched kinds save a request, but they may lag, and they lack those
+    /// that cannot be listed or deleted.
+    pub(super) async fn find_resource(
+        &self,
+        api_version: &str,
+        kind: &str,
+    ) -> Result<ServedResource, ScaleError> {
+        let Some(watched) = self.resources.of_kind(api_version, kind) else {
+            return scale::find_in_group(&self.client, scale::group_of(api_version), kind).await;
+        };
+        let api = &watched.kind.api;
+        Ok(ServedResource { api_version: api.api_version.clone(), plural: api.plural.clone() })
+    }
+
     /// Reads a metric's current value. `pods` selects the target's pods.
     pub(super) async fn read(
         &self,
@@ -110,10 +140,9 @@ impl MetricsClient {
         }
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: String) -> Result<T, String> {
-        let request = http::Request::get(path).body(Vec::new()).map_err(|error| error.to_string())?;
-        let text = self.client.request_text(request).await.map_err(|error| api_errors::message(&error))?;
-        serde_json::from_str(&text).map_err(|error| error.to_string())
+    async fn list<T: DeserializeOwned>(&self, path: String) -> Result<Vec<T>, String> {
+        let list: kube::Result<List<T>> = scale::get_json(&self.client, path).await;
+        Ok(list.map_err(|error| api_errors::message(&error))?.items.unwrap_or_default())
     }
 
     async fn resource(
@@ -126,26 +155,14 @@ impl MetricsClient {
         let selector = encoded(&pods.to_string());
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={selector}");
-        let list: List<PodMetrics> = self
-            .get(path)
+        let items: Vec<PodMetrics> = self
+            .list(path)
             .await
             .map_err(|why| format!("unable to fetch metrics from resource metrics API: {why}"))?;
-        if list.items.is_empty() {
+        if items.is_empty() {
             return Err("no metrics returned from resource metrics API".to_owned());
         }
-        let mut readings = Readings::new();
-        for pod in list.items {
-            let wanted = |one: &&ContainerMetrics| container.is_empty() || one.name == container;
-            let used: Option<Vec<&String>> =
-                pod.containers.iter().filter(wanted).map(|one| one.usage.get(resource)).collect();
-            // Skip a pod if any of its containers lacks the metric.
-            let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
-            let value = used.into_iter().map(|text| millis(text)).sum::<Result<i64, String>>()?;
-            let window =
-                duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
-            readings.insert(pod.metadata.name, Reading { at: pod.timestamp.0, window, value });
-        }
-        Ok(readings)
+        resource_readings(items, resource, container)
     }
 
     /// Values of the custom metrics API at a path below the namespace.
@@ -156,10 +173,9 @@ impl MetricsClient {
         metric: &MetricIdentifier,
     ) -> Result<Vec<MetricValue>, String> {
         let failed = |why: String| format!("unable to fetch metrics from custom metrics API: {why}");
-        let group: Result<Group, String> = self.get(format!("/apis/{CUSTOM}")).await;
-        let served = group.map(|group| group.versions).unwrap_or_default();
-        let version =
-            CUSTOM_VERSIONS.into_iter().find(|known| served.iter().any(|one| one.version == *known));
+        let served = scale::served_versions(&self.client, CUSTOM).await;
+        let served = served.map_err(|error| failed(error.to_string()))?;
+        let version = CUSTOM_VERSIONS.into_iter().find(|known| served.iter().any(|version| version == known));
         let version =
             version.ok_or_else(|| failed(format!("no custom metrics API ({CUSTOM}) registered")))?;
         let sign = if path.contains('?') { '&' } else { '?' };
@@ -171,8 +187,7 @@ impl MetricsClient {
             None => String::new(),
         };
         let path = format!("/apis/{CUSTOM}/{version}/namespaces/{namespace}/{path}{selector}");
-        let list: List<MetricValue> = self.get(path).await.map_err(failed)?;
-        Ok(list.items)
+        self.list(path).await.map_err(failed)
     }
 
     async fn of_pods(
@@ -189,7 +204,7 @@ impl MetricsClient {
         let mut readings = Readings::new();
         for value in values {
             let window = value.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
-            let reading = Reading { at: value.timestamp.0, window, value: millis(&value.value)? };
+            let reading = Reading { at: measured_at(value.timestamp), window, value: millis(&value.value)? };
             readings.insert(value.described_object.map(|object| object.name).unwrap_or_default(), reading);
         }
         Ok(readings)
@@ -207,9 +222,10 @@ impl MetricsClient {
             // Always the autoscaler's own.
             format!("metrics/{name}")
         } else {
-            let kind = self.resources.of_kind(api_version, &object.kind);
-            let kind = kind.ok_or_else(|| unknown_kind(api_version, &object.kind))?;
-            format!("{}/{}/{name}", kind.name, object.name)
+            let resource = self.find_resource(api_version, &object.kind).await;
+            let resource = resource
+                .map_err(|error| format!("unable to fetch metrics from custom metrics API: {error}"))?;
+            format!("{}/{}/{name}", resource.qualified_name(), object.name)
         };
         match self.custom(namespace, &path, metric).await?.as_slice() {
             [value] => millis(&value.value),
@@ -229,18 +245,33 @@ impl MetricsClient {
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );
-        let list: List<MetricValue> = self
-            .get(path)
+        let items: Vec<MetricValue> = self
+            .list(path)
             .await
             .map_err(|why| format!("unable to fetch metrics from external metrics API: {why}"))?;
-        if list.items.is_empty() {
+        if items.is_empty() {
             return Err("no metrics returned from external metrics API".to_owned());
         }
-        list.items.iter().try_fold(0_i64, |sum, value| Ok(sum.saturating_add(millis(&value.value)?)))
+        items.iter().try_fold(0_i64, |sum, value| Ok(sum.saturating_add(millis(&value.value)?)))
     }
 }
 
-pub(super) fn unknown_kind(api_version: &str, kind: &str) -> String {
-    let group = api_version.split_once('/').map_or("", |(group, _)| group);
-    format!("no matches for kind {kind:?} in group {group:?}")
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_without_metrics_does_not_hide_the_others() {
+        let containers = json!([{"name": "c", "usage": {"cpu": "250m"}}, {"name": "d", "usage": {"cpu": 1}}]);
+        let list = json!({"items": [
+            {"metadata": {"name": "starting"}, "timestamp": null, "window": "0s", "containers": null},
+            {"metadata": {"name": "busy"}, "timestamp": null, "window": "15s", "containers": containers},
+        ]});
+        let list: List<PodMetrics> = serde_json::from_value(list).expect("a list as Go encodes it");
+        let readings = resource_readings(list.items.expect("two"), "cpu", "").expect("valid quantities");
+        let usage: Vec<_> = readings.iter().map(|(pod, reading)| (pod.as_str(), reading.value)).collect();
+        assert_eq!(usage, [("busy", 1250)]);
+    }
 }

@@ -257,8 +257,10 @@ fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, S
     if whole.is_some_and(|requests| requests.keys().any(|resource| is_pod_level(resource))) {
         let parts: Vec<i64> = containers().filter_map(of).collect();
         let sum = (!parts.is_empty()).then(|| parts.iter().sum());
+        let overhead = millis(spec.overhead.as_ref(), resource).unwrap_or(0);
         return millis(whole, resource)
             .or(sum)
+            .map(|request| request.saturating_add(overhead))
             .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
     containers().map(|one| of(one).ok_or_else(|| missing(resource, one.name, name))).sum()

@@ -354,3 +354,11 @@ fn pods_have_one_autoscaler() {
     let why = "pods by selector app=web are controlled by more than one HPA (e.g. [n/a n/web])";
     assert_eq!((pass.notes[0].reason, pass.notes[0].text.as_str()), ("AmbiguousSelector", why));
 }
+
+#[test]
+fn pod_level_requests_include_the_overhead() {
+    let spec =
+        json!({"containers": [], "resources": {"requests": {"cpu": "1"}}, "overhead": {"cpu": "250m"}});
+    let pod = serde_json::from_value(json!({"metadata": {"name": "a"}, "spec": spec})).expect("a pod");
+    assert_eq!(replicas::requests(&[Arc::new(pod)], "", "cpu").expect("it has some")["a"], 1250);
+}

@@ -81,11 +81,12 @@ impl PodControl {
         bodies: &[&Vec<u8>],
     ) -> Result<(), Failure> {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
-        let (mut left, mut batch) = (bodies, 1);
+        let mut left = bodies;
+        let mut batch = 1;
         while !left.is_empty() {
             let (now, later) = left.split_at(batch.min(left.len()));
             let mut failed = None;
-            let mut pointless = false;
+            let mut namespace_terminating = false;
             let mut creates = Vec::new();
             for body in now {
                 creates.push(self.writes.create_encoded(key, &api, body.to_vec()));
@@ -96,7 +97,7 @@ impl PodControl {
                         let note = format!("Created pod: {}", pod.name);
                         self.events.event(owner, EventType::Normal, "SuccessfulCreate", note);
                     }
-                    Err(error) if api_errors::namespace_terminates(&error) => pointless = true,
+                    Err(error) if api_errors::namespace_terminates(&error) => namespace_terminating = true,
                     Err(error) => {
                         let message = api_errors::message(&error);
                         let note = format!("Error creating: {message}");
@@ -108,10 +109,11 @@ impl PodControl {
             if let Some(message) = failed {
                 return Err(Failure { reason: "FailedCreate", message });
             }
-            if pointless {
+            if namespace_terminating {
                 return Ok(());
             }
-            (left, batch) = (later, batch * 2);
+            left = later;
+            batch *= 2;
         }
         Ok(())
     }
@@ -138,7 +140,7 @@ impl PodControl {
                     let message = api_errors::message(&error);
                     let note = format!("Error deleting: {message}");
                     self.events.event(owner, EventType::Warning, "FailedDelete", note);
-                    failed = failed.or(Some(message));
+                    failed.get_or_insert(format!("unable to delete pods: {message}"));
                 }
             }
         }

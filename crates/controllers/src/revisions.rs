@@ -38,6 +38,10 @@ pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec>
     PodTemplateSpec::decode(&template.to_string()).ok()
 }
 
+pub(crate) fn name(revision: &ControllerRevision) -> &str {
+    revision.metadata.name.as_deref().unwrap_or_default()
+}
+
 /// The write that makes the newest revision hold the owner's template.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Newest {
@@ -50,9 +54,9 @@ pub(crate) enum Newest {
 }
 
 pub(crate) fn sort(revisions: &mut [Arc<ControllerRevision>]) {
-    revisions.sort_by(|a, b| {
-        let key = |one: &ControllerRevision| (one.revision, one.metadata.name.clone());
-        key(a).cmp(&key(b))
+    revisions.sort_by_cached_key(|revision| {
+        let created = revision.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        (revision.revision, created, name(revision).to_owned())
     });
 }
 
@@ -82,6 +86,8 @@ pub(crate) fn newest(
                     name: Some(format!("{}-{hash}", owner.name.as_deref().unwrap_or_default())),
                     namespace: owner.namespace.clone(),
                     labels: Some(labels),
+                    // `kubectl rollout history` reads `kubernetes.io/change-cause` from here.
+                    annotations: owner.annotations.clone(),
                     owner_references: Some(vec![reference]),
                     ..ObjectMeta::default()
                 },
@@ -106,8 +112,7 @@ pub(crate) enum Synced {
     History(History),
     /// The new revision's name is taken: the owner increments its collision count and retries.
     Collision,
-    /// The namespace is being deleted.
-    Ending,
+    NamespaceTerminating,
 }
 
 pub(crate) struct RevisionStore {
@@ -139,8 +144,9 @@ impl RevisionStore {
         self.writes.forget(key);
     }
 
-    /// Syncs the newest revision with the owner's template.
-    pub(crate) async fn keep<O>(
+    /// Syncs the newest revision with the owner's template. Not for a terminating owner, whose revisions the garbage
+    /// collector is deleting or orphaning.
+    pub(crate) async fn sync<O>(
         &self,
         key: &ObjectKey,
         owner: &O,
@@ -162,72 +168,59 @@ impl RevisionStore {
         let newest = match newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
             Newest::Is(newest) => newest,
             Newest::Renumber(revision, number) => {
-                let name = revision.metadata.name.as_deref().unwrap_or_default();
                 let changed = ControllerRevision { revision: Some(number), ..(*revision).clone() };
-                let written = api.replace(name, &PostParams::default(), &changed).await?;
+                let written = api.replace(name(&revision), &PostParams::default(), &changed).await?;
                 self.writes.wrote(key, &written);
                 let written = Arc::new(written);
                 all.retain(|one| one.metadata.name != written.metadata.name);
                 all.push(written.clone());
                 written
             }
-            Newest::Create(made) => match self.create(key, owner.meta(), &api, &made).await? {
-                Ok(created) => {
-                    all.push(created.clone());
-                    created
-                }
-                Err(without) => return Ok(without),
-            },
+            Newest::Create(revision) => return Ok(self.create(key, &api, &revision, all).await?),
         };
         Ok(Synced::History(History { all, newest }))
     }
 
-    /// Creates a revision, or finds that an earlier reconcile did.
+    /// Creates the newest revision, or finds that it exists.
     async fn create(
         &self,
         key: &ObjectKey,
-        owner: &ObjectMeta,
         api: &Api<ControllerRevision>,
-        made: &ControllerRevision,
-    ) -> kube::Result<Result<Arc<ControllerRevision>, Synced>> {
-        let error = match api.create(&PostParams::default(), made).await {
-            Ok(created) => {
-                self.writes.wrote(key, &created);
-                return Ok(Ok(Arc::new(created)));
+        revision: &ControllerRevision,
+        mut all: Vec<Arc<ControllerRevision>>,
+    ) -> kube::Result<Synced> {
+        let stored = match api.create(&PostParams::default(), revision).await {
+            Ok(created) => created,
+            Err(error) if api_errors::namespace_terminates(&error) => {
+                return Ok(Synced::NamespaceTerminating);
             }
-            Err(error) => error,
+            Err(error) if api_errors::is_already_exists(&error) => {
+                let Some(live) = api.get_opt(name(revision)).await? else { return Err(error) };
+                // Its owner does not matter: it may still be a deleted one of the same name, whose pods are about to be
+                // adopted. A revision of another name would restart them.
+                if template(&live) != template(revision) {
+                    return Ok(Synced::Collision);
+                }
+                live
+            }
+            Err(error) => return Err(error),
         };
-        if api_errors::namespace_terminates(&error) {
-            return Ok(Err(Synced::Ending));
-        }
-        if !api_errors::is_already_exists(&error) {
-            return Err(error);
-        }
-        let name = made.metadata.name.as_deref().unwrap_or_default();
-        let Some(live) = api.get_opt(name).await? else { return Err(error) };
-        let uid = owner.uid.as_deref().unwrap_or_default();
-        if controller_ref::is_controlled_by(&live.metadata, uid)
-            && self::template(&live) == self::template(made)
-        {
-            self.writes.wrote(key, &live);
-            return Ok(Ok(Arc::new(live)));
-        }
-        Ok(Err(Synced::Collision))
+        self.writes.wrote(key, &stored);
+        let newest = Arc::new(stored);
+        all.push(newest.clone());
+        Ok(Synced::History(History { all, newest }))
     }
 
-    pub(crate) async fn prune(
+    pub(crate) async fn delete(
         &self,
         key: &ObjectKey,
-        history: &History,
-        used: &BTreeSet<String>,
-        limit: i32,
+        revisions: &[Arc<ControllerRevision>],
     ) -> kube::Result<()> {
         let api: Api<ControllerRevision> = Api::namespaced(self.client.clone(), &key.namespace);
-        for revision in forgettable(&history.all, used, limit) {
-            let name = revision.metadata.name.as_deref().unwrap_or_default();
-            match api.delete(name, &DeleteParams::default()).await {
+        for revision in revisions {
+            match api.delete(name(revision), &DeleteParams::default()).await {
                 Err(error) if !api_errors::is_not_found(&error) => return Err(error),
-                Ok(_) | Err(_) => {}
+                Ok(()) | Err(_) => {}
             }
         }
         Ok(())
@@ -240,8 +233,7 @@ pub(crate) fn forgettable(
     used: &BTreeSet<String>,
     limit: i32,
 ) -> Vec<Arc<ControllerRevision>> {
-    let name = |revision: &ControllerRevision| revision.metadata.name.clone().unwrap_or_default();
-    let unused: Vec<_> = revisions.iter().filter(|revision| !used.contains(&name(revision))).collect();
+    let unused: Vec<_> = revisions.iter().filter(|revision| !used.contains(name(revision))).collect();
     let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
     unused.into_iter().take(surplus).cloned().collect()
 }
@@ -278,6 +270,15 @@ mod tests {
         assert_eq!(find("x:2", &known), Newest::Is(two));
         assert_eq!(find("x:1", &known), Newest::Renumber(one.clone(), 3));
         assert_eq!(template(&one), Some(template_of("x:1")));
+    }
+
+    #[test]
+    fn a_revision_has_the_annotations_of_its_owner() {
+        let annotations = Some([("kubernetes.io/change-cause".to_owned(), "first".to_owned())].into());
+        let owner = ObjectMeta { annotations, ..ObjectMeta::default() };
+        let found = newest(&owner, OwnerReference::default(), &template_of("x:1"), &[], 0, "hash");
+        let Newest::Create(revision) = found else { panic!("there is no revision yet") };
+        assert_eq!(revision.metadata.annotations, owner.annotations);
     }
 
     #[test]

@@ -5,12 +5,24 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::apps::v1::DaemonSet;
 
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(15);
 
-/// The set's uid and the name of the node.
-type BackoffKey = (String, String);
+/// An edit of the DaemonSet may be what repairs its pods, so each generation starts without backoff.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct BackoffKey {
+    uid: Option<String>,
+    generation: Option<i64>,
+    node: String,
+}
+
+impl BackoffKey {
+    fn new(set: &DaemonSet, node: &str) -> Self {
+        Self { uid: set.metadata.uid.clone(), generation: set.metadata.generation, node: node.to_owned() }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 struct NodeBackoff {
@@ -28,19 +40,18 @@ impl FailedPodBackoff {
     }
 
     /// When a node's backoff ends; `None` if it has none.
-    pub(crate) fn until(&self, set: &str, node: &str, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn until(&self, set: &DaemonSet, node: &str, now: Timestamp) -> Option<Timestamp> {
         let backoffs = self.lock();
-        let backoff = backoffs.get(&(set.to_owned(), node.to_owned()))?;
+        let backoff = backoffs.get(&BackoffKey::new(set, node))?;
         Some(backoff.since + backoff.time).filter(|until| *until > now)
     }
 
     /// Records the replacement of a failed pod, doubling the backoff. It resets after a long time without failures.
-    pub(crate) fn failed(&self, set: &str, node: &str, now: Timestamp) {
+    pub(crate) fn failed(&self, set: &DaemonSet, node: &str, now: Timestamp) {
         let mut backoffs = self.lock();
         backoffs.retain(|_, backoff| now.duration_since(backoff.since) <= MAX_BACKOFF * 2);
-        let place = (set.to_owned(), node.to_owned());
-        let time =
-            backoffs.get(&place).map_or(INITIAL_BACKOFF, |backoff| (backoff.time * 2).min(MAX_BACKOFF));
-        backoffs.insert(place, NodeBackoff { since: now, time });
+        let key = BackoffKey::new(set, node);
+        let time = backoffs.get(&key).map_or(INITIAL_BACKOFF, |backoff| (backoff.time * 2).min(MAX_BACKOFF));
+        backoffs.insert(key, NodeBackoff { since: now, time });
     }
 }

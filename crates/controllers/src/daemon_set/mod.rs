@@ -1,18 +1,18 @@
 //! The DaemonSet controller: keeps a pod on every eligible node.
 //!
 //! Reads DaemonSets, nodes, pods and ControllerRevisions. Creates, deletes, adopts and releases pods, and writes
-//! revisions, DaemonSet status and events. Triggered by DaemonSets, their pods, orphan pods, relevant node changes, a
-//! pod becoming available, and the end of a node's backoff.
+//! revisions, DaemonSet status and events. Triggered by DaemonSets, their pods and revisions, orphans, relevant node
+//! changes, a pod becoming available, and the end of a node's backoff.
 //!
 //! It does not bind pods: each names its node in its affinity, and the scheduler binds it.
 
 mod backoff;
+mod history;
 mod plan;
 mod pod;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +24,11 @@ use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
+use serde_json::json;
 
 use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::expectations::{AWAIT_CACHE, Expectations};
@@ -50,7 +51,7 @@ struct Controller {
     pods: Informer<PartialPod>,
     pods_by_owner: ByOwner<PartialPod>,
     control: PodControl,
-    archive: RevisionStore,
+    revisions: RevisionStore,
     set_writes: Expectations,
     backoffs: FailedPodBackoff,
     statuses: Batching,
@@ -65,7 +66,10 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set| {
         Some(Selector::Full(&set.spec.selector))
     });
-    wake_by_nodes(&queue, informers);
+    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.controller_revisions, |set| {
+        Some(Selector::Full(&set.spec.selector))
+    });
+    enqueue_by_node(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -74,7 +78,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
         control: PodControl::new(context, COMPONENT),
-        archive: RevisionStore::new(context, informers, REVISION_LABEL),
+        revisions: RevisionStore::new(context, informers, REVISION_LABEL),
         set_writes: Expectations::default(),
         backoffs: FailedPodBackoff::default(),
         statuses: Batching::new(MAX_STATUS_DELAY),
@@ -87,8 +91,9 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// Queues every DaemonSet when a node changes in a way that affects eligibility.
-fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
-    let (keys, sets) = (queue.clone(), informers.daemon_sets.clone());
+fn enqueue_by_node(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+    let keys = queue.clone();
+    let sets = informers.daemon_sets.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let same = |old: &Node, new: &Node| {
             let taints = |node: &Node| node.spec.as_ref().and_then(|spec| spec.taints.clone());
@@ -108,12 +113,13 @@ impl Controller {
         let Some(set) = self.sets.get(key) else {
             self.control.writes.forget(key);
             self.set_writes.forget(key);
-            self.archive.forget(key);
+            self.revisions.forget(key);
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
         let selector = labels::compile(Some(&set.spec.selector))?;
-        if selector.is_empty() {
+        // A terminating set is left to the garbage collector, which would only have to delete new revisions again.
+        if selector.is_empty() || set.metadata.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
         let api = Api::namespaced(self.client.clone(), &key.namespace);
@@ -132,27 +138,49 @@ impl Controller {
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
         owned.retain(|one| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(one))));
         let Some(history) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
+        let hash = history::hash_of(&history.newest);
+        let duplicates = history::duplicates(&history);
+        if self.relabel_pods(key, &owned, &duplicates, hash).await? > 0 {
+            return Ok(AWAIT_CACHE);
+        }
         let nodes = self.nodes.list();
-        let (hash, now) = (hash_of(&history), self.clock.now());
-        let world = Snapshot::new(&set, &nodes, &owned, &hash, now);
-        let plan = world.plan(|node| self.backoffs.until(uid, node, now).is_some());
-        let acted = self.act(key, &set, &hash, &plan).await;
+        let now = self.clock.now();
+        let snapshot = Snapshot::new(&set, &nodes, &owned, hash, now);
+        let plan = snapshot.plan(|node| self.backoffs.until(&set, node, now).is_some());
+        let acted = self.act(key, &set, hash, &plan).await;
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
-        let counts = world.status(collisions);
+        let counts = snapshot.status(collisions);
         let delay = self.statuses.wait(key, acted.is_err() || !plan::can_wait(&set, &counts));
         if delay.is_none() {
             self.write_status(key, &set, counts).await?;
         }
         acted?;
-        let names = history.all.iter().filter(|revision| {
-            let hash = revision.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL));
-            hash.is_some_and(|hash| owned.iter().any(|pod| pod::hash(pod) == hash))
-        });
-        let mut used: BTreeSet<String> =
-            names.filter_map(|revision| revision.metadata.name.clone()).collect();
-        used.extend(history.newest.metadata.name.clone());
-        self.archive.prune(key, &history, &used, set.spec.revision_history_limit.unwrap_or(10)).await?;
-        Ok(self.next(uid, &owned, &world, now).or_sooner(delay.map_or(Next::Done, Next::After)))
+        let limit = set.spec.revision_history_limit.unwrap_or(10);
+        let obsolete =
+            if duplicates.is_empty() { history::beyond_limit(&history, &owned, limit) } else { duplicates };
+        self.revisions.delete(key, &obsolete).await?;
+        Ok(self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After)))
+    }
+
+    /// Gives the pods of duplicate revisions the current hash, so that they are not replaced. Returns their number.
+    async fn relabel_pods(
+        &self,
+        key: &ObjectKey,
+        pods: &[Arc<PartialPod>],
+        duplicates: &[Arc<ControllerRevision>],
+        hash: &str,
+    ) -> kube::Result<usize> {
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let mut relabelled = 0;
+        for one in pods.iter().filter(|one| pod::hash(one) != hash) {
+            if duplicates.iter().any(|revision| history::hash_of(revision) == pod::hash(one)) {
+                let name = one.metadata.name.as_deref().unwrap_or_default();
+                let patch = json!({"metadata": {"uid": one.metadata.uid, "labels": {REVISION_LABEL: hash}}});
+                self.control.writes.note(key, &api.merge(name, patch).await?);
+                relabelled += 1;
+            }
+        }
+        Ok(relabelled)
     }
 
     fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
@@ -161,7 +189,7 @@ impl Controller {
         };
         self.control.writes.met(key, seen, alive)
             && self.set_writes.met(key, self.sets.revision(), |_| false)
-            && self.archive.met(key)
+            && self.revisions.met(key)
     }
 
     /// Syncs the DaemonSet's revisions; `None` if that must be retried.
@@ -173,9 +201,9 @@ impl Controller {
     ) -> Result<Option<History>, Error> {
         let reported = set.status.clone().unwrap_or_default();
         let collisions = reported.collision_count.unwrap_or(0);
-        match self.archive.keep(key, set, selector, &set.spec.template, collisions).await? {
+        match self.revisions.sync(key, set, selector, &set.spec.template, collisions).await? {
             Synced::History(history) => Ok(Some(history)),
-            Synced::Ending => Ok(None),
+            Synced::NamespaceTerminating => Ok(None),
             Synced::Collision => {
                 let status = DaemonSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
@@ -186,12 +214,11 @@ impl Controller {
 
     async fn act(&self, key: &ObjectKey, set: &DaemonSet, hash: &str, plan: &Plan) -> Result<(), Failure> {
         let about = reference(set);
-        let uid = set.metadata.uid.as_deref().unwrap_or_default();
         for pod in &plan.ended {
-            let (node, now) = (status::node_name(pod), self.clock.now());
+            let node = pod::node_of(pod);
             let place = format!("{} on node {node}", ObjectKey::of(&**pod));
             if status::phase(pod) == "Failed" {
-                self.backoffs.failed(uid, node, now);
+                self.backoffs.failed(set, node, self.clock.now());
                 let note = format!("Found failed daemon pod {place}, will try to kill it");
                 self.events.event(&about, EventType::Warning, "FailedDaemonPod", note);
             } else {
@@ -221,16 +248,17 @@ impl Controller {
     }
 
     /// When to requeue: when a pod becomes available, or the first failed-pod backoff ends.
-    fn next(&self, uid: &str, pods: &[Arc<PartialPod>], world: &Snapshot<'_>, now: Timestamp) -> Next {
+    fn next(
+        &self,
+        set: &DaemonSet,
+        pods: &[Arc<PartialPod>],
+        snapshot: &Snapshot<'_>,
+        now: Timestamp,
+    ) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
-        let rested = failed.filter_map(|pod| self.backoffs.until(uid, status::node_name(pod), now)).min();
-        let at = [rested, world.wake()].into_iter().flatten().min();
+        let rested = failed.filter_map(|pod| self.backoffs.until(set, pod::node_of(pod), now)).min();
+        let at = [rested, snapshot.wake()].into_iter().flatten().min();
         let wait = at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         wait.map_or(Next::Done, Next::After)
     }
-}
-
-fn hash_of(history: &History) -> String {
-    let labels = history.newest.metadata.labels.as_ref();
-    labels.and_then(|labels| labels.get(REVISION_LABEL)).cloned().unwrap_or_default()
 }

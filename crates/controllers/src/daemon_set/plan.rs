@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
+use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
@@ -24,7 +24,18 @@ pub(crate) struct Plan {
     pub ended: Vec<Arc<PartialPod>>,
 }
 
-type Generations<'a> = (Option<&'a Arc<PartialPod>>, Option<&'a Arc<PartialPod>>);
+/// The pods of a node that are not terminating, by template.
+enum NodePods<'a> {
+    None,
+    New(&'a Arc<PartialPod>),
+    Old(&'a Arc<PartialPod>),
+    Both {
+        new: &'a Arc<PartialPod>,
+        old: &'a Arc<PartialPod>,
+    },
+    /// Several of one template, of which all but one are about to be deleted.
+    Surplus,
+}
 
 pub(crate) struct Snapshot<'a> {
     set: &'a DaemonSet,
@@ -51,7 +62,12 @@ impl<'a> Snapshot<'a> {
         let nodes = nodes.iter().map(named).collect();
         let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
         for one in pods {
-            by_node.entry(pod::node_of(one)).or_default().push(one);
+            // A pod that has stopped and only waits for a finalizer must not keep its node without a daemon.
+            let is_gone = status::is_terminal(one) && status::is_deleting(one);
+            let node = pod::node_of(one);
+            if !is_gone && !node.is_empty() {
+                by_node.entry(node).or_default().push(one);
+            }
         }
         for pods in by_node.values_mut() {
             pods.sort_by_key(|pod| {
@@ -66,12 +82,9 @@ impl<'a> Snapshot<'a> {
     /// First creates and deletes pods until every node is right, then replaces pods of older templates. `backing_off` tells
     /// which nodes are in failed-pod backoff.
     pub(crate) fn plan(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
-        if self.set.metadata.deletion_timestamp.is_some() {
-            return Plan::default();
-        }
         let mut plan = self.manage(backing_off);
         if plan.create.is_empty() && plan.delete.is_empty() && self.is_rolling() {
-            plan = if self.surge() > 0 { self.update_with_surge() } else { self.update() };
+            plan = if self.surge(self.wanted()) > 0 { self.update_with_surge() } else { self.update() };
         }
         plan.create.truncate(BURST);
         plan.delete.truncate(BURST);
@@ -89,15 +102,22 @@ impl<'a> Snapshot<'a> {
             match eligibility {
                 Eligibility::Wanted if pods.is_empty() => plan.create.push((*node).to_owned()),
                 Eligibility::Wanted | Eligibility::Tolerated => {
-                    for pod in pods.iter().filter(|pod| status::is_terminal(pod) && !status::is_deleting(pod))
-                    {
+                    let mut is_held_back = false;
+                    for pod in pods.iter().filter(|pod| status::is_terminal(pod)) {
                         if status::phase(pod) == "Failed" && backing_off(node) {
+                            is_held_back = true;
                             continue;
                         }
                         plan.ended.push((*pod).clone());
                         plan.delete.push((*pod).clone());
                     }
                     plan.delete.extend(self.surplus(pods).into_iter().cloned());
+                    // With surge, two pods may share a node, so a new one need not wait for the old one to go.
+                    let needs_pod =
+                        *eligibility == Eligibility::Wanted && !pods.iter().any(status::is_active);
+                    if needs_pod && self.allows_surge() && !is_held_back {
+                        plan.create.push((*node).to_owned());
+                    }
                 }
                 Eligibility::Unwanted => {
                     plan.delete.extend(pods.iter().filter(|pod| !status::is_deleting(pod)).copied().cloned());
@@ -116,7 +136,7 @@ impl<'a> Snapshot<'a> {
     /// The surplus pods of a node. During a surge it may keep an old pod until the new one is available.
     fn surplus(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
         let running: Vec<_> = pods.iter().copied().filter(status::is_active).collect();
-        if !self.is_rolling() || self.surge() == 0 || running.len() < 2 {
+        if !self.allows_surge() || running.len() < 2 {
             return running.into_iter().skip(1).collect();
         }
         let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| self.is_new(pod));
@@ -128,58 +148,79 @@ impl<'a> Snapshot<'a> {
         new.into_iter().skip(1).chain(old.into_iter().skip(old_stay)).collect()
     }
 
-    /// Deletes old pods within `maxUnavailable`. Unavailable ones already count against it.
+    /// Deletes old pods within `maxUnavailable`. Unavailable ones are replaced at once, and count against it, so that
+    /// a broken template does not take the healthy pods too.
     fn update(&self) -> Plan {
-        let most = self.unavailable();
-        let (mut missing, mut idle, mut serving) = (0, Vec::new(), Vec::new());
-        for (_, pods) in self.homes() {
-            match self.generations(pods) {
-                Some((Some(new), None)) => missing += usize::from(!self.is_available(new)),
-                Some((None, Some(old))) if self.is_available(old) => serving.push(old.clone()),
-                Some((None, Some(old))) => idle.push(old.clone()),
-                // Not available yet.
-                _ => missing += 1,
+        let mut plan = Plan::default();
+        let mut unavailable = 0;
+        let mut available_old = Vec::new();
+        for pods in self.pods.values() {
+            match self.by_template(pods) {
+                NodePods::New(new) if self.is_available(new) => {}
+                NodePods::Old(old) if self.is_available(old) => available_old.push(old.clone()),
+                NodePods::Old(old) => {
+                    plan.delete.push(old.clone());
+                    unavailable += 1;
+                }
+                NodePods::None | NodePods::New(_) | NodePods::Both { .. } | NodePods::Surplus => {
+                    unavailable += 1
+                }
             }
         }
-        serving.truncate(most.saturating_sub(missing));
-        idle.extend(serving);
-        Plan { delete: idle, ..Plan::default() }
+        available_old.truncate(self.max_unavailable().saturating_sub(unavailable));
+        plan.delete.extend(available_old);
+        plan
     }
 
     /// Creates new pods beside old ones within `maxSurge`, and deletes an old one when the new one is available.
     fn update_with_surge(&self) -> Plan {
-        let most = self.surge();
-        let (mut plan, mut extra, mut serving) = (Plan::default(), 0, Vec::new());
-        for (node, pods) in self.homes() {
-            match self.generations(pods) {
-                Some((_, None)) => {}
-                Some((Some(new), Some(old))) if self.is_available(new) => plan.delete.push(old.clone()),
-                Some((None, Some(_))) if self.nodes.get(node) != Some(&Eligibility::Wanted) => {}
-                Some((None, Some(old))) if self.is_available(old) => serving.push(node.to_owned()),
-                Some((None, Some(_))) => plan.create.push(node.to_owned()),
-                Some((Some(_), Some(_))) | None => extra += 1,
+        let mut plan = Plan::default();
+        let mut surging = 0;
+        let mut available: usize = 0;
+        let mut nodes_to_surge = Vec::new();
+        // Old pods on nodes that a taint closes to new ones.
+        let mut irreplaceable = Vec::new();
+        for (&node, eligibility) in &self.nodes {
+            let pods = self.by_template(self.pods_on(node));
+            if let NodePods::New(pod) | NodePods::Old(pod) | NodePods::Both { old: pod, .. } = pods {
+                available += usize::from(self.is_available(pod));
+            }
+            let is_wanted = *eligibility == Eligibility::Wanted;
+            match pods {
+                NodePods::None | NodePods::New(_) => {}
+                NodePods::Both { new, old } if self.is_available(new) => plan.delete.push(old.clone()),
+                NodePods::Both { .. } | NodePods::Surplus => surging += 1,
+                NodePods::Old(old) if self.is_available(old) && is_wanted => {
+                    nodes_to_surge.push(node.to_owned())
+                }
+                NodePods::Old(old) if self.is_available(old) => irreplaceable.push(old.clone()),
+                NodePods::Old(_) if is_wanted => plan.create.push(node.to_owned()),
+                NodePods::Old(old) => plan.delete.push(old.clone()),
             }
         }
-        serving.truncate(most.saturating_sub(extra));
-        plan.create.extend(serving);
+        // They go without a successor, as far as more pods are available than wanted.
+        let wanted = self.wanted();
+        irreplaceable.truncate(available.saturating_sub(wanted));
+        plan.delete.extend(irreplaceable);
+        nodes_to_surge.truncate(self.surge(wanted).saturating_sub(surging));
+        plan.create.extend(nodes_to_surge);
         plan
     }
 
-    /// The pods of each existing node.
-    fn homes(&self) -> impl Iterator<Item = (&'a str, &[&'a Arc<PartialPod>])> {
-        let there = self.pods.iter().filter(|(node, _)| self.nodes.contains_key(*node));
-        there.map(|(node, pods)| (*node, pods.as_slice()))
-    }
-
-    /// The new and the old pod of a node; `None` if it has several of either, which the next reconcile fixes.
-    fn generations(&self, pods: &[&'a Arc<PartialPod>]) -> Option<Generations<'a>> {
+    fn by_template(&self, pods: &[&'a Arc<PartialPod>]) -> NodePods<'a> {
         let staying = pods.iter().copied().filter(|pod| !status::is_deleting(pod));
         let (new, old): (Vec<_>, Vec<_>) = staying.partition(|pod| self.is_new(pod));
-        (new.len() < 2 && old.len() < 2).then(|| (new.first().copied(), old.first().copied()))
+        match (new.as_slice(), old.as_slice()) {
+            ([], []) => NodePods::None,
+            (&[new], []) => NodePods::New(new),
+            ([], &[old]) => NodePods::Old(old),
+            (&[new], &[old]) => NodePods::Both { new, old },
+            _ => NodePods::Surplus,
+        }
     }
 
     fn is_new(&self, pod: &PartialPod) -> bool {
-        pod::hash(pod) == self.hash
+        pod::is_updated(self.set, pod, self.hash)
     }
 
     fn is_available(&self, pod: &PartialPod) -> bool {
@@ -195,27 +236,25 @@ impl<'a> Snapshot<'a> {
         self.nodes.values().filter(|eligibility| **eligibility == Eligibility::Wanted).count()
     }
 
-    /// A number, or a percentage of the wanted pods, rounded up.
-    fn share(&self, value: Option<&IntOrString>, otherwise: usize) -> usize {
-        match value {
-            None => otherwise,
-            Some(IntOrString::Int(number)) => usize::try_from(*number).unwrap_or(0),
-            Some(IntOrString::String(text)) => {
-                let percent = text.strip_suffix('%').and_then(|number| number.parse::<usize>().ok());
-                percent.unwrap_or(0).saturating_mul(self.wanted()).div_ceil(100)
-            }
-        }
+    fn rolling_update(&self) -> Option<&RollingUpdateDaemonSet> {
+        self.set.spec.update_strategy.as_ref()?.rolling_update.as_ref().filter(|_| self.is_rolling())
     }
 
-    fn surge(&self) -> usize {
-        let rolling = self.set.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
-        self.share(rolling.and_then(|rolling| rolling.max_surge.as_ref()), 0)
+    /// `maxSurge` for this many wanted pods.
+    fn surge(&self, wanted: usize) -> usize {
+        let surge = self.rolling_update().and_then(|rolling| rolling.max_surge.as_ref());
+        surge.map_or(0, |surge| resolve_rounding_up(surge, wanted))
     }
 
-    /// `maxUnavailable`: at least one without surge, or the rollout could not progress.
-    fn unavailable(&self) -> usize {
-        let rolling = self.set.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
-        self.share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), 1).max(1)
+    fn allows_surge(&self) -> bool {
+        self.surge(1) > 0
+    }
+
+    /// `maxUnavailable` without surge: at least one if any pod is wanted, or the rollout could not progress.
+    fn max_unavailable(&self) -> usize {
+        let wanted = self.wanted();
+        let most = self.rolling_update().and_then(|rolling| rolling.max_unavailable.as_ref());
+        most.map_or(1, |most| resolve_rounding_up(most, wanted)).max(wanted.min(1))
     }
 
     /// The status. Of several pods on a node the oldest counts.
@@ -253,6 +292,17 @@ impl<'a> Snapshot<'a> {
         let wait = self.set.spec.min_ready_seconds.unwrap_or(0);
         let times = self.pods.values().flatten().filter_map(|pod| status::available_at(pod, wait));
         times.filter(|at| *at > self.now).min()
+    }
+}
+
+/// A number, or a percentage of `total`.
+fn resolve_rounding_up(value: &IntOrString, total: usize) -> usize {
+    match value {
+        IntOrString::Int(number) => usize::try_from(*number).unwrap_or(0),
+        IntOrString::String(text) => {
+            let percent = text.strip_suffix('%').and_then(|number| number.parse::<usize>().ok());
+            percent.unwrap_or(0).saturating_mul(total).div_ceil(100)
+        }
     }
 }
 

@@ -12,6 +12,10 @@ use pod_rules::{affinity, status, taints};
 use crate::controller_ref;
 use crate::revisions::REVISION_LABEL;
 
+/// The annotation in which the API server counts the changes of the template, and the label of pods with that count.
+const GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
+const GENERATION_LABEL: &str = "pod-template-generation";
+
 /// Whether a node should run a DaemonSet's pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eligibility {
@@ -78,12 +82,25 @@ pub(crate) fn hash(pod: &PartialPod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }
 
+fn template_generation(set: &DaemonSet) -> Option<&String> {
+    set.metadata.annotations.as_ref()?.get(GENERATION_ANNOTATION)
+}
+
+/// Whether a pod has the current template. Either label proves it, so a changed hash alone restarts no pod.
+pub(crate) fn is_updated(set: &DaemonSet, pod: &PartialPod, current_hash: &str) -> bool {
+    let generation = pod.metadata.labels.as_ref().and_then(|labels| labels.get(GENERATION_LABEL));
+    hash(pod) == current_hash || (generation.is_some() && generation == template_generation(set))
+}
+
 /// A new pod for a node, with a generated name. The scheduler binds it.
 pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     let template = set.spec.template.clone();
     let from = template.metadata.unwrap_or_default();
     let mut labels = from.labels.unwrap_or_default();
     labels.insert(REVISION_LABEL.to_owned(), hash.to_owned());
+    if let Some(generation) = template_generation(set) {
+        labels.insert(GENERATION_LABEL.to_owned(), generation.clone());
+    }
     let mut spec = template.spec.unwrap_or_default();
     only_on(&mut spec, node);
     tolerate(&mut spec);
@@ -136,9 +153,19 @@ fn tolerate(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        // Replaces a toleration with the same key and effect.
-        let same = |known: &Toleration| known.key == toleration.key && known.effect == toleration.effect;
-        own.retain(|known| !same(known));
-        own.push(toleration);
+        // The template's own toleration of this taint loses its time limit, and keeps its place.
+        let mut is_listed = false;
+        for known in own.iter_mut() {
+            if known.key == toleration.key
+                && known.effect == toleration.effect
+                && known.operator == toleration.operator
+            {
+                known.clone_from(&toleration);
+                is_listed = true;
+            }
+        }
+        if !is_listed {
+            own.push(toleration);
+        }
     }
 }

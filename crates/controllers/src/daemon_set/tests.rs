@@ -100,6 +100,10 @@ fn every_node_gets_one_pod() {
         ("a b", "a1", "+b"),
         // A terminating pod blocks its replacement.
         ("a", "a1d", ""),
+        // Unless it has stopped.
+        ("a", "a1fd", "+a"),
+        // A pod that names no node is left alone.
+        ("a", "a1 2", ""),
         // Of two pods on a node, the older is kept.
         ("a", "a1 a2", "-a2"),
         ("a", "a1w a2", "-a1w"),
@@ -119,14 +123,6 @@ fn every_node_gets_one_pod() {
 }
 
 #[test]
-fn a_set_that_is_deleted_does_nothing() {
-    let mut set = set(&json!({}));
-    set.metadata.deletion_timestamp =
-        Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::UNIX_EPOCH));
-    assert_eq!(planned(&set, "a b", "a1f"), Plan::default());
-}
-
-#[test]
 fn old_pods_are_replaced_a_few_at_a_time() {
     let rolling = |most: Value| set(&json!({"updateStrategy": {"rollingUpdate": {"maxUnavailable": most}}}));
     for (most, pods, expected) in [
@@ -135,8 +131,9 @@ fn old_pods_are_replaced_a_few_at_a_time() {
         (json!("50%"), "a1o b1o c1o", "-a1o -b1o"),
         (json!(1), "a1u b1o c1o", ""),
         (json!(1), "a1d b1o c1o", ""),
-        // An unavailable pod is replaced first, and does not count against the limit.
-        (json!(1), "a1o b1ou c1o", "-b1ou -a1o"),
+        // An unavailable pod is replaced first, and counts against the limit.
+        (json!(1), "a1o b1ou c1o", "-b1ou"),
+        (json!(2), "a1o b1ou c1o", "-b1ou -a1o"),
         (json!(1), "a1 b1 c1", ""),
     ] {
         assert_eq!(reported(&planned(&rolling(most.clone()), "a b c", pods)), expected, "{most}: {pods}");
@@ -156,10 +153,63 @@ fn with_surge_the_new_one_comes_first() {
         // An unavailable pod gets its surge pod at once.
         ("a1o b1ou", "+b +a"),
         ("a1ou a2u b1", "-a1ou"),
+        ("a1d b1", "+a"),
         ("a1o a2o a3 b1", "-a1o -a2o"),
     ] {
         assert_eq!(reported(&planned(&set(&most), "a b", pods)), expected, "{pods}");
     }
+}
+
+#[test]
+fn a_surge_removes_old_pods_from_tainted_nodes() {
+    let set = set(&json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}));
+    for (pods, expected) in [("a1 b1o", "-b1o"), ("a1u b1o", ""), ("a1u b1ou", "-b1ou"), ("a1 b1", "")] {
+        assert_eq!(reported(&planned(&set, "a b:NoSchedule", pods)), expected, "{pods}");
+    }
+}
+
+#[test]
+fn the_template_generation_marks_a_pod_as_updated() {
+    let at_generation = |generation: &str| {
+        let mut set = set(&json!({}));
+        let annotation = ("deprecated.daemonset.template.generation".to_owned(), generation.to_owned());
+        set.metadata.annotations = Some([annotation].into());
+        set
+    };
+    let pod = PartialPod::try_from(&pod::new_pod(&at_generation("3"), "a", "old")).expect("a pod");
+    assert!(pod::is_updated(&at_generation("3"), &pod, "new"));
+    assert!(!pod::is_updated(&at_generation("4"), &pod, "new"));
+    assert!(
+        pod::is_updated(&at_generation("4"), &pods("a1")[0], "new"),
+        "earlier releases set only the hash"
+    );
+}
+
+#[test]
+fn default_tolerations_replace_only_their_equals() {
+    let limited = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
+    let by_value = json!({"key": "node.kubernetes.io/not-ready", "operator": "Equal", "value": "x", "effect": "NoExecute"});
+    let set = set(&json!({"template": {"spec": {"tolerations": [limited, by_value]}}}));
+    let tolerations = pod::new_pod(&set, "a", "hash").spec.and_then(|spec| spec.tolerations).expect("some");
+    assert_eq!(tolerations.len(), 7);
+    assert_eq!(tolerations[0].key.as_deref(), Some("node.kubernetes.io/unreachable"));
+    assert_eq!(tolerations[0].toleration_seconds, None);
+    assert_eq!(tolerations[1].value.as_deref(), Some("x"));
+}
+
+#[test]
+fn revisions_with_pods_count_against_the_history_limit() {
+    let revision = |hash: &str| {
+        let metadata = json!({"name": hash, "labels": {"controller-revision-hash": hash}});
+        Arc::new(
+            serde_json::from_value(json!({"metadata": metadata, "data": {}, "revision": 1}))
+                .expect("a revision"),
+        )
+    };
+    let all = ["old", "unused", "new"].map(revision).to_vec();
+    let history = crate::revisions::History { newest: revision("new"), all };
+    assert_eq!(super::history::beyond_limit(&history, &pods("a1o"), 1), [revision("unused")]);
+    assert_eq!(super::history::beyond_limit(&history, &pods("a1o"), 2), []);
 }
 
 #[test]
@@ -218,16 +268,20 @@ fn the_status_counts_nodes() {
 
 #[test]
 fn failed_pod_backoff_grows() {
-    let (backoffs, second) = (FailedPodBackoff::default(), SignedDuration::from_secs(1));
-    assert_eq!(backoffs.until("set", "a", now()), None);
-    backoffs.failed("set", "a", now());
-    assert_eq!(backoffs.until("set", "a", now()), Some(now() + second));
-    assert_eq!(backoffs.until("set", "b", now()), None);
+    let backoffs = FailedPodBackoff::default();
+    let second = SignedDuration::from_secs(1);
+    let mut set = set(&json!({}));
+    assert_eq!(backoffs.until(&set, "a", now()), None);
+    backoffs.failed(&set, "a", now());
+    assert_eq!(backoffs.until(&set, "a", now()), Some(now() + second));
+    assert_eq!(backoffs.until(&set, "b", now()), None);
     let later = now() + second;
-    assert_eq!(backoffs.until("set", "a", later), None);
-    backoffs.failed("set", "a", later);
-    assert_eq!(backoffs.until("set", "a", later), Some(later + second * 2));
+    assert_eq!(backoffs.until(&set, "a", later), None);
+    backoffs.failed(&set, "a", later);
+    assert_eq!(backoffs.until(&set, "a", later), Some(later + second * 2));
     let much_later = now() + SignedDuration::from_hours(1);
-    backoffs.failed("set", "a", much_later);
-    assert_eq!(backoffs.until("set", "a", much_later), Some(much_later + second));
+    backoffs.failed(&set, "a", much_later);
+    assert_eq!(backoffs.until(&set, "a", much_later), Some(much_later + second));
+    set.metadata.generation = Some(3);
+    assert_eq!(backoffs.until(&set, "a", much_later), None, "an edit ends the backoff");
 }

@@ -103,5 +103,6 @@ fn change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
         let rounded = (2 * size * now + before) / (2 * before);
         i32::try_from(rounded).unwrap_or(i32::MAX) - share.size
     };
-    if to_add > 0 { fair.clamp(0, left) } else { fair.clamp(left, 0) }
+    // A set that had more than its share may shrink while the total grows, and the reverse.
+    if to_add > 0 { fair.min(left) } else { fair.max(left) }
 }

@@ -5,11 +5,12 @@
 //! adopts, releases and deletes ReplicaSets, and writes Deployment status, revision and events. Triggered by
 //! Deployments, their ReplicaSets, orphan ReplicaSets, terminating pods and the progress deadline.
 //!
-//! There is no rollback logic: `kubectl rollout undo` writes an old template, whose ReplicaSet is then reused.
+//! A rollback, as by `kubectl rollout undo`, writes an old template, whose ReplicaSet is then reused.
 
 mod bounds;
 mod plan;
 mod revision;
+mod rollback;
 mod status;
 mod template;
 #[cfg(test)]
@@ -150,7 +151,8 @@ impl Controller {
             self.events.event(&reference(&*deployment), EventType::Warning, "SelectingAll", note);
             return Ok(Next::Done);
         }
-        let (owners, api) = (self.deployments_api(key), self.sets_api(key));
+        let owners = self.deployments_api(key);
+        let api = self.sets_api(key);
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         self.set_writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.sets.revision();
@@ -167,6 +169,16 @@ impl Controller {
         let claims = controller_ref::sort(&deployment.metadata, &selector, &sets);
         let wrote = |set: &ReplicaSet| self.set_writes.wrote(key, set);
         let sets = controller_ref::settle(&owners, &*deployment, &api, claims, wrote).await?;
+        if let Some(rollback) = rollback::requested(&deployment, &sets) {
+            self.deployment_writes.note(key, &owners.put(&key.name, &rollback.deployment).await?);
+            self.events.event(
+                &reference(&*deployment),
+                rollback.event_type,
+                rollback.reason,
+                rollback.message,
+            );
+            return Ok(Next::Done);
+        }
         let with_pods = self.with_pods(&deployment, &sets);
         let plan = plan::plan(&deployment, &sets, &with_pods, self.clock.now());
         self.carry_out(key, &deployment, plan).await

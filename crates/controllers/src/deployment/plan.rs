@@ -42,10 +42,9 @@ pub(crate) fn plan(
     }
     let paused = deployment.spec.paused == Some(true);
     set_pause_condition(&mut world, paused);
-    let scaling = world.is_scaling();
-    if paused || scaling {
+    if paused || world.is_scaling() {
         world.sync_newest(false);
-        world.follow_size(scaling);
+        world.follow_size();
         let forget = if paused { beyond_history_limit(&world) } else { Vec::new() };
         return Plan { forget, ..finish(world, false, now) };
     }

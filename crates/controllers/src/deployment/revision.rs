@@ -14,15 +14,11 @@ pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 const MAX: &str = "deployment.kubernetes.io/max-replicas";
+/// The revision that a Deployment is to be rolled back to.
+pub(crate) const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 /// Deployment annotations that are not copied to ReplicaSets.
-const NOT_COPIED: [&str; 6] = [
-    "kubectl.kubernetes.io/last-applied-configuration",
-    "deprecated.deployment.rollback.to",
-    REVISION,
-    HISTORY,
-    DESIRED,
-    MAX,
-];
+pub(crate) const NOT_COPIED: [&str; 6] =
+    ["kubectl.kubernetes.io/last-applied-configuration", ROLLBACK_TO, REVISION, HISTORY, DESIRED, MAX];
 const HISTORY_LENGTH: usize = 2000;
 
 type Annotations = BTreeMap<String, String>;

@@ -186,16 +186,13 @@ fn subject(deployment: &Deployment, new: Option<&ReplicaSet>) -> String {
     }
 }
 
-/// Copies `ReplicaFailure` from the new ReplicaSet or, without one, from any other.
+/// Copies `ReplicaFailure` from the new ReplicaSet or, if that has none, from any other.
 pub(crate) fn failures(conditions: &mut Conditions, sets: &[ReplicaSet], new: Option<usize>) {
     let failure = |set: &ReplicaSet| {
         let conditions = set.status.as_ref()?.conditions.as_deref()?;
         conditions.iter().find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE)).cloned()
     };
-    let found = match new {
-        Some(new) => failure(&sets[new]),
-        None => sets.iter().find_map(failure),
-    };
+    let found = new.and_then(|new| failure(&sets[new])).or_else(|| sets.iter().find_map(failure));
     let Some(found) = found else { return conditions.remove(REPLICA_FAILURE) };
     let text = |text: Option<String>| text.unwrap_or_default();
     let (status, reason) = (text(found.status), text(found.reason));

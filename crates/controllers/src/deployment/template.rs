@@ -24,6 +24,8 @@ pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 /// An alphabet without vowels, so that hashes form no words.
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
+/// What a name of 253 characters leaves for the Deployment's name, beside a hyphen and the hash.
+const MAX_PREFIX_LENGTH: usize = 253 - 1 - HASH_LENGTH;
 
 static POD_TEMPLATES: LazyLock<&Resource> =
     LazyLock::new(|| api_catalog::catalog().get("", "v1", "podtemplates").expect("a built-in resource"));
@@ -142,9 +144,11 @@ pub(crate) fn new_set(deployment: &Deployment) -> ReplicaSet {
     let labels = labels.clone();
     let mut selector = spec.selector.clone();
     selector.match_labels.get_or_insert_default().insert(HASH_LABEL.to_owned(), hash.clone());
+    let name = deployment.metadata.name.as_deref().unwrap_or_default();
+    let prefix = name.get(..MAX_PREFIX_LENGTH).unwrap_or(name);
     ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{hash}", deployment.metadata.name.as_deref().unwrap_or_default())),
+            name: Some(format!("{prefix}-{hash}")),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             owner_references: Some(vec![controller_ref::owner_reference(deployment)]),

@@ -166,15 +166,13 @@ impl<'a> WorkingSets<'a> {
         active.filter_map(revision::desired).any(|desired| desired != self.bounds.replicas)
     }
 
-    /// Scales the ReplicaSets to the Deployment's size at any stage of a rollout. Several active sets change only if
-    /// that size changed, so a paused rollout stands still.
-    pub(crate) fn follow_size(&mut self, changed: bool) {
+    /// Scales the ReplicaSets to the Deployment's size at any stage of a rollout, without advancing it.
+    pub(crate) fn follow_size(&mut self) {
         match self.only_active() {
             Some(only) => {
                 self.scale(only, self.bounds.replicas);
             }
-            None if changed => self.share_size(),
-            None => return,
+            None => self.share_size(),
         }
         for index in 0..self.sets.len() {
             let size = size(&self.sets[index]);

@@ -9,7 +9,6 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,6 @@ use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::ReplicationController;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 
@@ -34,7 +32,7 @@ use crate::{Informers, controller_ref};
 use plan::Scale;
 use set::Set;
 
-pub(crate) use plan::{BURST, deletion_order};
+pub(crate) use plan::{BURST, Restarts, phase_rank, sidecar_statuses};
 
 const WORKERS: usize = 4;
 /// The requeue while waiting for expectations. The awaited revision of a pod may be one that queues no set.
@@ -122,7 +120,7 @@ impl<K: Set> Controller<K> {
         let owned = controller_ref::settle(&sets, &*stored, &pods_api, claims, wrote).await?;
         let scale = plan::scale(&set, owned.clone(), || self.related(&set), self.clock.now());
         let scaled = self.scale(key, &stored, scale).await;
-        let terminating = plan::terminating(&set, &pods);
+        let terminating = plan::terminating(&set, &selector, &pods);
         let now = self.clock.now();
         let mut status = plan::status_of(&set, &owned, terminating, scaled.as_ref().err(), now);
         if !K::COUNTS_TERMINATING {
@@ -134,15 +132,13 @@ impl<K: Set> Controller<K> {
         Ok(wait.map_or(Next::Done, Next::After).or_sooner(next))
     }
 
-    /// The pods of every set that has the same owner, this one's included.
+    /// The pods of every set that has the same controller, this one's included. As upstream, a set without a controller
+    /// has none, and so does not rank its pods by node.
     fn related(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
-        let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
-        let mut uids = BTreeSet::from([uid(&set.metadata)]);
-        if let Some(owner) = controller_ref::controller_of(&set.metadata) {
-            let siblings = self.sets_by_owner.controlled(&owner.uid);
-            uids.extend(siblings.iter().map(|sibling| uid(sibling.meta())));
-        }
-        uids.iter().flat_map(|uid| self.pods_by_owner.controlled(uid)).collect()
+        let Some(owner) = controller_ref::controller_of(&set.metadata) else { return Vec::new() };
+        let siblings = self.sets_by_owner.controlled(&owner.uid);
+        let uids = siblings.iter().filter_map(|sibling| sibling.meta().uid.as_deref());
+        uids.flat_map(|uid| self.pods_by_owner.controlled(uid)).collect()
     }
 
     async fn scale(&self, key: &ObjectKey, set: &K, scale: Scale) -> Result<(), Failure> {

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
+use pod_rules::view::{ContainerRole, PodView};
 
 use crate::controller_ref::{self, Claims};
 use crate::pod_control::Failure;
@@ -30,10 +31,9 @@ pub(crate) fn claims(
     controller_ref::sort(&set.metadata, selector, pods.iter().filter(status::is_active))
 }
 
-pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
-    let uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let ending = |pod: &&Arc<PartialPod>| status::is_deleting(pod) && !status::is_terminal(pod);
-    pods.iter().filter(ending).filter(|pod| controller_ref::is_controlled_by(&pod.metadata, uid)).count()
+pub(crate) fn terminating(set: &ReplicaSet, selector: &LabelSelector, pods: &[Arc<PartialPod>]) -> usize {
+    let terminating = pods.iter().filter(|pod| status::is_deleting(pod) && !status::is_terminal(pod));
+    controller_ref::sort(&set.metadata, selector, terminating).owned.len()
 }
 
 /// The creations or deletions that bring a ReplicaSet to its size.
@@ -80,7 +80,7 @@ pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
 }
 
 /// Sorts pods into deletion order. `pods_per_node` has the number of related pods on each node.
-pub(crate) fn deletion_order(
+fn deletion_order(
     mut pods: Vec<Arc<PartialPod>>,
     pods_per_node: &BTreeMap<&str, usize>,
     now: Timestamp,
@@ -99,7 +99,7 @@ struct DeletionRank {
     colocated: Reverse<usize>,
     /// Ages count by their order of magnitude, so that victims spread over pods of about the same age.
     ready_for: Magnitude,
-    restarts: Reverse<(i32, i32)>,
+    restarts: Reverse<Restarts>,
     age: Magnitude,
     uid: String,
 }
@@ -114,16 +114,12 @@ impl DeletionRank {
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         Self {
             assigned: !node.is_empty(),
-            phase: match status::phase(pod) {
-                "Running" => 2,
-                "Unknown" => 1,
-                _ => 0,
-            },
+            phase: phase_rank(pod),
             ready: status::is_ready(pod),
             cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
             colocated: Reverse(pods_per_node.get(node).copied().unwrap_or(0)),
             ready_for: magnitude(status::ready_since(pod), now),
-            restarts: Reverse(restarts(pod)),
+            restarts: Reverse(Restarts::of(pod)),
             age: magnitude(created, now),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
         }
@@ -135,13 +131,38 @@ fn magnitude(since: Option<Timestamp>, now: Timestamp) -> Magnitude {
     Some(u128::try_from(nanoseconds).ok().and_then(u128::checked_ilog2).map_or(0, |magnitude| magnitude + 1))
 }
 
-/// The most restarts of one container, and of one init container.
-fn restarts(pod: &PartialPod) -> (i32, i32) {
-    let Some(status) = &pod.status else { return (0, 0) };
-    let most = |statuses: &Option<Vec<PartialContainerStatus>>| {
-        statuses.iter().flatten().map(|container| container.restart_count).max().unwrap_or(0)
-    };
-    (most(&status.container_statuses), most(&status.init_container_statuses))
+/// How far a pod has come.
+pub(crate) fn phase_rank(pod: &PartialPod) -> u8 {
+    match status::phase(pod) {
+        "Running" => 2,
+        "Unknown" => 1,
+        _ => 0,
+    }
+}
+
+/// The most restarts of any one container. Init containers that have finished say nothing about a pod's health now.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Restarts {
+    regular: i32,
+    sidecar: i32,
+}
+
+impl Restarts {
+    pub(crate) fn of(pod: &PartialPod) -> Self {
+        let regular = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        Self {
+            regular: regular.map(|container| container.restart_count).max().unwrap_or(0),
+            sidecar: sidecar_statuses(pod).map(|container| container.restart_count).max().unwrap_or(0),
+        }
+    }
+}
+
+pub(crate) fn sidecar_statuses(pod: &PartialPod) -> impl Iterator<Item = &PartialContainerStatus> {
+    let init = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
+    init.filter(|status| {
+        pod.containers()
+            .any(|container| container.name == status.name && container.role == ContainerRole::Sidecar)
+    })
 }
 
 /// A new pod of the set, which `owner` refers to; the server chooses the end of its name.

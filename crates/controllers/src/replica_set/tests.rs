@@ -59,6 +59,13 @@ fn restarted(count: i32) -> Value {
     ]}})
 }
 
+fn init_restarted(restart_policy: Value, count: i32) -> Value {
+    json!({
+        "spec": {"initContainers": [{"name": "i", "restartPolicy": restart_policy}]},
+        "status": {"initContainerStatuses": [{"name": "i", "restartCount": count}]},
+    })
+}
+
 #[test]
 fn a_set_is_brought_to_its_size() {
     let pods = |count: usize| (0..count).map(|n| pod(&format!("p{n}"), json!({}))).collect::<Vec<_>>();
@@ -105,6 +112,7 @@ fn pods_are_deleted_in_rank_order() {
         ("crowded node", json!({"spec": {"nodeName": "n2"}}), json!({})),
         ("ready for a shorter time", ready("True", 60), ready("True", 7200)),
         ("restarted", restarted(3), restarted(1)),
+        ("a sidecar restarted", init_restarted(json!("Always"), 1), init_restarted(json!(null), 5)),
         ("younger", json!({"metadata": {"creationTimestamp": ago(60)}}), json!({})),
     ];
     let related = [
@@ -178,6 +186,10 @@ fn pod_ownership() {
         pod("strayed", json!({"metadata": {"labels": {"app": "debug"}}})),
         pod("ended", json!({"status": {"phase": "Succeeded"}})),
         pod("ending", json!({"metadata": {"deletionTimestamp": ago(1)}})),
+        pod(
+            "strayed and ending",
+            json!({"metadata": {"deletionTimestamp": ago(1), "labels": {"app": "debug"}}}),
+        ),
     ];
     let claims = plan::claims(&set, &selector, &pods);
     let names = |pods: &[Arc<PartialPod>]| {
@@ -186,7 +198,7 @@ fn pod_ownership() {
     assert_eq!(names(&claims.owned), ["owned"]);
     assert_eq!(names(&claims.adopt), ["orphan"]);
     assert_eq!(names(&claims.release), ["strayed"]);
-    assert_eq!(plan::terminating(&set, &pods), 1);
+    assert_eq!(plan::terminating(&set, &selector, &pods), 1);
 }
 
 #[test]

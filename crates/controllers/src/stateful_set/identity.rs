@@ -10,8 +10,8 @@ use pod_rules::partial::PartialPod;
 use crate::controller_ref;
 use crate::revisions::REVISION_LABEL;
 
-const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+pub(crate) const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+pub(crate) const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 pub(crate) fn name(set: &StatefulSet) -> &str {
     set.metadata.name.as_deref().unwrap_or_default()
@@ -20,10 +20,24 @@ pub(crate) fn name(set: &StatefulSet) -> &str {
 /// The number at the end of the name of one of the set's pods; `None` if it is not one of its names.
 pub(crate) fn ordinal(set: &StatefulSet, pod: &str) -> Option<i32> {
     let number = pod.strip_prefix(name(set))?.strip_prefix('-')?;
-    number.parse().ok().filter(|ordinal: &i32| ordinal.to_string() == number)
+    number.parse().ok().filter(|ordinal: &i32| *ordinal >= 0 && ordinal.to_string() == number)
 }
 
-pub(crate) fn first(set: &StatefulSet) -> i32 {
+pub(crate) fn ordinal_of(set: &StatefulSet, pod: &PartialPod) -> Option<i32> {
+    ordinal(set, pod.metadata.name.as_deref()?)
+}
+
+pub(crate) fn pod_name(set: &StatefulSet, ordinal: i32) -> String {
+    format!("{}-{ordinal}", name(set))
+}
+
+/// Whether a pod has the label by which a Service selects it alone.
+pub(crate) fn has_name_label(pod: &PartialPod) -> bool {
+    let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME));
+    label == pod.metadata.name.as_ref()
+}
+
+pub(crate) fn first_ordinal(set: &StatefulSet) -> i32 {
     set.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0)
 }
 
@@ -35,30 +49,25 @@ pub(crate) fn revision(pod: &PartialPod) -> &str {
 /// The pod with this number, from a revision's template.
 pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
     let from = template.metadata.clone().unwrap_or_default();
-    let name = format!("{}-{ordinal}", name(set));
+    let pod_name = pod_name(set, ordinal);
     let mut labels = from.labels.unwrap_or_default();
-    labels.insert(POD_NAME.to_owned(), name.clone());
+    labels.insert(POD_NAME.to_owned(), pod_name.clone());
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
     labels.insert(REVISION_LABEL.to_owned(), revision.to_owned());
     let mut spec = template.spec.clone().unwrap_or_default();
-    spec.hostname = Some(name.clone());
+    spec.hostname = Some(pod_name.clone());
     spec.subdomain = set.spec.service_name.clone().filter(|service| !service.is_empty());
-    let volumes = spec.volumes.get_or_insert_default();
-    for claim in claims(set, ordinal) {
-        let template = claim.template;
-        volumes.retain(|volume| volume.name != template);
-        let source = PersistentVolumeClaimVolumeSource {
-            claim_name: claim.object.metadata.name.unwrap_or_default(),
-            ..PersistentVolumeClaimVolumeSource::default()
-        };
-        volumes.push(Volume { name: template, persistent_volume_claim: Some(source), ..Volume::default() });
-    }
-    if volumes.is_empty() {
-        spec.volumes = None;
-    }
+    // The PVCs come first, and replace the template's volumes of the same names.
+    let mut volumes: Vec<Volume> = claims(set, ordinal).into_iter().map(Claim::into_volume).collect();
+    let mut other_volumes = spec.volumes.take().unwrap_or_default();
+    other_volumes.retain(|other| volumes.iter().all(|volume| volume.name != other.name));
+    volumes.extend(other_volumes);
+    spec.volumes = (!volumes.is_empty()).then_some(volumes);
     Pod {
         metadata: ObjectMeta {
-            name: Some(name),
+            name: Some(pod_name),
+            // Unused by the API server beside a name, but monitoring tools group pods by it.
+            generate_name: Some(format!("{}-", name(set))),
             namespace: set.metadata.namespace.clone(),
             labels: Some(labels),
             annotations: from.annotations,
@@ -78,6 +87,15 @@ pub(crate) struct Claim {
     pub object: PersistentVolumeClaim,
 }
 
+impl Claim {
+    fn into_volume(self) -> Volume {
+        let claim_name = self.object.metadata.name.unwrap_or_default();
+        let source = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
+        Volume { name: self.template, persistent_volume_claim: Some(source), ..Volume::default() }
+    }
+}
+
+/// The PVCs of one pod, with all the metadata of their templates: operators put owners and finalizers there.
 pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
     let templates = set.spec.volume_claim_templates.iter().flatten();
     templates
@@ -89,8 +107,7 @@ pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
                 name: Some(format!("{template}-{}-{ordinal}", name(set))),
                 namespace: set.metadata.namespace.clone(),
                 labels: Some(labels),
-                annotations: from.metadata.annotations.clone(),
-                ..ObjectMeta::default()
+                ..from.metadata.clone()
             };
             Claim {
                 template,

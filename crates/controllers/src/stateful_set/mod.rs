@@ -1,8 +1,8 @@
 //! The StatefulSet controller.
 //!
 //! Reads StatefulSets, pods, ControllerRevisions and PVCs. Creates, deletes, adopts and releases pods; creates PVCs and
-//! sets their owners; writes revisions, status and events. Triggered by StatefulSets, their pods, orphan pods, the
-//! deletion of their PVCs, and a pod becoming available.
+//! sets their owners; writes revisions, status and events. Triggered by StatefulSets, their pods and revisions, orphans,
+//! the deletion of their PVCs, and a pod becoming available.
 //!
 //! A name is reused only after its pod object is deleted, so a terminating pod on an unreachable node is not replaced.
 //! Pod GC force-deletes it if the node is out of service.
@@ -24,11 +24,12 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
+use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
+use serde_json::json;
 
 use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
@@ -44,7 +45,7 @@ const WORKERS: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error(transparent)]
+    #[error("{}", api_errors::message(.0))]
     Api(#[from] kube::Error),
     #[error(transparent)]
     Adopt(#[from] CannotAdopt),
@@ -53,7 +54,9 @@ enum Error {
     #[error("ControllerRevision {0} has no valid pod template")]
     Revision(String),
     #[error("pvc {0} is being deleted")]
-    PvcGoingAway(String),
+    PvcTerminating(String),
+    #[error("failed to create PVC {name}: {}", api_errors::message(.source))]
+    PvcNotCreated { name: String, source: kube::Error },
 }
 
 struct Controller {
@@ -63,7 +66,7 @@ struct Controller {
     pods: Informer<PartialPod>,
     claims: Informer<PersistentVolumeClaim>,
     pods_by_owner: ByOwner<PartialPod>,
-    archive: RevisionStore,
+    revisions: RevisionStore,
     pod_writes: Expectations,
     set_writes: Expectations,
     claim_writes: Expectations,
@@ -79,15 +82,10 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set| {
         Some(Selector::Full(&set.spec.selector))
     });
-    // A pod that waits for its old PVC to be deleted is created as soon as it is.
-    let (sets, keys) = (informers.stateful_sets.clone(), queue.clone());
-    informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
-        let Change { old: Some(pvc), new: None } = change else { return };
-        let namespace = pvc.metadata.namespace.as_deref().unwrap_or_default();
-        let candidates = identity::possible_sets(pvc.metadata.name.as_deref().unwrap_or_default());
-        let candidates = candidates.map(|name| ObjectKey::new(namespace.to_owned(), name.to_owned()));
-        candidates.filter(|key| sets.get(key).is_some()).for_each(|key| keys.add(key));
+    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.controller_revisions, |set| {
+        Some(Selector::Full(&set.spec.selector))
     });
+    enqueue_by_pvc(queue.clone(), informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -95,7 +93,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods.clone(),
         claims: informers.persistent_volume_claims.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
-        archive: RevisionStore::new(context, informers, "controller.kubernetes.io/hash"),
+        revisions: RevisionStore::new(context, informers, "controller.kubernetes.io/hash"),
         pod_writes: Expectations::default(),
         set_writes: Expectations::default(),
         claim_writes: Expectations::default(),
@@ -112,12 +110,30 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::run(context, ("statefulset", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
+/// A pod may wait for its old PVC to be deleted, or to lose the owner that dooms it.
+fn enqueue_by_pvc(queue: WorkQueue<ObjectKey>, informers: &Informers) {
+    let sets = informers.stateful_sets.clone();
+    informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
+        let Some(old) = change.old else { return };
+        if change.new.is_some_and(|new| new.metadata.owner_references == old.metadata.owner_references) {
+            return;
+        }
+        let pvc = ObjectKey::of(&**old);
+        for name in identity::possible_sets(&pvc.name) {
+            let key = ObjectKey::new(&pvc.namespace, name);
+            if sets.get(&key).is_some() {
+                queue.add(key);
+            }
+        }
+    });
+}
+
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
         let Some(set) = self.sets.get(key) else {
             let all = [&self.pod_writes, &self.set_writes, &self.claim_writes];
             all.into_iter().for_each(|writes| writes.forget(key));
-            self.archive.forget(key);
+            self.revisions.forget(key);
             self.statuses.forget(key);
             return Ok(Next::Done);
         };
@@ -134,12 +150,12 @@ impl Controller {
         if !self.is_fresh(key, seen, &pods) {
             return Ok(AWAIT_CACHE);
         }
-        let member = |pod: &&Arc<PartialPod>| {
-            identity::ordinal(&set, pod.metadata.name.as_deref().unwrap_or_default()).is_some()
-        };
-        let claims = controller_ref::sort(&set.metadata, &selector, pods.iter().filter(member));
+        let claims = plan::claims(&set, &selector, &pods);
         let wrote = |pod: &PartialPod| self.pod_writes.wrote(key, pod);
         let owned = controller_ref::settle(&self.sets_api(key), &*set, &api, claims, wrote).await?;
+        if set.metadata.deletion_timestamp.is_some() {
+            return self.report_terminating(key, &set, &owned).await;
+        }
         let Some((history, names)) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
         let mut done = Ok(());
@@ -157,9 +173,25 @@ impl Controller {
         let mut used: BTreeSet<String> = owned.iter().map(|pod| identity::revision(pod).to_owned()).collect();
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
-        self.archive.prune(key, &history, &used, limit).await?;
+        self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await?;
         let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(self.clock.now())).ok());
         Ok(wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After))
+    }
+
+    /// A terminating set only counts its pods, by the revisions that it last reported.
+    async fn report_terminating(
+        &self,
+        key: &ObjectKey,
+        set: &StatefulSet,
+        pods: &[Arc<PartialPod>],
+    ) -> Result<Next, Error> {
+        let reported = set.status.clone().unwrap_or_default();
+        let (Some(current), Some(update)) = (reported.current_revision, reported.update_revision) else {
+            return Ok(Next::Done);
+        };
+        let names = Revisions { current, update, collisions: reported.collision_count.unwrap_or(0) };
+        self.write_status(key, set, plan::plan(set, &names, pods, self.clock.now()).status).await?;
+        Ok(Next::Done)
     }
 
     fn sets_api(&self, key: &ObjectKey) -> Api<StatefulSet> {
@@ -172,7 +204,7 @@ impl Controller {
         };
         self.pod_writes.met(key, seen, alive)
             && self.set_writes.met(key, self.sets.revision(), |_| false)
-            && self.archive.met(key)
+            && self.revisions.met(key)
             && self.claim_writes.met(key, self.claims.revision(), |_| false)
     }
 
@@ -185,19 +217,18 @@ impl Controller {
     ) -> Result<Option<(History, Revisions)>, Error> {
         let reported = set.status.clone().unwrap_or_default();
         let collisions = reported.collision_count.unwrap_or(0);
-        let kept = self.archive.keep(key, set, selector, &set.spec.template, collisions).await?;
-        let history = match kept {
+        let history = match self.revisions.sync(key, set, selector, &set.spec.template, collisions).await? {
             Synced::History(history) => history,
-            Synced::Ending => return Ok(None),
+            Synced::NamespaceTerminating => return Ok(None),
             Synced::Collision => {
                 let status = StatefulSetStatus { collision_count: Some(collisions + 1), ..reported };
                 self.write_status(key, set, status).await?;
                 return Ok(None);
             }
         };
-        let name = |revision: &ControllerRevision| revision.metadata.name.clone().unwrap_or_default();
-        let update = name(&history.newest);
-        let known = |current: &String| history.all.iter().any(|revision| name(revision) == *current);
+        let update = revisions::name(&history.newest).to_owned();
+        let known =
+            |current: &String| history.all.iter().any(|revision| revisions::name(revision) == current);
         let current = reported.current_revision.filter(known).unwrap_or_else(|| update.clone());
         Ok(Some((history, Revisions { current, update, collisions })))
     }
@@ -210,18 +241,27 @@ impl Controller {
         action: Action,
     ) -> Result<(), Error> {
         match action {
-            Action::Create(ordinal, revision) => self.create(key, set, history, ordinal, &revision).await,
-            Action::Keep(ordinal, pod) => {
-                self.sync_pvcs(key, Replica { set, ordinal, pod: Some(&pod), condemned: false }).await
+            Action::CreatePod { ordinal, revision } => {
+                self.create_pod(key, set, history, ordinal, &revision).await
             }
-            Action::Delete(pod) => self.delete(key, set, &pod).await,
-            Action::Condemn(ordinal, pod) => {
-                self.sync_pvcs(key, Replica { set, ordinal, pod: Some(&pod), condemned: true }).await
+            Action::DeletePod(pod) => self.delete_pod(key, set, &pod).await,
+            Action::RestoreLabels { ordinal, pod } => self.restore_labels(key, set, ordinal, &pod).await,
+            Action::EnsureClaims { ordinal, pod } => {
+                let replica = Replica { set, ordinal, pod: Some(&pod), condemned: false };
+                // A pod that runs has its volumes. An empty PVC of the same name would pass for its data.
+                if status::phase(&pod) == "Pending" {
+                    self.create_missing_pvcs(key, replica).await?;
+                }
+                self.apply_retention_policy(key, replica).await
+            }
+            Action::CondemnClaims { ordinal, pod } => {
+                self.apply_retention_policy(key, Replica { set, ordinal, pod: Some(&pod), condemned: true })
+                    .await
             }
         }
     }
 
-    async fn create(
+    async fn create_pod(
         &self,
         key: &ObjectKey,
         set: &StatefulSet,
@@ -229,111 +269,152 @@ impl Controller {
         ordinal: i32,
         revision: &str,
     ) -> Result<(), Error> {
-        self.sync_pvcs(key, Replica { set, ordinal, pod: None, condemned: false }).await?;
-        let held = history.all.iter().find(|one| one.metadata.name.as_deref() == Some(revision));
-        let template = if Some(revision) == history.newest.metadata.name.as_deref() {
+        let replica = Replica { set, ordinal, pod: None, condemned: false };
+        let existing_pvcs = self.existing_pvcs(replica);
+        // Not an error, so that the other pods of a parallel set go on. The PVC's deletion queues the set again.
+        if existing_pvcs.iter().any(|pvc| replica.is_scaled_away(pvc)) {
+            return Ok(());
+        }
+        let pod_name = identity::pod_name(set, ordinal);
+        let pvcs_ready = match existing_pvcs.iter().find(|pvc| pvc.metadata.deletion_timestamp.is_some()) {
+            Some(pvc) => Err(Error::PvcTerminating(pvc.metadata.name.clone().unwrap_or_default())),
+            None => self.create_missing_pvcs(key, replica).await,
+        };
+        if pvcs_ready.is_err() {
+            return self.record_pod_event(set, "Create", &pod_name, pvcs_ready);
+        }
+        self.apply_retention_policy(key, replica).await?;
+
+        let template = if revision == revisions::name(&history.newest) {
             Some(set.spec.template.clone())
         } else {
-            held.and_then(|held| revisions::template(held))
+            let stored = history.all.iter().find(|stored| revisions::name(stored) == revision);
+            stored.and_then(|stored| revisions::template(stored))
         };
         let template = template.ok_or_else(|| Error::Revision(revision.to_owned()))?;
         let pod = identity::pod(set, &template, revision, ordinal);
-        let name = pod.metadata.name.clone().unwrap_or_default();
-        let what = format!("create Pod {name} in StatefulSet {}", identity::name(set));
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.create(key, &api, &pod).await {
-            Ok(_) => {
-                self.report(set, "SuccessfulCreate", format!("{what} successful"));
-                Ok(())
-            }
             Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
-            // Another pod may have the name.
-            Err(error) => {
-                self.warn(
-                    set,
-                    "FailedCreate",
-                    format!("{what} failed error: {}", api_errors::message(&error)),
-                );
-                Err(error.into())
+            // Usually the terminating pod of an earlier set of this name, which is no cause for a warning.
+            Err(error) if api_errors::is_already_exists(&error) => Err(error.into()),
+            created => {
+                self.record_pod_event(set, "Create", &pod_name, created.map(drop).map_err(Error::from))
             }
         }
     }
 
-    async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &PartialPod) -> Result<(), Error> {
+    async fn delete_pod(&self, key: &ObjectKey, set: &StatefulSet, pod: &PartialPod) -> Result<(), Error> {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let what = format!("delete Pod {name} in StatefulSet {}", identity::name(set));
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.delete(key, &api, pod, DeleteParams::default()).await {
-            Ok(()) => {
-                self.report(set, "SuccessfulDelete", format!("{what} successful"));
-                Ok(())
-            }
             // The pod was replaced: the cache will show it.
             Err(error) if api_errors::is_conflict(&error) => Ok(()),
-            Err(error) => {
-                self.warn(
-                    set,
-                    "FailedDelete",
-                    format!("{what} failed error: {}", api_errors::message(&error)),
-                );
-                Err(error.into())
-            }
+            deleted => self.record_pod_event(set, "Delete", name, deleted.map_err(Error::from)),
         }
     }
 
-    /// Creates the missing PVCs of a replica, and applies the retention policy to those that exist.
-    async fn sync_pvcs(&self, key: &ObjectKey, replica: Replica<'_>) -> Result<(), Error> {
+    async fn restore_labels(
+        &self,
+        key: &ObjectKey,
+        set: &StatefulSet,
+        ordinal: i32,
+        pod: &PartialPod,
+    ) -> Result<(), Error> {
+        let name = identity::pod_name(set, ordinal);
+        let labels = json!({identity::POD_NAME: name, identity::POD_INDEX: ordinal.to_string()});
+        let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}});
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let patched = api.merge(&name, patch).await.map(|written| self.pod_writes.note(key, &written));
+        self.record_pod_event(set, "Update", &name, patched.map_err(Error::from))
+    }
+
+    fn existing_pvcs(&self, replica: Replica<'_>) -> Vec<Arc<PersistentVolumeClaim>> {
+        let wanted = identity::claims(replica.set, replica.ordinal);
+        wanted.iter().filter_map(|claim| self.claims.get(&ObjectKey::of(&claim.object))).collect()
+    }
+
+    async fn create_missing_pvcs(&self, key: &ObjectKey, replica: Replica<'_>) -> Result<(), Error> {
         let Replica { set, ordinal, .. } = replica;
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         for claim in identity::claims(set, ordinal) {
-            let mut wanted = claim.object;
-            let name = wanted.metadata.name.clone().unwrap_or_default();
-            let Some(known) = self.claims.get(&ObjectKey::new(key.namespace.clone(), name.clone())) else {
-                if replica.condemned {
-                    continue;
-                }
-                wanted.metadata.owner_references = replica.owners(&wanted);
-                match api.create(&PostParams::default(), &wanted).await {
-                    Ok(created) => {
-                        self.claim_writes.wrote(key, &created);
-                        let (pod, set_name) =
-                            (format!("{}-{ordinal}", identity::name(set)), identity::name(set));
-                        let note = format!("create Claim {name} Pod {pod} in StatefulSet {set_name} success");
-                        self.report(set, "SuccessfulCreate", note);
-                    }
-                    Err(error) if api_errors::is_already_exists(&error) => {}
-                    Err(error) => return Err(error.into()),
-                }
+            let mut pvc = claim.object;
+            let pvc_key = ObjectKey::of(&pvc);
+            if self.claims.get(&pvc_key).is_some() {
                 continue;
-            };
-            if replica.pod.is_none() && replica.is_going_away(&known) {
-                let error = Error::PvcGoingAway(name);
-                self.warn(set, "FailedCreate", format!("cannot create Pod {}-{ordinal}: {error}", key.name));
-                return Err(error);
             }
-            if replica.pod.is_none() && replica.has_foreign_controller(&known) {
+            if let Some(owners) = replica.owners(&pvc) {
+                pvc.metadata.owner_references = Some(owners);
+            }
+            let name = pvc_key.name;
+            let pod = format!("Pod {} in StatefulSet {}", identity::pod_name(set, ordinal), key.name);
+            match api.create(&PostParams::default(), &pvc).await {
+                Ok(created) => {
+                    self.claim_writes.wrote(key, &created);
+                    let note = format!("create Claim {name} {pod} success");
+                    self.events.event(&reference(set), EventType::Normal, "SuccessfulCreate", note);
+                }
+                Err(error) if api_errors::is_already_exists(&error) => {}
+                Err(source) => {
+                    let note = format!(
+                        "create Claim {name} for {pod} failed error: {}",
+                        api_errors::message(&source)
+                    );
+                    self.events.event(&reference(set), EventType::Warning, "FailedCreate", note);
+                    return Err(Error::PvcNotCreated { name, source });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply_retention_policy(&self, key: &ObjectKey, replica: Replica<'_>) -> Result<(), Error> {
+        let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
+        for pvc in self.existing_pvcs(replica) {
+            let name = pvc.metadata.name.as_deref().unwrap_or_default();
+            let is_starting = replica.pod.is_none_or(|pod| status::phase(pod) == "Pending");
+            if is_starting && replica.has_foreign_controller(&pvc) {
                 let note = format!(
                     "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a managing controller, \
                      the retention policy is ignored for this claim"
                 );
-                self.warn(set, "ConflictingController", note);
+                self.events.event(&reference(replica.set), EventType::Warning, "ConflictingController", note);
             }
-            if let Some(owners) = replica.owners(&known) {
-                let mut changed = (*known).clone();
+            if let Some(owners) = replica.owners(&pvc) {
+                let mut changed = (*pvc).clone();
                 changed.metadata.owner_references = Some(owners);
-                let written = api.replace(&name, &PostParams::default(), &changed).await?;
+                let written = api.replace(name, &PostParams::default(), &changed).await?;
                 self.claim_writes.wrote(key, &written);
             }
         }
         Ok(())
     }
 
-    fn report(&self, set: &StatefulSet, reason: &str, note: String) {
-        self.events.event(&reference(set), EventType::Normal, reason, note);
-    }
-
-    fn warn(&self, set: &StatefulSet, reason: &str, note: String) {
-        self.events.event(&reference(set), EventType::Warning, reason, note);
+    /// Records the result of a `Create`, `Update` or `Delete` of a pod, and passes it on.
+    fn record_pod_event(
+        &self,
+        set: &StatefulSet,
+        verb: &str,
+        pod: &str,
+        result: Result<(), Error>,
+    ) -> Result<(), Error> {
+        let about = reference(set);
+        let what = format!("{} Pod {pod} in StatefulSet {}", verb.to_ascii_lowercase(), identity::name(set));
+        match &result {
+            Ok(()) => {
+                self.events.event(
+                    &about,
+                    EventType::Normal,
+                    &format!("Successful{verb}"),
+                    format!("{what} successful"),
+                );
+            }
+            Err(error) => {
+                let note = format!("{what} failed error: {error}");
+                self.events.event(&about, EventType::Warning, &format!("Failed{verb}"), note);
+            }
+        }
+        result
     }
 
     async fn write_status(

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::selector::LabelSelector;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
+use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::identity;
+use crate::controller_ref::{self, Claims};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Revisions {
@@ -22,13 +24,27 @@ pub(crate) struct Revisions {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// Create the pod with this ordinal from the named revision, its PVCs first.
-    Create(i32, String),
-    Delete(Arc<PartialPod>),
-    /// Ensure that the PVCs of this pod exist and have the right owners.
-    Keep(i32, Arc<PartialPod>),
+    /// Create a pod from the named revision, its PVCs first.
+    CreatePod {
+        ordinal: i32,
+        revision: String,
+    },
+    DeletePod(Arc<PartialPod>),
+    /// Give a pod the labels with its name and ordinal again.
+    RestoreLabels {
+        ordinal: i32,
+        pod: Arc<PartialPod>,
+    },
+    /// Apply the retention policy to the PVCs of a pod, and create those that a pending one lacks.
+    EnsureClaims {
+        ordinal: i32,
+        pod: Arc<PartialPod>,
+    },
     /// Apply the retention policy to the PVCs of a pod that is to be scaled away.
-    Condemn(i32, Arc<PartialPod>),
+    CondemnClaims {
+        ordinal: i32,
+        pod: Arc<PartialPod>,
+    },
 }
 
 /// The actions of one reconcile.
@@ -40,6 +56,13 @@ pub(crate) struct Plan {
     pub wake: Option<Timestamp>,
 }
 
+/// Whether the next stage of a reconcile may begin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Done,
+    MustWait,
+}
+
 struct Snapshot<'a> {
     set: &'a StatefulSet,
     revisions: &'a Revisions,
@@ -48,8 +71,22 @@ struct Snapshot<'a> {
     slots: BTreeMap<i32, Option<Arc<PartialPod>>>,
     /// The surplus pods, by ordinal.
     condemned: BTreeMap<i32, Arc<PartialPod>>,
-    /// How many pods have the current revision and are not terminating. The stored status may be behind.
-    current_replicas: i32,
+}
+
+/// Groups pods by ownership. A pod belongs to a set only if its name does, too.
+pub(crate) fn claims(
+    set: &StatefulSet,
+    selector: &LabelSelector,
+    pods: &[Arc<PartialPod>],
+) -> Claims<PartialPod> {
+    let is_member = |pod: &Arc<PartialPod>| identity::ordinal_of(set, pod).is_some();
+    let mut claims = controller_ref::sort(&set.metadata, selector, pods);
+    claims.adopt.retain(is_member);
+    let misnamed: Vec<_> = claims.owned.extract_if(.., |pod| !is_member(pod)).collect();
+    if set.metadata.deletion_timestamp.is_none() {
+        claims.release.extend(misnamed);
+    }
+    claims
 }
 
 pub(crate) fn plan(
@@ -58,165 +95,189 @@ pub(crate) fn plan(
     pods: &[Arc<PartialPod>],
     now: Timestamp,
 ) -> Plan {
-    let first = identity::first(set);
-    let wanted = set.spec.replicas.unwrap_or(1).max(0);
-    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> =
-        (first..first.saturating_add(wanted)).map(|ordinal| (ordinal, None)).collect();
+    let first = identity::first_ordinal(set);
+    let ordinals = first..first.saturating_add(replicas(set));
+    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> = ordinals.map(|ordinal| (ordinal, None)).collect();
     let mut condemned = BTreeMap::new();
     for pod in pods {
-        let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let Some(ordinal) = identity::ordinal(set, name) else { continue };
-        match slots.get_mut(&ordinal) {
-            Some(slot) => *slot = Some(pod.clone()),
-            None => drop(condemned.insert(ordinal, pod.clone())),
+        let Some(ordinal) = identity::ordinal_of(set, pod) else { continue };
+        if let Some(slot) = slots.get_mut(&ordinal) {
+            *slot = Some(pod.clone());
+        } else {
+            condemned.insert(ordinal, pod.clone());
         }
     }
-    let staying = slots.values().flatten().chain(condemned.values()).filter(|pod| !status::is_deleting(*pod));
-    let current = staying.filter(|pod| identity::revision(pod) == revisions.current).count();
-    let current_replicas = i32::try_from(current).unwrap_or(i32::MAX);
-    let world = Snapshot { set, revisions, now, slots, condemned, current_replicas };
-    let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { world.actions() };
-    Plan { actions, status: world.status(), wake: world.wake() }
+    let snapshot = Snapshot { set, revisions, now, slots, condemned };
+    let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { snapshot.actions() };
+    Plan { actions, status: snapshot.status(), wake: snapshot.next_available() }
+}
+
+fn replicas(set: &StatefulSet) -> i32 {
+    set.spec.replicas.unwrap_or(1).max(0)
 }
 
 impl Snapshot<'_> {
-    /// In order: fill the slots, then scale down, then update. A set that keeps order does one thing at a time and
-    /// waits for it.
+    /// In order: fill the slots, then scale down, then update.
     fn actions(&self) -> Vec<Action> {
-        let ordered = self.set.spec.pod_management_policy.as_deref() != Some("Parallel");
         let mut actions = Vec::new();
-        for (ordinal, slot) in &self.slots {
-            let Some(pod) = slot else {
-                actions.push(Action::Create(*ordinal, self.revision_of(*ordinal).to_owned()));
-                if ordered {
-                    return actions;
-                }
-                continue;
-            };
-            if status::is_terminal(pod) && !status::is_deleting(pod) {
-                actions.push(Action::Delete(pod.clone()));
-                if ordered {
-                    return actions;
-                }
-                continue;
-            }
-            actions.push(Action::Keep(*ordinal, pod.clone()));
-            if ordered && !self.is_healthy(pod) {
-                return actions;
-            }
+        if self.fill_slots(&mut actions) == Stage::MustWait
+            || self.scale_down(&mut actions) == Stage::MustWait
+        {
+            return actions;
         }
-        if self.scale_down(ordered, &mut actions) {
-            self.update(&mut actions);
+        for pod in self.pods_to_update() {
+            let delete = Action::DeletePod(pod.clone());
+            if !actions.contains(&delete) {
+                actions.push(delete);
+            }
         }
         actions
     }
 
-    /// From the last one down; `false` when what follows has to wait.
-    fn scale_down(&self, ordered: bool, actions: &mut Vec<Action>) -> bool {
-        actions.extend(self.condemned.iter().map(|(ordinal, pod)| Action::Condemn(*ordinal, pod.clone())));
-        let first_unhealthy = self.condemned.iter().find(|(_, pod)| !self.is_healthy(pod)).map(|(at, _)| at);
-        for (ordinal, pod) in self.condemned.iter().rev() {
-            // An ordered set deletes an unhealthy pod only when all pods before it are healthy.
-            let blocked = ordered && !self.is_healthy(pod) && first_unhealthy != Some(ordinal);
-            // A terminating pod, perhaps on a dead node, holds its name until it is really gone.
-            if !blocked && !status::is_deleting(pod) {
-                actions.push(Action::Delete(pod.clone()));
-            }
-            if ordered {
-                return false;
-            }
-        }
-        true
+    /// An ordered set does one thing at a time, and waits for it.
+    fn is_ordered(&self) -> bool {
+        self.set.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
-    /// Replaces pods of older revisions, from the last one down to the partition, as many at a time as may be missing.
-    fn update(&self, actions: &mut Vec<Action>) {
+    fn is_rolling(&self) -> bool {
         let strategy = self.set.spec.update_strategy.as_ref();
-        if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
-            return;
-        }
-        let down = |pod: &Option<Arc<PartialPod>>| pod.as_ref().is_none_or(|pod| !self.is_healthy(pod));
-        let missing = self.slots.values().filter(|slot| down(slot)).count();
-        let mut budget = self.max_unavailable().saturating_sub(missing);
-        let from = identity::first(self.set).saturating_add(self.partition().unwrap_or(0));
-        for (_, slot) in self.slots.range(from..).rev() {
-            let Some(pod) = slot else { continue };
-            if status::is_deleting(pod) || identity::revision(pod) == self.revisions.update {
-                continue;
-            }
-            // An unhealthy pod already counts as unavailable.
-            if self.is_healthy(pod) {
-                if budget == 0 {
-                    continue;
-                }
-                budget -= 1;
-            }
-            actions.retain(|action| !matches!(action, Action::Keep(_, kept) if Arc::ptr_eq(kept, pod)));
-            actions.push(Action::Delete(pod.clone()));
-        }
+        strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
+    }
+
+    fn rolling_update(&self) -> Option<&RollingUpdateStatefulSetStrategy> {
+        self.set.spec.update_strategy.as_ref()?.rolling_update.as_ref()
     }
 
     fn partition(&self) -> Option<i32> {
-        let rolling = self.set.spec.update_strategy.as_ref()?.rolling_update.as_ref()?;
-        Some(rolling.partition.unwrap_or(0).max(0))
+        Some(self.rolling_update()?.partition.unwrap_or(0).max(0))
     }
 
-    /// At least one; a percentage is rounded up.
-    fn max_unavailable(&self) -> usize {
-        let strategy = self.set.spec.update_strategy.as_ref();
-        let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-        let most = match rolling.and_then(|rolling| rolling.max_unavailable.as_ref()) {
-            None => 1,
-            Some(IntOrString::Int(number)) => usize::try_from(*number).unwrap_or(1),
-            Some(IntOrString::String(text)) => {
-                let percent =
-                    text.strip_suffix('%').and_then(|number| number.parse::<usize>().ok()).unwrap_or(0);
-                (percent * self.slots.len()).div_ceil(100)
+    fn pods(&self) -> impl Iterator<Item = &Arc<PartialPod>> {
+        self.slots.values().flatten().chain(self.condemned.values())
+    }
+
+    fn fill_slots(&self, actions: &mut Vec<Action>) -> Stage {
+        // Counted from the pods, because the stored status can be one reconcile behind.
+        let not_yet_updated = self.partition().unwrap_or_else(|| self.count_live_at(&self.revisions.current));
+        let first_updated = identity::first_ordinal(self.set).saturating_add(not_yet_updated);
+        for (&ordinal, slot) in &self.slots {
+            match slot {
+                None => {
+                    let Revisions { current, update, .. } = self.revisions;
+                    let revision =
+                        if self.is_rolling() && ordinal < first_updated { current } else { update };
+                    actions.push(Action::CreatePod { ordinal, revision: revision.clone() });
+                }
+                Some(pod) if status::is_terminal(pod) => {
+                    if !status::is_deleting(pod) {
+                        actions.push(Action::DeletePod(pod.clone()));
+                    }
+                }
+                Some(pod) => {
+                    actions.push(Action::EnsureClaims { ordinal, pod: pod.clone() });
+                    let is_its_turn = !self.is_ordered() || self.is_healthy(pod);
+                    if is_its_turn && !identity::has_name_label(pod) {
+                        actions.push(Action::RestoreLabels { ordinal, pod: pod.clone() });
+                    }
+                }
+            }
+            if self.is_ordered() && !self.has_healthy_pod(slot.as_ref()) {
+                return Stage::MustWait;
+            }
+        }
+        Stage::Done
+    }
+
+    /// From the highest ordinal down.
+    fn scale_down(&self, actions: &mut Vec<Action>) -> Stage {
+        for (&ordinal, pod) in &self.condemned {
+            actions.push(Action::CondemnClaims { ordinal, pod: pod.clone() });
+        }
+        let first_unhealthy = self.condemned.iter().find(|(_, pod)| !self.is_healthy(pod)).map(|(at, _)| at);
+        for (ordinal, pod) in self.condemned.iter().rev() {
+            // An ordered set deletes an unhealthy pod only when all pods before it are healthy.
+            let blocked = self.is_ordered() && !self.is_healthy(pod) && first_unhealthy != Some(ordinal);
+            // A terminating pod, perhaps on a dead node, holds its name until it is really gone.
+            if !blocked && !status::is_deleting(pod) {
+                actions.push(Action::DeletePod(pod.clone()));
+            }
+            if self.is_ordered() {
+                return Stage::MustWait;
+            }
+        }
+        Stage::Done
+    }
+
+    /// The pods of older revisions to replace now, from the highest ordinal down to the partition.
+    fn pods_to_update(&self) -> Vec<&Arc<PartialPod>> {
+        if !self.is_rolling() {
+            return Vec::new();
+        }
+        let lowest = identity::first_ordinal(self.set).saturating_add(self.partition().unwrap_or(0));
+        let mut slots = self.slots.range(lowest..).rev().map(|(_, slot)| slot.as_ref());
+        let is_outdated = |pod: &&Arc<PartialPod>| {
+            !status::is_deleting(pod) && identity::revision(pod) != self.revisions.update
+        };
+        let Some(max_unavailable) = self.max_unavailable() else {
+            // One at a time: a pod waits for those above it only, so an update can replace a broken revision.
+            let next =
+                slots.find(|slot| slot.as_ref().is_some_and(is_outdated) || !self.has_healthy_pod(*slot));
+            return next.flatten().filter(is_outdated).into_iter().collect();
+        };
+        let unavailable = self.slots.values().filter(|slot| !self.has_healthy_pod(slot.as_ref())).count();
+        slots.flatten().filter(is_outdated).take(max_unavailable.saturating_sub(unavailable)).collect()
+    }
+
+    /// `maxUnavailable`, unless it has its default of 1.
+    fn max_unavailable(&self) -> Option<usize> {
+        let most = match self.rolling_update()?.max_unavailable.as_ref()? {
+            IntOrString::Int(1) => return None,
+            IntOrString::Int(number) => usize::try_from(*number).unwrap_or(1),
+            IntOrString::String(text) => {
+                let percent: usize =
+                    text.strip_suffix('%').and_then(|number| number.parse().ok()).unwrap_or(0);
+                // Rounded down, although the API's description says up: 50% of three pods must leave a majority.
+                percent.saturating_mul(self.slots.len()) / 100
             }
         };
-        most.max(1)
+        Some(most.max(1))
     }
 
-    /// The revision for a new pod: the current one below the partition or before the update reaches it.
-    fn revision_of(&self, ordinal: i32) -> &str {
-        let Revisions { current, update, .. } = self.revisions;
-        let on_delete = self.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref())
-            == Some("OnDelete");
-        let below = self.partition().unwrap_or(self.current_replicas);
-        let old = ordinal < identity::first(self.set).saturating_add(below);
-        if old && !on_delete { current } else { update }
+    fn has_healthy_pod(&self, slot: Option<&Arc<PartialPod>>) -> bool {
+        slot.is_some_and(|pod| self.is_healthy(pod))
     }
 
-    /// Runs, is ready, has been for long enough, and stays.
     fn is_healthy(&self, pod: &PartialPod) -> bool {
-        is_running(pod) && self.is_available(pod) && !status::is_deleting(pod)
+        self.is_available(pod) && !status::is_deleting(pod)
     }
 
     fn is_available(&self, pod: &PartialPod) -> bool {
-        status::is_available(pod, self.set.spec.min_ready_seconds.unwrap_or(0), self.now)
+        is_running_and_ready(pod)
+            && status::is_available(pod, self.set.spec.min_ready_seconds.unwrap_or(0), self.now)
+    }
+
+    fn count(&self, matches: &dyn Fn(&PartialPod) -> bool) -> i32 {
+        i32::try_from(self.pods().filter(|pod| matches(pod)).count()).unwrap_or(i32::MAX)
+    }
+
+    fn count_live_at(&self, revision: &str) -> i32 {
+        self.count(&|pod| !status::is_deleting(pod) && identity::revision(pod) == revision)
     }
 
     fn status(&self) -> StatefulSetStatus {
         let Revisions { current, update, collisions } = self.revisions;
-        let pods = || self.slots.values().flatten().chain(self.condemned.values());
-        let count = |test: &dyn Fn(&PartialPod) -> bool| {
-            i32::try_from(pods().filter(|pod| test(pod)).count()).unwrap_or(i32::MAX)
-        };
-        let of =
-            |revision: &str| count(&|pod| !status::is_deleting(pod) && identity::revision(pod) == revision);
-        let all = count(&|_| true);
-        let available = count(&|pod| is_running(pod) && self.is_available(pod));
-        let updated = of(update);
-        let rolling = self.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref())
-            != Some("OnDelete");
-        // Every pod is of the new revision and serves: it is the current one from now on.
-        let complete = rolling && updated == all && available == all;
-        let current = if complete { update } else { current };
+        let existing = self.count(&|_| true);
+        let ready = self.count(&is_running_and_ready);
+        let updated = self.count_live_at(update);
+        // Compared with the spec, not with the pods that exist: while a pod below the partition is being recreated, only
+        // updated ones may be left, and it must still get the current revision.
+        let is_complete = self.is_rolling() && [existing, ready, updated] == [replicas(self.set); 3];
+        let current = if is_complete { update } else { current };
         StatefulSetStatus {
-            replicas: all,
-            ready_replicas: Some(count(&|pod| is_running(pod))),
-            available_replicas: Some(available),
-            current_replicas: Some(of(current)),
+            replicas: existing,
+            ready_replicas: Some(ready),
+            available_replicas: Some(self.count(&|pod| self.is_available(pod))),
+            current_replicas: Some(self.count_live_at(current)),
             updated_replicas: Some(updated),
             current_revision: Some(current.clone()),
             update_revision: Some(update.clone()),
@@ -226,15 +287,14 @@ impl Snapshot<'_> {
         }
     }
 
-    fn wake(&self) -> Option<Timestamp> {
+    fn next_available(&self) -> Option<Timestamp> {
         let wait = self.set.spec.min_ready_seconds.unwrap_or(0);
-        let pods = self.slots.values().flatten().chain(self.condemned.values());
-        let times = pods.filter_map(|pod| status::available_at(pod, wait));
+        let times = self.pods().filter_map(|pod| status::available_at(pod, wait));
         times.filter(|at| *at > self.now).min()
     }
 }
 
-fn is_running(pod: &PartialPod) -> bool {
+fn is_running_and_ready(pod: &PartialPod) -> bool {
     status::phase(pod) == "Running" && status::is_ready(pod)
 }
 

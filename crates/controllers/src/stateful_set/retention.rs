@@ -19,6 +19,12 @@ pub(crate) struct Replica<'a> {
     pub condemned: bool,
 }
 
+#[derive(Default, PartialEq)]
+struct Policy {
+    deletes_with_set: bool,
+    deletes_when_scaled: bool,
+}
+
 impl Replica<'_> {
     /// The owner references that the PVC should have; `None` if it has them.
     pub(crate) fn owners(&self, pvc: &PersistentVolumeClaim) -> Option<Vec<OwnerReference>> {
@@ -40,30 +46,29 @@ impl Replica<'_> {
     /// Whether something else controls the PVC, which keeps the policy from being applied to it.
     pub(crate) fn has_foreign_controller(&self, pvc: &PersistentVolumeClaim) -> bool {
         let foreign = |owner: &OwnerReference| !self.names_set(owner) && !self.names_pod(owner);
-        controller_ref::controller_of(&pvc.metadata).is_some_and(foreign) && self.policy() != (false, false)
+        controller_ref::controller_of(&pvc.metadata).is_some_and(foreign)
+            && self.policy() != Policy::default()
     }
 
-    /// Whether the PVC is being deleted or is about to be, so that a new pod must wait for a new one.
-    pub(crate) fn is_going_away(&self, pvc: &PersistentVolumeClaim) -> bool {
-        let (_, when_scaled) = self.policy();
-        let scaled_away = references(pvc).iter().any(|owner| self.names_pod(owner) && self.is_stale(owner));
-        pvc.metadata.deletion_timestamp.is_some() || (when_scaled && scaled_away)
+    /// Whether the PVC belongs to an earlier pod that was scaled away, so that the garbage collector is about to delete it.
+    pub(crate) fn is_scaled_away(&self, pvc: &PersistentVolumeClaim) -> bool {
+        let is_earlier_pod = |owner: &OwnerReference| self.names_pod(owner) && self.is_stale(owner);
+        self.policy().deletes_when_scaled && references(pvc).iter().any(is_earlier_pod)
     }
 
     fn policy_owner(&self) -> Option<OwnerReference> {
-        let (when_deleted, when_scaled) = self.policy();
-        if when_scaled && self.condemned {
+        let policy = self.policy();
+        if policy.deletes_when_scaled && self.condemned {
             return self.pod.map(controller_ref::owner_reference);
         }
-        when_deleted.then(|| controller_ref::owner_reference(self.set))
+        policy.deletes_with_set.then(|| controller_ref::owner_reference(self.set))
     }
 
-    /// Whether PVCs are deleted with the set, and whether they are deleted with a pod that is scaled away.
-    fn policy(&self) -> (bool, bool) {
+    fn policy(&self) -> Policy {
         let policy = self.set.spec.persistent_volume_claim_retention_policy.as_ref();
-        let deletes = |when: Option<&String>| when.is_some_and(|when| when == "Delete");
-        policy.map_or((false, false), |policy| {
-            (deletes(policy.when_deleted.as_ref()), deletes(policy.when_scaled.as_ref()))
+        policy.map_or_else(Policy::default, |policy| Policy {
+            deletes_with_set: policy.when_deleted.as_deref() == Some("Delete"),
+            deletes_when_scaled: policy.when_scaled.as_deref() == Some("Delete"),
         })
     }
 

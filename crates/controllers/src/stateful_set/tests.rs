@@ -31,7 +31,8 @@ fn set(spec: &Value) -> StatefulSet {
     serde_json::from_value(whole).expect("a StatefulSet")
 }
 
-/// `0` is a healthy pod of the new revision; `0o` of the old one, `0u` unready, `0d` being deleted, `0f` failed.
+/// `0` is a healthy pod of the new revision; `0o` of the old one, `0u` unready, `0d` being deleted, `0f` failed,
+/// `0l` without its name label.
 fn pods(text: &str) -> Vec<Arc<PartialPod>> {
     let pod = |word: &str| {
         let digits = word.trim_end_matches(char::is_alphabetic);
@@ -44,6 +45,9 @@ fn pods(text: &str) -> Vec<Arc<PartialPod>> {
             "metadata": {"name": format!("db-{digits}"), "labels": {"controller-revision-hash": revision}},
             "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": since}]},
         });
+        if !marks.contains('l') {
+            pod["metadata"]["labels"][identity::POD_NAME] = pod["metadata"]["name"].clone();
+        }
         if marks.contains('d') {
             pod["metadata"]["deletionTimestamp"] = since.into();
         }
@@ -57,13 +61,14 @@ fn planned(set: &StatefulSet, text: &str) -> Plan {
     plan(set, &revisions, &pods(text), now())
 }
 
-/// `+0new` creates, `-db-0` deletes. Pods that are kept are not shown.
+/// `+0new` creates, `-db-0` deletes, `=0` restores labels. Pods that are kept are not shown.
 fn reported(plan: &Plan) -> String {
     let name = |pod: &PartialPod| pod.metadata.name.clone().expect("named");
     let words = plan.actions.iter().filter_map(|action| match action {
-        Action::Create(ordinal, revision) => Some(format!("+{ordinal}{revision}")),
-        Action::Delete(pod) => Some(format!("-{}", name(pod))),
-        Action::Keep(..) | Action::Condemn(..) => None,
+        Action::CreatePod { ordinal, revision } => Some(format!("+{ordinal}{revision}")),
+        Action::DeletePod(pod) => Some(format!("-{}", name(pod))),
+        Action::RestoreLabels { ordinal, .. } => Some(format!("={ordinal}")),
+        Action::EnsureClaims { .. } | Action::CondemnClaims { .. } => None,
     });
     words.collect::<Vec<_>>().join(" ")
 }
@@ -90,7 +95,7 @@ fn pods_are_handled_in_order() {
         (slow.clone(), "0", ""),
         (start.clone(), "", "+5new"),
         (parallel.clone(), "", "+0new +1new +2new"),
-        (parallel.clone(), "1ud", "+0new +2new"),
+        (parallel, "1ud", "+0new +2new"),
         // Scaling down, from the highest ordinal, and only while all pods are healthy.
         (fewer.clone(), "0 1 2", "-db-2"),
         (fewer.clone(), "0 1 2d", ""),
@@ -114,11 +119,61 @@ fn pods_are_handled_in_order() {
         (two.clone(), "0o 1o 2o", "-db-2 -db-1"),
         (two.clone(), "0o 1o 2u", "-db-1"),
         (two, "0o 1u 2u", ""),
-        (parallel, "0ou 1o 2o", "-db-0"),
     ];
     for (spec, pods, expected) in table {
         assert_eq!(reported(&planned(&set(&spec), pods)), expected, "{spec} {pods}");
     }
+}
+
+#[test]
+fn a_parallel_update_keeps_its_order_and_its_limit() {
+    for (max_unavailable, pods, expected) in [
+        (json!(1), "0ou 1o 2o", "-db-2"),
+        (json!(1), "0ou 1ou 2ou", "-db-2"),
+        (json!(1), "0ou 1o 2u", ""),
+        (json!(1), "0o 1o 2od", ""),
+        (json!(1), "0o 1o 2of", "-db-2"),
+        (json!(2), "0ou 1o 2o", "-db-2"),
+        (json!(2), "0ou 1ou 2ou", ""),
+        (json!("50%"), "0o 1o 2o", "-db-2"),
+        (json!("67%"), "0o 1o 2o", "-db-2 -db-1"),
+        (json!("10%"), "0o 1o 2o", "-db-2"),
+    ] {
+        let strategy = json!({"rollingUpdate": {"maxUnavailable": max_unavailable}});
+        let set = set(&json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
+        assert_eq!(reported(&planned(&set, pods)), expected, "{max_unavailable} {pods}");
+    }
+}
+
+#[test]
+fn an_update_is_not_complete_while_a_pod_is_missing() {
+    let set = set(&json!({"updateStrategy": {"rollingUpdate": {"partition": 1}}}));
+    for pods in ["1 2", "", "0 1 2 3"] {
+        assert_eq!(planned(&set, pods).status.current_revision.as_deref(), Some("old"), "{pods}");
+    }
+}
+
+#[test]
+fn a_removed_name_label_is_restored() {
+    assert_eq!(reported(&planned(&set(&json!({})), "0 1l 2")), "=1");
+    assert_eq!(reported(&planned(&set(&json!({})), "0 1lu 2l")), "", "an ordered set waits for the pod");
+    assert_eq!(reported(&planned(&set(&json!({"podManagementPolicy": "Parallel"})), "0 1lu 2l")), "=1 =2");
+}
+
+#[test]
+fn a_pod_with_a_foreign_name_is_released_and_never_adopted() {
+    let set = set(&json!({}));
+    let selector = pod_rules::labels::compile(Some(&set.spec.selector)).expect("a selector");
+    let pod = |name: &str, owners: Value| {
+        let metadata = json!({"name": name, "labels": {"app": "db"}, "ownerReferences": owners});
+        Arc::new(serde_json::from_value(json!({"metadata": metadata})).expect("a pod"))
+    };
+    let owned = json!([crate::controller_ref::owner_reference(&set)]);
+    let pods = [pod("db-0", owned.clone()), pod("copy", owned), pod("db--1", json!([]))];
+    let claims = super::plan::claims(&set, &selector, &pods);
+    assert_eq!(claims.owned, pods[..1]);
+    assert_eq!(claims.release, pods[1..2]);
+    assert_eq!(claims.adopt, []);
 }
 
 #[test]
@@ -153,6 +208,8 @@ fn a_pod_has_its_name_and_its_claims() {
     let volumes: Vec<_> = spec.volumes.iter().flatten().collect();
     let claim = volumes.iter().find_map(|volume| volume.persistent_volume_claim.as_ref());
     assert_eq!(claim.map(|claim| claim.claim_name.as_str()), Some("data-db-1"));
+    assert_eq!(volumes[0].name, "data", "PVCs come first");
+    assert_eq!(pod.metadata.generate_name.as_deref(), Some("db-"));
     assert_eq!(volumes.len(), 2, "the template's own volume of that name is replaced");
     assert_eq!(
         pod.metadata.labels.as_ref().map(|labels| labels["apps.kubernetes.io/pod-index"].as_str()),
@@ -223,8 +280,8 @@ fn a_new_pod_waits_for_the_pvc_of_its_scaled_away_predecessor() {
     let set = deleting_set();
     let replica = Replica { set: &set, ordinal: 2, pod: None, condemned: false };
     let doomed = pvc(&[&json!({"apiVersion": "v1", "kind": "Pod", "name": "db-2", "uid": "gone"})]);
-    assert!(replica.is_going_away(&doomed));
+    assert!(replica.is_scaled_away(&doomed));
     assert_eq!(replica.owners(&doomed), None);
-    assert!(!replica.is_going_away(&pvc(&[])));
+    assert!(!replica.is_scaled_away(&pvc(&[])));
     assert_eq!(identity::possible_sets("pg-data-my-db-2").collect::<Vec<_>>(), ["data-my-db", "my-db", "db"]);
 }

@@ -33,13 +33,14 @@ fn strategy_bounds() {
 #[test]
 fn shares_are_proportional() {
     type Row = (i32, i32, &'static [(i32, i32)], &'static [i32]);
-    let table: [Row; 7] = [
+    let table: [Row; 8] = [
         // replicas, surge, (size, most before) largest first, sizes afterwards
         (15, 3, &[(8, 13), (5, 13)], &[11, 7]),
         (5, 0, &[(8, 10), (2, 10)], &[4, 1]),
         (0, 3, &[(8, 13), (5, 13)], &[0, 0]),
         (10, 3, &[(8, 13), (5, 13)], &[8, 5]),
         (11, 0, &[(5, 10), (5, 10)], &[6, 5]),
+        (6, 5, &[(5, 15), (5, 15)], &[7, 4]),
         (3, 1, &[(2, 0), (1, 0)], &[3, 1]),
         (1, 0, &[(1, 3), (1, 3), (1, 3)], &[0, 0, 1]),
     ];
@@ -51,7 +52,7 @@ fn shares_are_proportional() {
     }
 }
 
-/// For any sizes: none is negative, all allowed replicas are distributed, and scaling up shrinks no set.
+/// For any sizes: none is negative, and all allowed replicas are distributed.
 #[test]
 fn shares_add_up() {
     for (replicas, surge, before) in
@@ -67,10 +68,8 @@ fn shares_add_up() {
             assert!(new.iter().all(|size| *size >= 0), "{why}");
             let total: i32 = new.iter().sum();
             if allowed >= a + b + c {
-                assert!(new.iter().zip(old).all(|(new, old)| *new >= old), "{why}");
                 assert_eq!(total, allowed, "{why}");
             } else {
-                assert!(new.iter().zip(old).all(|(new, old)| *new <= old), "{why}");
                 assert!(total >= allowed, "{why}");
             }
         }

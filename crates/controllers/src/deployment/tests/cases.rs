@@ -1,11 +1,12 @@
 //! Single decisions, and how they look to `kubectl rollout`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::json;
 
-use super::super::{plan, revision, template};
+use super::super::{plan, revision, rollback, template};
 use super::{Cluster, deployment, later, now, version, writes};
 
 fn annotation(set: &ReplicaSet, name: &str) -> String {
@@ -185,12 +186,11 @@ fn an_update_that_is_paused_keeps_what_it_has() {
     cluster.step(now());
     cluster.follow(|set| if annotation(set, revision::REVISION) == "1" { 3 } else { 0 });
     cluster.change(json!({"spec": {"paused": true}}));
-    cluster.change(json!({"spec": {"template": {"metadata": {"annotations": null}}}}));
     cluster.settle(now());
     assert_eq!(cluster.sizes(), [3, 1]);
-    cluster.change(json!({"spec": {"paused": false}}));
+    cluster.change(json!({"spec": {"template": {"metadata": {"annotations": null}}}}));
     cluster.settle(now());
-    assert_eq!(cluster.sizes(), [3, 0]);
+    assert_eq!(cluster.sizes(), [3, 0], "once the new set has all the pods, the others are not needed");
 }
 
 #[test]
@@ -323,4 +323,55 @@ fn history_is_bounded() {
     }
     let history = annotation(&set, "deployment.kubernetes.io/revision-history");
     assert!(history.len() <= 2000 && history.ends_with(",998,999"), "{history}");
+}
+
+#[test]
+fn a_long_name_is_shortened_for_the_replica_set() {
+    let deployment = deployment(json!({"metadata": {"name": "a".repeat(250)}}));
+    let name = template::new_set(&deployment).metadata.name.expect("named");
+    assert_eq!(name, format!("{}-{}", "a".repeat(242), template::hash(&deployment.spec.template, None)));
+}
+
+#[test]
+fn a_failure_of_an_old_replica_set_is_reported() {
+    let mut cluster = Cluster::settled(deployment(json!({})));
+    cluster.change(version("2"));
+    cluster.settle(now());
+    let condition =
+        json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedDelete", "message": "no"});
+    let status = cluster.sets[0].status.as_mut().expect("a status");
+    status.conditions = Some(vec![serde_json::from_value(condition).expect("a condition")]);
+    cluster.step(now());
+    assert_eq!(cluster.reason("ReplicaFailure"), "FailedDelete");
+}
+
+#[test]
+fn the_rollback_annotation_restores_a_template_and_its_annotations() {
+    let cause = "kubernetes.io/change-cause";
+    let first = deployment(json!({"metadata": {"annotations": {cause: "first"}}}));
+    let mut cluster = Cluster::settled(first.clone());
+    cluster.change(version("2"));
+    cluster.change(json!({"metadata": {"annotations": {cause: "second"}}}));
+    cluster.settle(now());
+    let sets: Vec<_> = cluster.sets.iter().cloned().map(Arc::new).collect();
+    for (to, reason, expected_cause) in [
+        ("0", "DeploymentRollback", "first"),
+        ("1", "DeploymentRollback", "first"),
+        ("2", "DeploymentRollbackTemplateUnchanged", "second"),
+        ("7", "DeploymentRollbackRevisionNotFound", "second"),
+    ] {
+        cluster.change(json!({"metadata": {"annotations": {revision::ROLLBACK_TO: to}}}));
+        let rollback = rollback::requested(&cluster.deployment, &sets).expect("it was requested");
+        assert_eq!(rollback.reason, reason, "{to}");
+        let annotations = rollback.deployment.metadata.annotations.expect("some");
+        assert_eq!(annotations[cause], expected_cause, "{to}");
+        assert!(!annotations.contains_key(revision::ROLLBACK_TO), "{to}");
+        assert_eq!(
+            rollback.deployment.spec.template == first.spec.template,
+            expected_cause == "first",
+            "{to}"
+        );
+    }
+    cluster.change(json!({"spec": {"paused": true}}));
+    assert!(rollback::requested(&cluster.deployment, &sets).is_none());
 }

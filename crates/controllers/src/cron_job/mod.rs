@@ -6,6 +6,7 @@
 //! Of several missed times only the last runs, if it is within the starting deadline.
 
 mod plan;
+mod schedule;
 #[cfg(test)]
 mod tests;
 
@@ -26,9 +27,12 @@ use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, controller_ref};
+use plan::Run;
 
 const WORKERS: usize = 2;
 const KIND: &str = "CronJob";
+/// The requeue after a conflict. The change that caused it may be one of the schedule, which queues nothing at once.
+const RETRY_STATUS: Next = Next::After(Duration::from_secs(1));
 
 static CREATION_SKEW: Histogram<0> = Histogram::new(
     &CONTROLLER_MANAGER,
@@ -46,6 +50,7 @@ struct Controller {
     jobs_by_owner: ByOwner<Job>,
     job_writes: Expectations,
     cron_writes: Expectations,
+    queue: WorkQueue<ObjectKey>,
     events: Recorder,
 }
 
@@ -53,13 +58,15 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     CREATION_SKEW.with([]);
     let queue = WorkQueue::new();
-    wiring::enqueue_on_change(&queue, &informers.cron_jobs);
+    enqueue_cron_jobs(queue.clone(), &informers.cron_jobs, context.clock.clone());
     let keys = queue.clone();
     informers.jobs.on_change(move |change: Change<'_, Job>| {
-        let meta = &change.latest().metadata;
-        let owner = controller_ref::controller_of(meta).filter(|owner| owner.kind == KIND);
-        if let Some(owner) = owner {
-            keys.add(ObjectKey::new(meta.namespace.clone().unwrap_or_default(), owner.name.clone()));
+        for job in [change.old, change.new].into_iter().flatten() {
+            if let Some(owner) =
+                controller_ref::controller_of(&job.metadata).filter(|owner| owner.kind == KIND)
+            {
+                keys.add(ObjectKey::new(job.metadata.namespace.clone().unwrap_or_default(), &owner.name));
+            }
         }
     });
     let controller = Arc::new(Controller {
@@ -70,10 +77,26 @@ pub fn start(context: &Context, informers: &Informers) {
         jobs_by_owner: informers.jobs_by_owner.clone(),
         job_writes: Expectations::default(),
         cron_writes: Expectations::default(),
+        queue: queue.clone(),
         events: Recorder::new(context, "cronjob-controller", None),
     });
     let caches: [&dyn Cache; 2] = [&informers.cron_jobs, &informers.jobs];
     wiring::run(context, ("cronjob", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+}
+
+/// A changed schedule waits for its next time. Reconciled at once, it would run for a time that it never had to.
+fn enqueue_cron_jobs(queue: WorkQueue<ObjectKey>, crons: &Informer<CronJob>, clock: Clock) {
+    crons.on_change(move |change: Change<'_, CronJob>| {
+        let cron = change.latest();
+        let is_rescheduled = change.old.is_some_and(|old| {
+            old.metadata.uid == cron.metadata.uid
+                && (old.spec.schedule != cron.spec.schedule || old.spec.time_zone != cron.spec.time_zone)
+        });
+        let now = clock.now();
+        let next = is_rescheduled.then(|| schedule::times(cron, now).ok()?.next).flatten();
+        let delay = next.and_then(|next| Duration::try_from(next.duration_since(now)).ok());
+        queue.add_after(ObjectKey::of(&**cron), delay.unwrap_or_default());
+    });
 }
 
 impl Controller {
@@ -87,7 +110,7 @@ impl Controller {
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
         self.job_writes.resolve(key, &api, "", uid).await?;
         let seen = self.jobs.revision();
-        let jobs = self.jobs_by_owner.controlled(uid);
+        let jobs = self.jobs_of(key, &cron);
         let alive = |uid: &str| {
             let staying = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
             staying.into_iter().any(|job| job.metadata.uid.as_deref() == Some(uid))
@@ -99,51 +122,79 @@ impl Controller {
         }
         let now = self.clock.now();
         let plan = plan::plan(&cron, &jobs, now);
-        for note in plan.notes {
-            self.events.event(&reference(&*cron), note.kind, note.reason, note.text);
+        for event in plan.events {
+            self.events.event(&reference(&*cron), event.kind, event.reason, event.message);
         }
-        for job in &plan.delete {
-            self.delete(key, &cron, &api, job).await?;
+        // A failure of one of these three steps must not hold back the others.
+        let mut pruned = Ok(());
+        for job in &plan.prune {
+            pruned = pruned.and(self.delete(key, &cron, &api, job).await);
         }
         let mut status = plan.status;
-        if let Some(job) = plan.create {
-            match self.create(key, &cron, &api, &job).await? {
-                Some(created) => status.active.get_or_insert_default().push(plan::entry(&created)),
-                // The time stays due.
-                None => return Ok(Next::Done),
-            }
-        }
-        self.write_status(key, &cron, status).await?;
+        let started = match &plan.run {
+            Some(run) => self.start_run(key, &cron, &api, run, &mut status).await,
+            None => Ok(()),
+        };
         let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
-        Ok(wait.map_or(Next::Done, Next::After))
+        if let Some(wait) = wait {
+            // The backoff of an error may be longer than the schedule's period.
+            self.queue.add_after(key.clone(), wait);
+        }
+        let next = self.write_status(key, &cron, status).await?;
+        started.and(pruned).map(|()| next)
     }
 
-    /// Creates a Job; `None` in a terminating namespace.
-    async fn create(
+    /// The Jobs that a CronJob controls, and its active ones that have lost their owner reference.
+    fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Vec<Arc<Job>> {
+        let mut jobs = self.jobs_by_owner.controlled(cron.metadata.uid.as_deref().unwrap_or_default());
+        for entry in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
+            if jobs.iter().all(|job| job.metadata.uid != entry.uid) {
+                let job =
+                    self.jobs.get(&ObjectKey::new(&key.namespace, entry.name.clone().unwrap_or_default()));
+                jobs.extend(job.filter(|job| job.metadata.uid == entry.uid));
+            }
+        }
+        jobs
+    }
+
+    /// Replaces active Jobs and creates the one that is due, and records in `status` as much as was done.
+    async fn start_run(
         &self,
         key: &ObjectKey,
         cron: &CronJob,
         api: &Api<Job>,
-        job: &Job,
-    ) -> kube::Result<Option<Job>> {
-        match self.job_writes.create(key, api, job).await {
+        run: &Run,
+        status: &mut CronJobStatus,
+    ) -> kube::Result<()> {
+        for job in &run.replace {
+            self.delete(key, cron, api, job).await?;
+            plan::remove_active(status, job.metadata.uid.as_ref());
+        }
+        let name = run.job.metadata.name.as_deref().unwrap_or_default();
+        match self.job_writes.create(key, api, &run.job).await {
             Ok(created) => {
-                let scheduled = job.metadata.annotations.as_ref().and_then(|all| all.get(plan::SCHEDULED));
-                if let Some(scheduled) = scheduled.and_then(|time| time.parse().ok()) {
-                    CREATION_SKEW.with([]).observe(self.clock.now().duration_since(scheduled).as_secs_f64());
-                }
-                let name = created.metadata.name.as_deref().unwrap_or_default();
+                CREATION_SKEW.with([]).observe(self.clock.now().duration_since(run.scheduled).as_secs_f64());
                 let note = format!("Created job {name}");
                 self.events.event(&reference(cron), EventType::Normal, "SuccessfulCreate", note);
-                Ok(Some(created))
+                plan::record_run(status, run.scheduled, &created);
             }
-            Err(error) if api_errors::namespace_terminates(&error) => Ok(None),
+            // An earlier reconcile did not write the status, or someone else's Job has the name and stands in for it.
+            Err(error) if api_errors::is_already_exists(&error) => {
+                let existing = api.get(name).await?;
+                let uid = cron.metadata.uid.as_deref().unwrap_or_default();
+                if controller_ref::is_controlled_by(&existing.metadata, uid) {
+                    self.job_writes.wrote(key, &existing);
+                    plan::record_run(status, run.scheduled, &existing);
+                }
+            }
+            Err(error) if api_errors::namespace_terminates(&error) => {}
             Err(error) => {
                 let note = format!("Error creating job: {}", api_errors::message(&error));
                 self.events.event(&reference(cron), EventType::Warning, "FailedCreate", note);
-                Err(error)
+                return Err(error);
             }
         }
+        Ok(())
     }
 
     async fn delete(&self, key: &ObjectKey, cron: &CronJob, api: &Api<Job>, job: &Job) -> kube::Result<()> {
@@ -166,13 +217,18 @@ impl Controller {
         }
     }
 
-    async fn write_status(&self, key: &ObjectKey, cron: &CronJob, status: CronJobStatus) -> kube::Result<()> {
+    async fn write_status(
+        &self,
+        key: &ObjectKey,
+        cron: &CronJob,
+        status: CronJobStatus,
+    ) -> kube::Result<Next> {
         if cron.status.clone().unwrap_or_default() == status {
-            return Ok(());
+            return Ok(Next::Done);
         }
         let changed = CronJob { status: Some(status), ..cron.clone() };
         let api: Api<CronJob> = Api::namespaced(self.client.clone(), &key.namespace);
-        self.cron_writes.write_status(key, &api, &changed).await?;
-        Ok(())
+        let is_written = self.cron_writes.write_status(key, &api, &changed).await?;
+        Ok(if is_written { Next::Done } else { RETRY_STATUS })
     }
 }

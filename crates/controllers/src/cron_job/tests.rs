@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use component::events::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ fn cron(spec: &Value, last: &str) -> CronJob {
         .expect("a CronJob")
 }
 
-/// `10:10` runs, `10:10c` is complete, `10:10f` has failed.
+/// `10:10` runs, `10:10c` is complete, `10:10f` has failed; `10:10u` runs and is not in `status.active`.
 fn jobs(text: &str) -> Vec<Arc<Job>> {
     let job = |word: &str| {
         let clock = word.trim_end_matches(char::is_alphabetic);
@@ -40,7 +41,8 @@ fn jobs(text: &str) -> Vec<Arc<Job>> {
             "f" => json!([{"type": "Failed", "status": "True"}]),
             _ => json!([]),
         };
-        let job = json!({"metadata": {"name": name, "uid": word}, "spec": {"template": {}},
+        let owner = crate::controller_ref::owner_reference(&cron(&json!({}), ""));
+        let job = json!({"metadata": {"name": name, "uid": word, "ownerReferences": [owner]}, "spec": {"template": {}},
             "status": {"startTime": due.to_string(), "completionTime": due.to_string(), "conditions": over}});
         Arc::new(serde_json::from_value(job).expect("a job"))
     };
@@ -53,10 +55,18 @@ fn reported(plan: &Plan) -> String {
         let due = &job.metadata.annotations.as_ref().expect("one")["batch.kubernetes.io/cronjob-scheduled-timestamp"];
         due[11..16].to_owned()
     };
-    let made = plan.create.iter().map(|job| format!("+{}", clock(job)));
-    let gone = plan.delete.iter().map(|job| format!("-{}", job.metadata.uid.as_deref().expect("one")));
-    let notes = plan.notes.iter().map(|note| format!("{:?}", note.reason));
-    made.chain(gone).chain(notes).collect::<Vec<_>>().join(" ")
+    let made = plan.run.iter().map(|run| format!("+{}", clock(&run.job)));
+    let deleted = plan.prune.iter().chain(plan.run.iter().flat_map(|run| &run.replace));
+    let gone = deleted.map(|job| format!("-{}", job.metadata.uid.as_deref().expect("one")));
+    let events = plan.events.iter().map(|event| format!("{:?}", event.reason));
+    made.chain(gone).chain(events).collect::<Vec<_>>().join(" ")
+}
+
+/// Plans with the Jobs that have no mark in `status.active`.
+fn planned(mut cron: CronJob, known: &str, now: &str) -> Plan {
+    let active = known.split_whitespace().filter(|word| !word.ends_with(char::is_alphabetic));
+    cron.status.as_mut().expect("one").active = Some(active.map(|word| reference(&*jobs(word)[0])).collect());
+    plan(&cron, &jobs(known), at(now))
 }
 
 #[test]
@@ -70,7 +80,46 @@ fn due_jobs() {
         // Only the last one that was missed.
         (json!({}), "10:10:00", "10:45:00", "10:10c", "+10:40"),
         // The Job was created, but the status was not written.
-        (json!({}), "10:10:00", "10:20:05", "10:20", ""),
+        (json!({}), "10:10:00", "10:20:05", "10:20u", "+10:20"),
+        (json!({"concurrencyPolicy": "Replace"}), "10:10:00", "10:20:05", "10:20u", "+10:20"),
+        // A manual Job is outside the concurrency policy.
+        (
+            json!({"concurrencyPolicy": "Forbid"}),
+            "10:10:00",
+            "10:20:00",
+            "10:15u",
+            "+10:20 \"UnexpectedJob\"",
+        ),
+        (
+            json!({"concurrencyPolicy": "Replace"}),
+            "10:10:00",
+            "10:20:00",
+            "10:15u",
+            "+10:20 \"UnexpectedJob\"",
+        ),
+        (
+            json!({"schedule": "@every 10s", "concurrencyPolicy": "Replace"}),
+            "10:10:00",
+            "10:10:15",
+            "10:10",
+            "",
+        ),
+        (json!({"schedule": "0 0 30 2 *"}), "", "11:50:00", "", "\"InvalidSchedule\""),
+        (
+            json!({"schedule": "CRON_TZ=Asia/Kathmandu 46 15 * * *"}),
+            "",
+            "10:01:00",
+            "",
+            "+10:01 \"UnsupportedSchedule\"",
+        ),
+        (json!({"timeZone": "Nowhere", "suspend": true}), "", "11:50:00", "", "\"UnknownTimeZone\""),
+        (
+            json!({"schedule": "* * * * *", "startingDeadlineSeconds": 9000}),
+            "10:00:00",
+            "11:50:00",
+            "",
+            "+11:50 \"TooManyMissedTimes\"",
+        ),
         (json!({"suspend": true}), "", "10:10:00", "", ""),
         // Late by five seconds.
         (deadline(4), "10:10:00", "10:20:05", "", ""),
@@ -83,7 +132,7 @@ fn due_jobs() {
         (json!({"timeZone": "Nowhere"}), "", "11:50:00", "", "\"UnknownTimeZone\""),
         (json!({"schedule": "46 15 * * *", "timeZone": "Asia/Kathmandu"}), "", "10:01:00", "", "+15:46"),
     ] {
-        let plan = plan(&cron(&spec, last), &jobs(known), at(now));
+        let plan = planned(cron(&spec, last), known, now);
         assert_eq!(reported(&plan), expected, "{spec} {last} {now} {known}");
     }
 }
@@ -91,27 +140,26 @@ fn due_jobs() {
 #[test]
 fn finished_jobs_beyond_the_history_limit_are_deleted() {
     let known = "10:10c 10:20f 10:30c 10:40f 10:50c 11:00c 11:10";
-    let plan = plan(&cron(&json!({}), "11:10:00"), &jobs(known), at("11:11:00"));
+    let plan = planned(cron(&json!({}), "11:10:00"), known, "11:11:00");
     assert_eq!(reported(&plan), "-10:10c -10:20f");
     assert_eq!(plan.wake, Some(at("11:20:00")));
-    let all = super::plan::plan(
-        &cron(&json!({"successfulJobsHistoryLimit": 0}), "11:10:00"),
-        &jobs(known),
-        at("11:11:00"),
-    );
-    assert_eq!(all.delete.len(), 5);
+    let mut terminating = cron(&json!({"successfulJobsHistoryLimit": 0}), "11:00:00");
+    terminating.metadata.deletion_timestamp = terminating.metadata.creation_timestamp.clone();
+    let plan = planned(terminating, known, "11:21:00");
+    assert_eq!(plan.prune.len(), 5);
+    assert!(plan.run.is_none());
 }
 
 #[test]
 fn the_status_follows_the_jobs() {
     let mut cron = cron(&json!({}), "11:10:00");
     let status = cron.status.as_mut().expect("one");
-    let known = |uid: &str| super::plan::entry(&jobs(uid)[0]);
+    let known = |uid: &str| reference(&*jobs(uid)[0]);
     status.active = Some(vec![known("10:10c"), known("10:20"), known("10:30")]);
     let plan = plan(&cron, &jobs("10:10c 10:20"), at("11:11:00"));
     assert_eq!(reported(&plan), "\"SawCompletedJob\" \"MissingJob\"");
     assert_eq!(
-        plan.notes[0].text,
+        plan.events[0].message,
         format!("Saw completed job: tick-{}, condition: Complete", at("10:10:00").as_second() / 60)
     );
     assert_eq!(plan.status.active.expect("one").len(), 1);
@@ -130,7 +178,7 @@ fn after_a_long_suspension_only_the_latest_missed_run_starts() {
             let mut cron = cron(&json!({"schedule": schedule}), "");
             cron.status = serde_json::from_value(json!({"lastScheduleTime": last})).expect("a status");
             let plan = plan(&cron, &[], at("11:50:30"));
-            assert_eq!(plan.status.last_schedule_time.expect("a run").0, at(latest), "{schedule} {last}");
+            assert_eq!(plan.run.expect("a run").scheduled, at(latest), "{schedule} {last}");
             assert!(next.is_empty() || plan.wake == Some(at(next)), "{schedule} {last}");
         }
     }

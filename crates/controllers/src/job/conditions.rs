@@ -52,6 +52,12 @@ pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
     conditions.iter().find(|it| is_true(it, "Complete") || is_true(it, "Failed"))
 }
 
+pub(crate) fn has_too_many_successes(job: &Job) -> bool {
+    let completions = job.spec.as_ref().and_then(|spec| spec.completions);
+    let succeeded = job.status.as_ref().and_then(|status| status.succeeded);
+    completions.is_some() && succeeded > completions
+}
+
 /// Sets a condition. A false one is not added if it is absent.
 pub(crate) fn report(
     conditions: &mut Vec<JobCondition>,

@@ -6,9 +6,11 @@
 //! A reconcile either writes the status or acts on it, never both: a finalizer is removed only after the status records
 //! the pod. It also removes the finalizer from pods of deleted Jobs.
 
+mod backoff;
 mod conditions;
 mod indexes;
 mod metrics;
+mod orphans;
 mod plan;
 mod pod;
 mod policy;
@@ -16,7 +18,8 @@ mod tally;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
@@ -26,7 +29,8 @@ use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use futures::future::join_all;
-use k8s_openapi::api::batch::v1::{Job, JobStatus};
+use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{Patch, PatchParams};
@@ -41,12 +45,15 @@ use crate::indices::{ByOwner, Selector};
 use crate::pod_control::{Error, PodControl};
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, controller_ref};
+use backoff::FailureBackoff;
 use plan::Plan;
 
 pub(crate) use conditions::finished;
 
 const WORKERS: usize = 4;
 const COMPONENT: &str = "job-controller";
+/// The `managedBy` value of this controller.
+const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
 
 struct Controller {
     client: kube::Client,
@@ -58,8 +65,16 @@ struct Controller {
     tracked: Index<PartialPod>,
     control: PodControl,
     job_writes: Expectations,
+    backoffs: Mutex<BTreeMap<ObjectKey, JobBackoff>>,
     queue: WorkQueue<ObjectKey>,
     events: Recorder,
+}
+
+#[derive(Default)]
+struct JobBackoff {
+    /// A Job that is recreated under the same name starts without backoff.
+    job_uid: Option<String>,
+    backoff: FailureBackoff,
 }
 
 fn selector(job: &Job) -> Option<&LabelSelector> {
@@ -81,17 +96,20 @@ pub fn start(context: &Context, informers: &Informers) {
         tracked: tracked(&informers.pods),
         control: PodControl::new(context, COMPONENT),
         job_writes: Expectations::default(),
+        backoffs: Mutex::default(),
         queue: queue.clone(),
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 2] = [&informers.jobs, &informers.pods];
     wiring::run(context, ("job", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+    orphans::start(context, informers);
 }
 
 fn tracked(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
         let owner = controller_ref::controller_of(&pod.metadata);
-        let job = owner.filter(|owner| owner.kind == "Job" && pod::is_tracked(pod));
+        let job = owner
+            .filter(|owner| owner.kind == "Job" && owner.api_version == "batch/v1" && pod::is_tracked(pod));
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         job.map(|job| ObjectKey::new(namespace, job.name.clone()).to_string()).into_iter().collect()
     })
@@ -107,9 +125,23 @@ impl Controller {
         let Some(job) = job else {
             self.control.writes.forget(key);
             self.job_writes.forget(key);
+            self.backoffs().remove(key);
             return Ok(Next::Done);
         };
-        let (started, mut action) = (Instant::now(), metrics::TRACKING);
+        // Another controller's Job is left alone entirely: it may use the same finalizer, and other owners for its pods.
+        let manager = job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref());
+        if manager.is_some_and(|manager| manager != CONTROLLER_NAME) {
+            return Ok(Next::Done);
+        }
+        // A finished Job adopts nothing, because the pods would be deleted with it.
+        if conditions::finished(&job).is_some() {
+            self.backoffs().remove(key);
+            let pods = self.pods_by_owner.controlled(job.metadata.uid.as_deref().unwrap_or_default());
+            self.remove_finalizers(key, &pods).await?;
+            return Ok(Next::Done);
+        }
+        let started = Instant::now();
+        let mut action = metrics::TRACKING;
         let result = self.sync(key, &job, &mut action).await;
         metrics::record_sync(&job, action, result.is_ok(), started.elapsed());
         result
@@ -119,9 +151,9 @@ impl Controller {
     async fn sync(&self, key: &ObjectKey, job: &Job, action: &mut &'static str) -> Result<Next, Error> {
         let selector = labels::compile(selector(job))?;
         // A Job with an empty selector would never find its own pods.
-        if job.spec.as_ref().is_none_or(|spec| spec.selector.is_none()) {
+        let Some(spec) = job.spec.as_ref().filter(|spec| spec.selector.is_some()) else {
             return Ok(Next::Done);
-        }
+        };
         let api = self.pods_api(key);
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
@@ -143,9 +175,9 @@ impl Controller {
         let finalizer = Some(pod::FINALIZER);
         let owned = controller_ref::settle_with(&jobs, job, &api, claims, finalizer, wrote).await?;
         let now = self.clock.now();
-        let plan = plan::plan(job, &owned, now);
-        if let Some(status) = plan.status.as_ref().filter(|status| job.status.as_ref() != Some(status)) {
-            self.write_status(key, &jobs, job, status.clone()).await?;
+        let plan = self.plan_with_backoff(key, job, spec, &owned, now);
+        if job.status.as_ref() != Some(&plan.status) {
+            self.write_status(key, &jobs, job, plan.status).await?;
             return Ok(Next::Done);
         }
         *action = metrics::action(&plan);
@@ -154,28 +186,52 @@ impl Controller {
         Ok(wait.map_or(Next::Done, Next::After))
     }
 
+    fn backoffs(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, JobBackoff>> {
+        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn plan_with_backoff(
+        &self,
+        key: &ObjectKey,
+        job: &Job,
+        spec: &JobSpec,
+        pods: &[Arc<PartialPod>],
+        now: Timestamp,
+    ) -> Plan {
+        // The workqueue gives this key to no other worker meanwhile.
+        let known = self.backoffs().remove(key).filter(|known| known.job_uid == job.metadata.uid);
+        let mut backoff = known.unwrap_or_default().backoff;
+        let plan = plan::plan(job, spec, pods, &mut backoff, now);
+        self.backoffs().insert(key.clone(), JobBackoff { job_uid: job.metadata.uid.clone(), backoff });
+        plan
+    }
+
     fn pods_api(&self, key: &ObjectKey) -> Api<PartialPod> {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
     /// Removes the finalizer from pods of an earlier Job of this name.
     async fn release_stale_pods(&self, key: &ObjectKey, job: Option<&Job>) -> kube::Result<()> {
-        let uid = job.and_then(|job| job.metadata.uid.as_deref());
-        let tracked = self.tracked.get(&key.to_string());
-        let strange = |pod: &&Arc<PartialPod>| {
-            controller_ref::controller_of(&pod.metadata).is_some_and(|owner| Some(owner.uid.as_str()) != uid)
+        let is_of = |job: &Job, pod: &PartialPod| {
+            controller_ref::is_controlled_by(&pod.metadata, job.metadata.uid.as_deref().unwrap_or_default())
         };
-        self.remove_finalizers(key, tracked.iter().filter(strange)).await
+        let mut stale = self.tracked.get(&key.to_string());
+        stale.retain(|pod| !job.is_some_and(|job| is_of(job, pod)));
+        if stale.is_empty() {
+            return Ok(());
+        }
+        // The pods that another controller creates may reach the cache before their Job does.
+        let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
+        if let Some(live) = jobs.get_opt(&key.name).await? {
+            stale.retain(|pod| !is_of(&live, pod));
+        }
+        self.remove_finalizers(key, &stale).await
     }
 
     /// Removes the tracking finalizer from pods, concurrently.
-    async fn remove_finalizers<'a>(
-        &self,
-        key: &ObjectKey,
-        pods: impl Iterator<Item = &'a Arc<PartialPod>>,
-    ) -> kube::Result<()> {
+    async fn remove_finalizers(&self, key: &ObjectKey, pods: &[Arc<PartialPod>]) -> kube::Result<()> {
         let api = self.pods_api(key);
-        let patches = pods.filter(|pod| pod::is_tracked(pod)).map(|pod| async {
+        let patches = pods.iter().filter(|pod| pod::is_tracked(pod)).map(|pod| async {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             let body = json!({"metadata": {
                 "uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [pod::FINALIZER],
@@ -193,10 +249,10 @@ impl Controller {
 
     async fn act(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
         let about = reference(job);
-        self.remove_finalizers(key, plan.release.iter().chain(&plan.discard)).await?;
+        self.remove_finalizers(key, &[plan.release.as_slice(), &plan.discard].concat()).await?;
         self.control.delete(key, &about, &plan.discard).await?;
         self.control.delete(key, &about, &plan.delete).await?;
-        let pods: Vec<Pod> = plan.create.iter().map(|place| pod::new_pod(job, *place)).collect();
+        let pods: Vec<Pod> = plan.create.iter().map(|new| pod::new_pod(job, *new)).collect();
         Ok(self.control.create(key, &about, &pods).await?)
     }
 
@@ -222,6 +278,10 @@ impl Controller {
         for condition in conditions(after).iter().filter(|condition| !known.contains(condition)) {
             let reason = condition.reason.as_deref().unwrap_or_default();
             let message = condition.message.as_deref().unwrap_or_default();
+            if condition.type_ == "Complete" && conditions::has_too_many_successes(after) {
+                let note = "Too many succeeded pods running after completion count reached";
+                self.events.event(&reference(after), EventType::Warning, "TooManySucceededPods", note);
+            }
             let (kind, reason, note) = match (condition.type_.as_str(), condition.status.as_str()) {
                 ("Suspended", "True") => (EventType::Normal, "Suspended", message),
                 ("Suspended", _) => (EventType::Normal, "Resumed", message),

@@ -1,88 +1,101 @@
-//! Plans a Job: its status, and the pods to create, release and delete. Pure.
+//! Plans a Job that has not finished: its status, and the pods to create, release and delete. Pure.
 //!
 //! The status is written before anything that follows from it (see [`super::tally`]).
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
+use super::backoff::{FailureBackoff, end_of_backoff};
 use super::conditions::{self, Outcome};
 use super::indexes::{self, Indexes};
-use super::pod::{self, Failures};
+use super::pod::{self, Failures, NewPod};
 use super::policy::{self, Verdict};
-use super::tally::{self, Tally, number};
-use crate::replica_set::{BURST, deletion_order};
-
-/// The `managedBy` value of this controller.
-const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
-const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
-const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(10);
-
-/// A pod to create: its completion index and, with `backoffLimitPerIndex`, that index's failures so far.
-pub(crate) type NewPodIndex = Option<(i32, Option<Failures>)>;
+use super::tally::{self, Tally, saturating_count};
+use crate::replica_set::BURST;
 
 /// The writes of one reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The new status. Nothing below happens until it is written.
-    pub status: Option<JobStatus>,
-    /// Counted pods, whose finalizer is removed.
+    /// Nothing below happens until it is written.
+    pub status: JobStatus,
+    /// Pods whose results the status has, and whose finalizer is removed.
     pub release: Vec<Arc<PartialPod>>,
     /// Pods that are too many: deleted without being counted.
     pub discard: Vec<Arc<PartialPod>>,
-    /// Pods that run although the Job is over: deleted, and counted like any other.
+    /// Pods that run although the Job's outcome is decided.
     pub delete: Vec<Arc<PartialPod>>,
-    pub create: Vec<NewPodIndex>,
+    pub create: Vec<NewPod>,
     /// When to requeue.
     pub wake: Option<Timestamp>,
+}
+
+impl Plan {
+    fn wake_by(&mut self, time: Timestamp) {
+        self.wake = Some(self.wake.map_or(time, |known| known.min(time)));
+    }
 }
 
 struct Snapshot<'a> {
     job: &'a Job,
     spec: &'a JobSpec,
-    /// Neither ended nor being deleted.
+    /// Neither finished nor being deleted.
     active: Vec<Arc<PartialPod>>,
-    /// Being deleted, and not ended.
+    /// Being deleted, and not finished.
     terminating: Vec<Arc<PartialPod>>,
-    pods: &'a [Arc<PartialPod>],
+    /// With the finalizer.
+    tracked: Vec<Arc<PartialPod>>,
     tally: Tally,
+    backoff_until: Option<Timestamp>,
     now: Timestamp,
 }
 
-pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan {
-    let Some(spec) = job.spec.as_ref() else { return Plan::default() };
-    let tracked = || pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
-    if spec.managed_by.as_deref().is_some_and(|manager| manager != CONTROLLER_NAME) {
-        return Plan::default();
-    }
-    if conditions::finished(job).is_some() || job.metadata.deletion_timestamp.is_some() {
-        return Plan { release: tracked(), ..Plan::default() };
-    }
-    let (active, rest): (Vec<_>, Vec<_>) = pods.iter().cloned().partition(status::is_active);
-    let terminating = rest.into_iter().filter(|pod| !status::is_terminal(pod)).collect();
-    Snapshot { job, spec, active, terminating, pods, tally: Tally::of(job, pods), now }.plan()
+/// Plans a Job with all its pods, and adds their new failures to `backoff`.
+pub(crate) fn plan(
+    job: &Job,
+    spec: &JobSpec,
+    pods: &[Arc<PartialPod>],
+    backoff: &mut FailureBackoff,
+    now: Timestamp,
+) -> Plan {
+    let unfinished = pods.iter().filter(|one| !status::is_terminal(one)).cloned();
+    let (active, terminating) = unfinished.partition(status::is_active);
+    let tracked: Vec<_> = pods.iter().filter(|one| pod::is_tracked(one)).cloned().collect();
+    let tally = Tally::of(job, &tracked);
+    backoff.observe(&tally.finished);
+    Snapshot { job, spec, active, terminating, tracked, tally, backoff_until: backoff.until(), now }.plan()
 }
 
 impl Snapshot<'_> {
-    fn plan(self) -> Plan {
-        let reported =
-            self.job.status.as_ref().and_then(|reported| reported.conditions.clone()).unwrap_or_default();
-        let end = Outcome::decided(&reported).or_else(|| self.end());
-        let mut plan = Plan { release: self.release(end.is_some()), ..Plan::default() };
-        if end.is_some() {
+    fn plan(mut self) -> Plan {
+        let job = self.job;
+        let reported = job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let outcome = Outcome::decided(&reported).or_else(|| self.outcome());
+        let last_failures = self.last_failures();
+        let mut plan = Plan::default();
+        if outcome.is_some() {
             plan.delete = self.active.iter().take(BURST).cloned().collect();
-        } else {
-            self.scale(&mut plan);
-            let deadline = self.deadline().filter(|at| *at > self.now);
-            plan.wake = [plan.wake, deadline].into_iter().flatten().min();
+        } else if !self.is_deleting() {
+            self.scale(&last_failures, &mut plan);
         }
-        plan.status = Some(self.status(reported, end));
+        if let Some(deadline) = self.deadline().filter(|at| outcome.is_none() && *at > self.now) {
+            plan.wake_by(deadline);
+        }
+        let releasable = if outcome.is_some() || self.is_deleting() {
+            self.tracked.clone()
+        } else {
+            self.finished_pods_except(&last_failures)
+        };
+        // The pods that a failed Job stops are failures, however they exit. Those that a successful one stops are not.
+        let job_has_failed = outcome.as_ref().is_some_and(|outcome| !outcome.success);
+        plan.release =
+            self.tally.record(job, releasable, &|one| job_has_failed || tally::has_failed(job, one));
+        plan.status = self.status(reported, outcome);
         plan
     }
 
@@ -90,13 +103,20 @@ impl Snapshot<'_> {
         self.spec.suspend == Some(true)
     }
 
-    /// The Job's outcome, ignoring pods that still run.
-    fn end(&self) -> Option<Outcome> {
-        let tally = &self.tally;
-        if let Some(why) = &tally.fatal {
-            return Some(Outcome::failure("PodFailurePolicy", why.as_str()));
+    fn is_deleting(&self) -> bool {
+        self.job.metadata.deletion_timestamp.is_some()
+    }
+
+    fn limits_failures_per_index(&self) -> bool {
+        self.spec.backoff_limit_per_index.is_some()
+    }
+
+    /// The Job's outcome. Where several apply at once, failures win, in this order.
+    fn outcome(&self) -> Option<Outcome> {
+        if let Some(message) = &self.tally.fail_job_message {
+            return Some(Outcome::failure("PodFailurePolicy", message.as_str()));
         }
-        if tally.all_failed() > self.spec.backoff_limit.unwrap_or(6) || self.restarts_too_often() {
+        if self.tally.failed.total > self.spec.backoff_limit.unwrap_or(6) || self.restarts_too_often() {
             let message = "Job has reached the specified backoff limit";
             return Some(Outcome::failure("BackoffLimitExceeded", message));
         }
@@ -104,27 +124,28 @@ impl Snapshot<'_> {
             let message = "Job was active longer than specified deadline";
             return Some(Outcome::failure("DeadlineExceeded", message));
         }
-        if let Some(completions) = tally::indexed(self.job)
-            && let Some(end) = self.end_by_index(completions)
+        if let Some(completions) = tally::index_count(self.job)
+            && let Some(outcome) = self.outcome_by_index(completions)
         {
-            return Some(end);
+            return Some(outcome);
         }
-        let succeeded = tally.all_succeeded();
+        let succeeded = self.tally.succeeded.total;
         let enough = self.spec.completions.map_or(succeeded > 0, |wanted| succeeded >= wanted);
         let message = "Reached expected number of succeeded pods";
         (enough && self.active.is_empty()).then(|| Outcome::success("CompletionsReached", message))
     }
 
-    fn end_by_index(&self, completions: i32) -> Option<Outcome> {
-        let Tally { done, lost, .. } = &self.tally;
-        if self.spec.max_failed_indexes.is_some_and(|most| number(lost.len()) > most) {
+    fn outcome_by_index(&self, completions: i32) -> Option<Outcome> {
+        let Tally { completed_indexes, failed_indexes, .. } = &self.tally;
+        let failed = saturating_count(failed_indexes.len());
+        if self.spec.max_failed_indexes.is_some_and(|most| failed > most) {
             let message = "Job has exceeded the specified maximal number of failed indexes";
             return Some(Outcome::failure("MaxFailedIndexesExceeded", message));
         }
-        if !lost.is_empty() && number(done.union(lost).count()) >= completions {
+        if failed > 0 && failed + saturating_count(completed_indexes.len()) >= completions {
             return Some(Outcome::failure("FailedIndexes", "Job has failed indexes"));
         }
-        let rule = policy::success(self.job, done, completions)?;
+        let rule = policy::success(self.job, completed_indexes, completions)?;
         Some(Outcome::success("SuccessPolicy", format!("Matched rules at index {rule}")))
     }
 
@@ -134,8 +155,9 @@ impl Snapshot<'_> {
         if template.and_then(|spec| spec.restart_policy.as_deref()) != Some("OnFailure") {
             return false;
         }
-        let running = self.pods.iter().filter(|pod| matches!(status::phase(pod), "Running" | "Pending"));
-        let restarts = running.map(|pod| pod::restarts(pod)).fold(0, i32::saturating_add);
+        let unfinished = self.active.iter().chain(&self.terminating);
+        let running = unfinished.filter(|one| matches!(status::phase(one), "Running" | "Pending"));
+        let restarts = running.map(|one| pod::restarts(one)).fold(0, i32::saturating_add);
         restarts > 0 && restarts >= self.spec.backoff_limit.unwrap_or(6)
     }
 
@@ -145,117 +167,104 @@ impl Snapshot<'_> {
         Some(started.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX))
     }
 
-    /// Pods that ended and need no tracking any more. Where failures are limited by index, the last failed pod of one
-    /// stays until another has taken over its count.
-    fn release(&self, over: bool) -> Vec<Arc<PartialPod>> {
-        let holds = |pod: &PartialPod| {
-            let by_index = !over && self.spec.backoff_limit_per_index.is_some();
-            let index = pod::index(pod).filter(|index| {
-                by_index && !self.tally.done.contains(index) && !self.tally.lost.contains(index)
-            });
-            index.is_some_and(|index| {
-                let last = self.last_failed(index);
-                let replaced = self.active.iter().any(|active| pod::index(active) == Some(index));
-                !replaced && last.is_some_and(|last| last.metadata.uid == pod.metadata.uid)
-            })
-        };
-        self.tally.ended.iter().filter(|pod| !holds(pod)).cloned().collect()
-    }
-
-    fn last_failed(&self, index: i32) -> Option<&Arc<PartialPod>> {
-        let failed = self
-            .tally
-            .ended
-            .iter()
-            .filter(|pod| pod::index(pod) == Some(index) && status::phase(pod) != "Succeeded");
-        failed.max_by_key(|pod| (Failures::of(pod).all(), pod::ended_at(pod), pod.metadata.uid.clone()))
-    }
-
-    /// Creates or deletes pods to reach the desired parallelism.
-    fn scale(&self, plan: &mut Plan) {
-        let wanted = self.wanted();
-        let mut surplus = self.misplaced();
-        let keep: Vec<_> = self
-            .active
-            .iter()
-            .filter(|pod| !surplus.iter().any(|one| Arc::ptr_eq(one, pod)))
-            .cloned()
-            .collect();
-        match keep.len().cmp(&wanted) {
-            Ordering::Greater => {
-                let pods_per_node = BTreeMap::new();
-                let extra = keep.len() - wanted;
-                surplus.extend(deletion_order(keep, &pods_per_node, self.now).into_iter().take(extra));
-            }
-            Ordering::Less if surplus.is_empty() => self.grow(wanted - keep.len(), plan),
-            Ordering::Less | Ordering::Equal => {}
+    /// With `backoffLimitPerIndex`, the last failed pod of each index that waits for a new one. Only that pod has the
+    /// index's failure count, so it stays tracked until its replacement has taken it over.
+    fn last_failures(&self) -> BTreeMap<i32, Arc<PartialPod>> {
+        if !self.limits_failures_per_index() {
+            return BTreeMap::new();
         }
-        surplus.truncate(BURST);
-        plan.discard = surplus;
+        let running: Indexes = self.active.iter().filter_map(|one| pod::index(one)).collect();
+        let mut failed: Vec<_> =
+            self.tally.finished.iter().filter(|one| tally::has_failed(self.job, one)).collect();
+        failed.sort_by_key(|one| (Failures::of(one).all(), pod::finished_at(one)));
+        let by_index = failed.into_iter().filter_map(|one| Some((pod::index(one)?, one.clone())));
+        by_index
+            .filter(|(index, _)| !running.contains(index) && !self.tally.is_index_finished(*index))
+            .collect()
     }
 
-    fn wanted(&self) -> usize {
+    fn finished_pods_except(&self, last_failures: &BTreeMap<i32, Arc<PartialPod>>) -> Vec<Arc<PartialPod>> {
+        let is_finished = |one: &PartialPod| status::is_terminal(one) || tally::has_failed(self.job, one);
+        let is_last_failure = |one: &Arc<PartialPod>| {
+            let last = pod::index(one).and_then(|index| last_failures.get(&index));
+            last.is_some_and(|last| Arc::ptr_eq(last, one))
+        };
+        self.tracked.iter().filter(|one| is_finished(one) && !is_last_failure(one)).cloned().collect()
+    }
+
+    /// Deletes or creates pods to reach the desired parallelism, never both at once.
+    fn scale(&self, last_failures: &BTreeMap<i32, Arc<PartialPod>>, plan: &mut Plan) {
+        let wanted = self.wanted_active();
+        plan.discard = self.surplus_pods(wanted);
+        if !plan.discard.is_empty() {
+            return;
+        }
+        let awaited =
+            if tally::replaces_only_failed_pods(self.job) { self.terminating.as_slice() } else { &[] };
+        let missing = wanted.saturating_sub(self.active.len() + awaited.len()).min(BURST);
+        let backoff_until = self.backoff_until.filter(|until| *until > self.now);
+        if let Some(until) = backoff_until.filter(|_| !self.limits_failures_per_index()) {
+            return plan.wake_by(until);
+        }
+        let Some(completions) = tally::index_count(self.job) else {
+            plan.create = vec![NewPod::default(); missing];
+            return;
+        };
+        let taken: Indexes = self.active.iter().chain(awaited).filter_map(|one| pod::index(one)).collect();
+        let pending =
+            (0..completions).filter(|index| !self.tally.is_index_finished(*index) && !taken.contains(index));
+        // An index in backoff keeps its place, so higher ones do not overtake it.
+        for index in pending.take(missing) {
+            let last_failure = last_failures.get(&index);
+            let until = last_failure.map(|last| {
+                end_of_backoff(pod::finished_at(last), Failures::of(last).all().saturating_add(1))
+            });
+            if let Some(until) = until.filter(|until| *until > self.now) {
+                plan.wake_by(until);
+                continue;
+            }
+            let failures = last_failure.map_or_else(Failures::default, |last| self.failures_after(last));
+            let failures = self.limits_failures_per_index().then_some(failures);
+            plan.create.push(NewPod { index: Some(index), failures });
+        }
+    }
+
+    fn wanted_active(&self) -> usize {
         if self.is_suspended() {
             return 0;
         }
-        let parallel = self.spec.parallelism.unwrap_or(1);
-        let succeeded = self.tally.all_succeeded();
+        let parallelism = self.spec.parallelism.unwrap_or(1);
+        let succeeded = self.tally.succeeded.total;
         let wanted = match self.spec.completions {
-            None if succeeded > 0 => number(self.active.len()).min(parallel),
-            None => parallel,
-            Some(completions) => completions.saturating_sub(succeeded).min(parallel),
+            // The work queue is empty: the remaining pods finish what they have, whatever the parallelism is now.
+            None if succeeded > 0 => return self.active.len(),
+            None => parallelism,
+            Some(completions) => completions.saturating_sub(succeeded).min(parallelism),
         };
         usize::try_from(wanted).unwrap_or(0)
     }
 
-    /// Active pods whose index is duplicated, completed, failed or invalid.
-    fn misplaced(&self) -> Vec<Arc<PartialPod>> {
-        let Some(completions) = tally::indexed(self.job) else { return Vec::new() };
-        let mut seen = Indexes::new();
-        let useless = |pod: &&Arc<PartialPod>| {
-            pod::index(pod).is_none_or(|index| {
-                let over = self.tally.done.contains(&index) || self.tally.lost.contains(&index);
-                index >= completions || over || !seen.insert(index)
-            })
-        };
-        let mut oldest: Vec<&Arc<PartialPod>> = self.active.iter().collect();
-        oldest.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
-        oldest.into_iter().filter(useless).cloned().collect()
-    }
-
-    fn grow(&self, missing: usize, plan: &mut Plan) {
-        let waits = tally::waits_for_the_end(self.job);
-        let missing = if waits { missing.saturating_sub(self.terminating.len()) } else { missing };
-        let by_index = self.spec.backoff_limit_per_index.is_some();
-        if !by_index && let Some(until) = self.backoff() {
-            plan.wake = Some(until);
-            return;
-        }
-        let Some(completions) = tally::indexed(self.job) else {
-            plan.create = vec![None; missing.min(BURST)];
-            return;
-        };
-        let awaited = self.terminating.iter().filter(|_| waits);
-        let taken: Indexes = self.active.iter().chain(awaited).filter_map(|pod| pod::index(pod)).collect();
-        let free = (0..completions).filter(|index| {
-            let Tally { done, lost, .. } = &self.tally;
-            !(done.contains(index) || lost.contains(index) || taken.contains(index))
-        });
-        for index in free {
-            if plan.create.len() >= missing.min(BURST) {
-                return;
-            }
-            let last = self.last_failed(index).filter(|_| by_index);
-            match last.and_then(|last| self.backoff_of(last)) {
-                Some(until) => plan.wake = Some(plan.wake.map_or(until, |known| known.min(until))),
-                None => plan.create.push(Some((index, by_index.then(|| self.failures_after(last))))),
+    /// The active pods whose index is invalid or has a better pod, and then those that have come least far.
+    fn surplus_pods(&self, wanted: usize) -> Vec<Arc<PartialPod>> {
+        let is_indexed = tally::index_count(self.job).is_some();
+        let mut ranked = self.active.clone();
+        ranked.sort_by_cached_key(|one| pod::Progress::of(one));
+        let mut taken = Indexes::new();
+        let mut kept = 0;
+        let mut surplus = Vec::new();
+        for one in ranked.into_iter().rev() {
+            let is_duplicate = is_indexed && pod::index(&one).is_some_and(|index| !taken.insert(index));
+            if kept == wanted || is_duplicate || tally::is_out_of_range(self.job, &one) {
+                surplus.push(one);
+            } else {
+                kept += 1;
             }
         }
+        surplus.into_iter().rev().take(BURST).collect()
     }
 
     /// The failure counts for the pod that replaces `last`.
-    fn failures_after(&self, last: Option<&Arc<PartialPod>>) -> Failures {
-        let Some(last) = last else { return Failures::default() };
+    fn failures_after(&self, last: &PartialPod) -> Failures {
         let before = Failures::of(last);
         match policy::evaluate(self.job, last) {
             Verdict::Ignore => Failures { ignored: before.ignored.saturating_add(1), ..before },
@@ -263,82 +272,41 @@ impl Snapshot<'_> {
         }
     }
 
-    /// The end of the exponential backoff after consecutive pod failures.
-    fn backoff(&self) -> Option<Timestamp> {
-        let ended = |failed: bool| {
-            let pods = self.pods.iter().filter(move |pod| match failed {
-                // A discarded pod does not count as failed.
-                true => {
-                    tally::has_failed(self.job, pod) && (pod::is_tracked(pod) || !status::is_deleting(pod))
-                }
-                false => status::phase(pod) == "Succeeded",
-            });
-            pods.filter_map(|pod| pod::ended_at(pod))
-        };
-        let success = ended(false).max();
-        let failures: Vec<_> = ended(true).filter(|at| success.is_none_or(|success| *at > success)).collect();
-        let last = *failures.iter().max()?;
-        Some(after(last, number(failures.len()))).filter(|until| *until > self.now)
-    }
-
-    /// The same for one index, by its last failed pod.
-    fn backoff_of(&self, last: &PartialPod) -> Option<Timestamp> {
-        let times = Failures::of(last).all().saturating_add(1);
-        Some(after(pod::ended_at(last)?, times)).filter(|until| *until > self.now)
-    }
-
-    fn status(
-        &self,
-        mut reported: Vec<k8s_openapi::api::batch::v1::JobCondition>,
-        end: Option<Outcome>,
-    ) -> JobStatus {
+    fn status(&self, mut reported: Vec<JobCondition>, outcome: Option<Outcome>) -> JobStatus {
         let before = self.job.status.clone().unwrap_or_default();
-        let mut start_time = before.start_time;
         let now = self.now;
-        if end.is_none() && self.is_suspended() {
+        let mut start_time = before.start_time.or_else(|| (!self.is_suspended()).then_some(Time(now)));
+        let mut completion_time = before.completion_time;
+        if let Some(outcome) = &outcome {
+            let (interim, terminal) = outcome.conditions();
+            let why = (outcome.reason.as_str(), outcome.message.as_str());
+            conditions::report(&mut reported, interim, "True", why, now);
+            if self.tracked.is_empty() && self.active.is_empty() && self.terminating.is_empty() {
+                conditions::report(&mut reported, terminal, "True", why, now);
+                completion_time = completion_time.or_else(|| outcome.success.then_some(Time(now)));
+            }
+        } else if self.is_deleting() {
+            // Its pods are neither stopped nor started any more, so `Suspended` stays as it is.
+        } else if self.is_suspended() {
             conditions::report(&mut reported, "Suspended", "True", ("JobSuspended", "Job suspended"), now);
-        } else if conditions::has(&reported, "Suspended") && end.is_none() {
+        } else if conditions::has(&reported, "Suspended") {
             conditions::report(&mut reported, "Suspended", "False", ("JobResumed", "Job resumed"), now);
             start_time = Some(Time(now));
         }
-        if start_time.is_none() && !self.is_suspended() {
-            start_time = Some(Time(now));
-        }
-        let Tally { noted, done, lost, .. } = &self.tally;
-        let uncounted = noted.succeeded.is_some() || noted.failed.is_some() || !self.tally.ended.is_empty();
-        let mut completion_time = before.completion_time;
-        if let Some(end) = &end {
-            let (coming, over) = end.conditions();
-            let why = (end.reason.as_str(), end.message.as_str());
-            conditions::report(&mut reported, coming, "True", why, now);
-            if !uncounted && self.active.is_empty() && self.terminating.is_empty() {
-                conditions::report(&mut reported, over, "True", why, now);
-                completion_time = completion_time.or_else(|| end.success.then_some(Time(now)));
-            }
-        }
-        let some = |count: i32| (count > 0).then_some(count);
-        let is_indexed = tally::indexed(self.job).is_some();
-        let by_index = is_indexed && self.spec.backoff_limit_per_index.is_some();
-        let text = |indexes: &Indexes| Some(indexes::print(indexes));
+        let nonzero = |count: i32| (count > 0).then_some(count);
+        let Tally { succeeded, failed, completed_indexes, failed_indexes, .. } = &self.tally;
         JobStatus {
-            active: some(number(self.active.len())),
-            ready: Some(number(self.active.iter().filter(status::is_ready).count())),
-            terminating: Some(number(self.terminating.len())),
-            succeeded: some(self.tally.succeeded),
-            failed: some(self.tally.failed),
-            completed_indexes: text(done).filter(|text| is_indexed && !text.is_empty()),
-            failed_indexes: text(lost).filter(|_| by_index),
+            active: nonzero(saturating_count(self.active.len())),
+            ready: Some(saturating_count(self.active.iter().filter(status::is_ready).count())),
+            terminating: Some(saturating_count(self.terminating.len())),
+            succeeded: nonzero(succeeded.counted),
+            failed: nonzero(failed.counted),
+            completed_indexes: (!completed_indexes.is_empty()).then(|| indexes::print(completed_indexes)),
+            failed_indexes: self.limits_failures_per_index().then(|| indexes::print(failed_indexes)),
             conditions: (!reported.is_empty()).then_some(reported),
             start_time,
             completion_time,
-            uncounted_terminated_pods: Some(noted.clone()),
+            uncounted_terminated_pods: Some(self.tally.uncounted()),
         }
     }
-}
-
-/// The end of the backoff after the given number of failures.
-fn after(failure: Timestamp, times: i32) -> Timestamp {
-    let doublings = u32::try_from(times.saturating_sub(1)).unwrap_or(0).min(16);
-    let pause = INITIAL_BACKOFF.checked_mul(1 << doublings).unwrap_or(MAX_BACKOFF).min(MAX_BACKOFF);
-    failure.saturating_add(pause).unwrap_or(Timestamp::MAX)
 }

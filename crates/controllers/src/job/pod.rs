@@ -1,6 +1,8 @@
 //! Job pods: their annotations, their outcome, and new pods. Pure.
 
-use jiff::Timestamp;
+use std::cmp::Reverse;
+
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -8,6 +10,7 @@ use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 
 use crate::controller_ref;
+use crate::replica_set::{Restarts, phase_rank, sidecar_statuses};
 
 /// The finalizer of pods that are not counted yet.
 pub(crate) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -19,6 +22,10 @@ const MAX_PREFIX_LEN: usize = 63 - 5;
 
 pub(crate) fn is_tracked(pod: &PartialPod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
+}
+
+pub(crate) fn uid(pod: &PartialPod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
 fn annotation<'a>(pod: &'a PartialPod, key: &str) -> Option<&'a str> {
@@ -38,7 +45,7 @@ pub(crate) struct Failures {
 
 impl Failures {
     pub(crate) fn of(pod: &PartialPod) -> Self {
-        let number = |key| annotation(pod, key).and_then(|text| text.parse().ok()).unwrap_or(0);
+        let number = |key| annotation(pod, key).and_then(|text| text.parse::<i32>().ok()).unwrap_or(0).max(0);
         Self { counted: number(FAILURES), ignored: number(IGNORED) }
     }
 
@@ -47,11 +54,11 @@ impl Failures {
     }
 }
 
+/// The statuses of the regular containers, then those of the init containers.
 pub(crate) fn containers(pod: &PartialPod) -> impl Iterator<Item = &PartialContainerStatus> {
-    let status = pod.status.iter();
-    status.flat_map(|status| {
-        let init = status.init_container_statuses.iter().flatten();
-        init.chain(status.container_statuses.iter().flatten())
+    pod.status.iter().flat_map(|status| {
+        let regular = status.container_statuses.iter().flatten();
+        regular.chain(status.init_container_statuses.iter().flatten())
     })
 }
 
@@ -59,26 +66,80 @@ pub(crate) fn restarts(pod: &PartialPod) -> i32 {
     containers(pod).map(|container| container.restart_count).sum()
 }
 
-/// When a pod ended, as well as that is known.
-pub(crate) fn ended_at(pod: &PartialPod) -> Option<Timestamp> {
-    let ended = |container: &PartialContainerStatus| {
-        container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref().map(|time| time.0)
+/// When a pod finished, as well as that is known. Each source is the same whenever it is read, unlike the current time.
+pub(crate) fn finished_at(pod: &PartialPod) -> Timestamp {
+    let meta = &pod.metadata;
+    let became_unready = || {
+        let ready = status::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
+        Some(ready.last_transition_time.as_ref()?.0)
     };
-    let last = containers(pod).filter_map(ended).max();
-    let unready = || status::condition(pod, "Ready")?.last_transition_time.as_ref().map(|time| time.0);
-    let deleted = || pod.metadata.deletion_timestamp.as_ref().map(|time| time.0);
-    let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    last.or_else(unready).or_else(deleted).or_else(created)
+    // `deletionTimestamp` is the end of the grace period.
+    let was_deleted = || {
+        let grace = SignedDuration::from_secs(meta.deletion_grace_period_seconds.unwrap_or(0));
+        meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok()
+    };
+    let was_created = || meta.creation_timestamp.as_ref().map(|time| time.0);
+    last_container_exit(pod)
+        .or_else(became_unready)
+        .or_else(was_deleted)
+        .or_else(was_created)
+        .unwrap_or_default()
 }
 
-/// A new pod, with its completion index and that index's earlier failures, if any.
-pub(crate) fn new_pod(job: &Job, place: Option<(i32, Option<Failures>)>) -> Pod {
+/// `None` while a container or sidecar has not terminated.
+fn last_container_exit(pod: &PartialPod) -> Option<Timestamp> {
+    let regular = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let mut last = None;
+    for container in regular.chain(sidecar_statuses(pod)) {
+        let exit = container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?;
+        last = last.max(Some(exit.0));
+    }
+    last
+}
+
+/// How far an active pod has come: the lower, the less work its deletion wastes. Fields are in the order of their weight.
+/// Unlike a ReplicaSet, a Job ignores the deletion cost, and compares exact times.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Progress {
+    assigned: bool,
+    phase: u8,
+    ready: bool,
+    ready_since: Option<Reverse<Timestamp>>,
+    restarts: Reverse<Restarts>,
+    created: Option<Reverse<Timestamp>>,
+}
+
+impl Progress {
+    pub(crate) fn of(pod: &PartialPod) -> Self {
+        Self {
+            assigned: !status::node_name(pod).is_empty(),
+            phase: phase_rank(pod),
+            ready: status::is_ready(pod),
+            ready_since: status::ready_since(pod).map(Reverse),
+            restarts: Reverse(Restarts::of(pod)),
+            created: pod.metadata.creation_timestamp.as_ref().map(|time| Reverse(time.0)),
+        }
+    }
+}
+
+/// What distinguishes a pod to create from the Job's others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NewPod {
+    pub index: Option<i32>,
+    /// With `backoffLimitPerIndex`, the earlier failures of that index.
+    pub failures: Option<Failures>,
+}
+
+pub(crate) fn new_pod(job: &Job, NewPod { index, failures }: NewPod) -> Pod {
     let spec = job.spec.as_ref();
     let template = spec.map(|spec| spec.template.clone()).unwrap_or_default();
     let from = template.metadata.unwrap_or_default();
     let name = job.metadata.name.as_deref().unwrap_or_default();
     let mut finalizers = from.finalizers.unwrap_or_default();
-    finalizers.push(FINALIZER.to_owned());
+    // A template that was copied from a Job's pod has it already.
+    if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+        finalizers.push(FINALIZER.to_owned());
+    }
     let mut pod = Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{name}-")),
@@ -92,7 +153,7 @@ pub(crate) fn new_pod(job: &Job, place: Option<(i32, Option<Failures>)>) -> Pod 
         spec: template.spec,
         status: None,
     };
-    if let Some((index, failures)) = place {
+    if let Some(index) = index {
         make_indexed(&mut pod, name, index, failures);
     }
     pod

@@ -1,10 +1,11 @@
 //! Evaluates `podFailurePolicy` and `successPolicy`. Pure.
 
+use component::ObjectKey;
 use k8s_openapi::api::batch::v1::{
     Job, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern, SuccessPolicyRule,
 };
 use pod_rules::partial::PartialPod;
-use pod_rules::status;
+use pod_rules::view::PodView;
 
 use super::indexes::{self, Indexes};
 use super::pod;
@@ -35,11 +36,6 @@ pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
     Verdict::Count
 }
 
-fn place(pod: &PartialPod) -> String {
-    let meta = &pod.metadata;
-    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
-}
-
 /// A container whose exit code matches the rule. Exit code 0 never matches.
 fn exited(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
     let wanted = |name: &str| rule.container_name.as_deref().is_none_or(|wanted| wanted == name);
@@ -50,15 +46,17 @@ fn exited(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Op
             let matches = if rule.operator == "NotIn" { !listed } else { listed };
             (code != 0 && matches).then_some((&container.name, code))
         })?;
-    Some(format!("Container {name} for pod {} failed with exit code {code}", place(pod)))
+    Some(format!("Container {name} for pod {} failed with exit code {code}", ObjectKey::of(pod)))
 }
 
 fn has_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
-    let found = patterns.iter().find(|pattern| {
-        let wanted = pattern.status.as_deref().unwrap_or("True");
-        status::condition(pod, &pattern.type_).is_some_and(|condition| condition.status == wanted)
+    let found = pod.conditions()?.iter().find(|condition| {
+        patterns.iter().any(|pattern| {
+            pattern.type_ == condition.type_
+                && pattern.status.as_deref().unwrap_or("True") == condition.status
+        })
     })?;
-    Some(format!("Pod {} has condition {}", place(pod), found.type_))
+    Some(format!("Pod {} has condition {}", ObjectKey::of(pod), found.type_))
 }
 
 /// Which rule of the success policy the succeeded indexes meet, if any.
@@ -68,14 +66,12 @@ pub(crate) fn success(job: &Job, succeeded: &Indexes, completions: i32) -> Optio
 }
 
 fn meets(rule: &SuccessPolicyRule, succeeded: &Indexes, completions: i32) -> bool {
-    let wanted = rule.succeeded_indexes.as_deref().map(|text| indexes::parse(text, completions));
-    let done = match &wanted {
-        Some(wanted) => wanted.intersection(succeeded).count(),
-        None => succeeded.len(),
+    let reaches_count = |done: usize| {
+        rule.succeeded_count.and_then(|count| usize::try_from(count).ok()).is_some_and(|count| done >= count)
     };
-    match (rule.succeeded_count, wanted) {
-        (Some(count), _) => usize::try_from(count).is_ok_and(|count| done >= count),
-        (None, Some(wanted)) => done >= wanted.len(),
-        (None, None) => false,
-    }
+    let Some(listed) = &rule.succeeded_indexes else { return reaches_count(succeeded.len()) };
+    // A scale-down may have removed some of the listed indexes, or all: then the rule is met by the rest, or never.
+    let required = indexes::parse(listed, completions);
+    let done = required.intersection(succeeded).count();
+    done > 0 && (done == required.len() || reaches_count(done))
 }

@@ -1,8 +1,8 @@
 //! Counts each finished pod of a Job exactly once, across crashes. The pod's UID is first recorded in
-//! `uncountedTerminatedPods`, then its finalizer is removed, and then the entry becomes a count. Indexed pods are
-//! counted by index. Pure.
+//! `uncountedTerminatedPods`, then its finalizer is removed, and then the entry becomes a count. The successes of an
+//! indexed Job are counted by index instead. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
@@ -13,28 +13,48 @@ use super::indexes::{self, Indexes};
 use super::pod;
 use super::policy::{self, Verdict};
 
+/// The most UIDs in `uncountedTerminatedPods`, which keeps a large Job within the size limit of an object.
+const MAX_UNCOUNTED: usize = 500;
+
+/// The pods of a Job that have one result.
+#[derive(Debug, Default)]
+pub(crate) struct Count {
+    /// Permanently counted.
+    pub counted: i32,
+    /// Recorded, but their finalizers are not removed yet.
+    uncounted: Vec<String>,
+    /// All so far, recorded or not.
+    pub total: i32,
+}
+
+impl Count {
+    /// Continues from a status. An entry becomes a count once its pod is no longer tracked.
+    fn resume(counted: Option<i32>, uncounted: Option<Vec<String>>, tracked: &BTreeSet<&str>) -> Self {
+        let mut uncounted = uncounted.unwrap_or_default();
+        let total = counted.unwrap_or(0).saturating_add(saturating_count(uncounted.len()));
+        uncounted.retain(|uid| tracked.contains(uid.as_str()));
+        Self { counted: total - saturating_count(uncounted.len()), uncounted, total }
+    }
+}
+
 /// A Job's succeeded and failed pods and indexes.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
-    /// Permanently counted.
-    pub succeeded: i32,
-    pub failed: i32,
-    /// Recorded but not yet counted.
-    pub noted: UncountedTerminatedPods,
-    /// Indexes that are done; those of Jobs without indexes are empty.
-    pub done: Indexes,
+    pub succeeded: Count,
+    pub failed: Count,
+    pub completed_indexes: Indexes,
     /// Indexes that are not tried again.
-    pub lost: Indexes,
-    /// The first failure that is one of the whole Job, and why.
-    pub fatal: Option<String>,
-    pub ended: Vec<Arc<PartialPod>>,
+    pub failed_indexes: Indexes,
+    /// Why a pod's failure is one of the whole Job.
+    pub fail_job_message: Option<String>,
+    /// The tracked pods that have succeeded or failed.
+    pub finished: Vec<Arc<PartialPod>>,
 }
 
 /// Whether replacement pods wait until terminating ones have finished.
-pub(crate) fn waits_for_the_end(job: &Job) -> bool {
+pub(crate) fn replaces_only_failed_pods(job: &Job) -> bool {
     job.spec.as_ref().is_some_and(|spec| {
-        let otherwise = if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
-        spec.pod_replacement_policy.as_deref().unwrap_or(otherwise) == "Failed"
+        spec.pod_failure_policy.is_some() || spec.pod_replacement_policy.as_deref() == Some("Failed")
     })
 }
 
@@ -43,105 +63,127 @@ pub(crate) fn has_failed(job: &Job, pod: &PartialPod) -> bool {
     match status::phase(pod) {
         "Failed" => true,
         "Succeeded" => false,
-        _ => status::is_deleting(pod) && !waits_for_the_end(job),
+        _ => status::is_deleting(pod) && !replaces_only_failed_pods(job),
     }
 }
 
 /// The number of indexes, if the Job has any.
-pub(crate) fn indexed(job: &Job) -> Option<i32> {
+pub(crate) fn index_count(job: &Job) -> Option<i32> {
     let spec = job.spec.as_ref()?;
     (spec.completion_mode.as_deref() == Some("Indexed")).then(|| spec.completions.unwrap_or(0))
 }
 
+/// Whether the Job is indexed and the pod has none of its indexes, as after a scale-down. Its result does not count.
+pub(crate) fn is_out_of_range(job: &Job, pod: &PartialPod) -> bool {
+    index_count(job).is_some_and(|count| pod::index(pod).is_none_or(|index| index >= count))
+}
+
 impl Tally {
-    /// Continues counting from the Job's status.
-    pub(crate) fn of(job: &Job, pods: &[Arc<PartialPod>]) -> Self {
+    /// Continues counting from the Job's status. `tracked` are the pods with the finalizer.
+    pub(crate) fn of(job: &Job, tracked: &[Arc<PartialPod>]) -> Self {
         let reported = job.status.clone().unwrap_or_default();
-        let completions = indexed(job);
-        let parse = |text: &Option<String>| {
-            completions
-                .map(|all| indexes::parse(text.as_deref().unwrap_or_default(), all))
-                .unwrap_or_default()
-        };
+        let uncounted = reported.uncounted_terminated_pods.unwrap_or_default();
+        let uids: BTreeSet<&str> = tracked.iter().map(|one| pod::uid(one)).collect();
+        let parse =
+            |text: Option<String>| indexes::parse(&text.unwrap_or_default(), index_count(job).unwrap_or(0));
         let mut tally = Self {
-            succeeded: reported.succeeded.unwrap_or(0),
-            failed: reported.failed.unwrap_or(0),
-            done: parse(&reported.completed_indexes),
-            lost: parse(&reported.failed_indexes),
+            succeeded: Count::resume(reported.succeeded, uncounted.succeeded, &uids),
+            failed: Count::resume(reported.failed, uncounted.failed, &uids),
+            completed_indexes: parse(reported.completed_indexes),
+            failed_indexes: parse(reported.failed_indexes),
             ..Self::default()
         };
-        let tracked = pods.iter().filter(|pod| pod::is_tracked(pod));
-        let tracked: BTreeMap<&str, &Arc<PartialPod>> =
-            tracked.map(|pod| (pod.metadata.uid.as_deref().unwrap_or_default(), pod)).collect();
-        let before = reported.uncounted_terminated_pods.unwrap_or_default();
-        let settle = |uids: Option<Vec<String>>, count: &mut i32| -> Vec<String> {
-            let (noted, counted): (Vec<_>, Vec<_>) =
-                uids.unwrap_or_default().into_iter().partition(|uid| tracked.contains_key(uid.as_str()));
-            *count = count.saturating_add(number(counted.len()));
-            noted
-        };
-        let mut succeeded = settle(before.succeeded, &mut tally.succeeded);
-        let mut failed = settle(before.failed, &mut tally.failed);
-        for (uid, pod) in tracked {
-            tally.count(job, uid, pod, completions, (&mut succeeded, &mut failed));
+        for one in tracked.iter().filter(|one| !is_out_of_range(job, one)) {
+            if status::phase(one) == "Succeeded" {
+                tally.add_success(job, one);
+            } else if has_failed(job, one) {
+                tally.add_failure(job, one);
+            } else {
+                continue;
+            }
+            tally.finished.push(one.clone());
         }
-        if completions.is_some() {
-            tally.succeeded = number(tally.done.len());
+        if index_count(job).is_some() {
+            tally.succeeded.counted = saturating_count(tally.completed_indexes.len());
+            tally.succeeded.total = tally.succeeded.counted;
         }
-        let some = |uids: Vec<String>| (!uids.is_empty()).then_some(uids);
-        tally.noted = UncountedTerminatedPods { succeeded: some(succeeded), failed: some(failed) };
         tally
     }
 
-    fn count(
-        &mut self,
-        job: &Job,
-        uid: &str,
-        pod: &Arc<PartialPod>,
-        completions: Option<i32>,
-        (succeeded, failed): (&mut Vec<String>, &mut Vec<String>),
-    ) {
-        let known = |uids: &[String]| uids.iter().any(|known| known == uid);
-        let index = pod::index(pod).filter(|index| completions.is_some_and(|all| *index < all));
-        if status::phase(pod) == "Succeeded" {
-            match (completions, index) {
-                (Some(_), index) => self.done.extend(index),
-                (None, _) if !known(succeeded) => succeeded.push(uid.to_owned()),
-                (None, _) => {}
-            }
-            self.ended.push(pod.clone());
-        } else if has_failed(job, pod) {
-            let verdict = policy::evaluate(job, pod);
-            let stray = completions.is_some() && index.is_none();
-            if verdict != Verdict::Ignore && !stray && !known(failed) {
-                failed.push(uid.to_owned());
-            }
-            let limit = job.spec.as_ref().and_then(|spec| spec.backoff_limit_per_index);
-            if let (Some(limit), Some(index)) = (limit, index) {
-                let times =
-                    pod::Failures::of(pod).counted.saturating_add(i32::from(verdict != Verdict::Ignore));
-                if verdict == Verdict::FailIndex || times > limit {
-                    self.lost.insert(index);
-                }
-            }
-            if let Verdict::FailJob(why) = verdict {
-                self.fatal.get_or_insert(why);
-            }
-            self.ended.push(pod.clone());
+    fn add_success(&mut self, job: &Job, succeeded: &PartialPod) {
+        if index_count(job).is_some() {
+            // The API server rejects a status with an index in both sets, so the first result stands.
+            let index = pod::index(succeeded).filter(|index| !self.failed_indexes.contains(index));
+            self.completed_indexes.extend(index);
+        } else if !self.is_recorded(succeeded) {
+            self.succeeded.total = self.succeeded.total.saturating_add(1);
         }
     }
 
-    /// Successes, counted or noted.
-    pub(crate) fn all_succeeded(&self) -> i32 {
-        self.succeeded.saturating_add(number(self.noted.succeeded.iter().flatten().count()))
+    fn add_failure(&mut self, job: &Job, failed: &PartialPod) {
+        let verdict = policy::evaluate(job, failed);
+        if verdict == Verdict::Ignore {
+            return;
+        }
+        if !self.is_recorded(failed) {
+            self.failed.total = self.failed.total.saturating_add(1);
+        }
+        let limit = job.spec.as_ref().and_then(|spec| spec.backoff_limit_per_index);
+        if limit
+            .is_some_and(|limit| verdict == Verdict::FailIndex || pod::Failures::of(failed).counted >= limit)
+        {
+            let index = pod::index(failed).filter(|index| !self.completed_indexes.contains(index));
+            self.failed_indexes.extend(index);
+        }
+        if let Verdict::FailJob(message) = verdict {
+            self.fail_job_message.get_or_insert(message);
+        }
     }
 
-    /// Failures, counted or noted.
-    pub(crate) fn all_failed(&self) -> i32 {
-        self.failed.saturating_add(number(self.noted.failed.iter().flatten().count()))
+    /// A terminating pod that was recorded as failed stays so, even if it then succeeds.
+    fn is_recorded(&self, one: &PartialPod) -> bool {
+        self.succeeded.uncounted.iter().chain(&self.failed.uncounted).any(|uid| uid == pod::uid(one))
+    }
+
+    pub(crate) fn is_index_finished(&self, index: i32) -> bool {
+        self.completed_indexes.contains(&index) || self.failed_indexes.contains(&index)
+    }
+
+    /// Records the results of pods that need no more tracking, and returns those whose finalizers may be removed once
+    /// the status is written. `has_failed` decides about each pod that has not succeeded.
+    pub(crate) fn record(
+        &mut self,
+        job: &Job,
+        pods: Vec<Arc<PartialPod>>,
+        has_failed: &dyn Fn(&PartialPod) -> bool,
+    ) -> Vec<Arc<PartialPod>> {
+        let mut recorded = Vec::new();
+        for one in pods {
+            let is_full = self.succeeded.uncounted.len() + self.failed.uncounted.len() >= MAX_UNCOUNTED;
+            let count = if self.is_recorded(&one) || is_out_of_range(job, &one) {
+                None
+            } else if status::phase(&one) == "Succeeded" {
+                index_count(job).is_none().then_some(&mut self.succeeded)
+            } else {
+                (has_failed(&one) && policy::evaluate(job, &one) != Verdict::Ignore)
+                    .then_some(&mut self.failed)
+            };
+            match count {
+                Some(_) if is_full => continue,
+                Some(count) => count.uncounted.push(pod::uid(&one).to_owned()),
+                None => {}
+            }
+            recorded.push(one);
+        }
+        recorded
+    }
+
+    pub(crate) fn uncounted(&self) -> UncountedTerminatedPods {
+        let uids = |count: &Count| (!count.uncounted.is_empty()).then(|| count.uncounted.clone());
+        UncountedTerminatedPods { succeeded: uids(&self.succeeded), failed: uids(&self.failed) }
     }
 }
 
-pub(crate) fn number(count: usize) -> i32 {
+pub(crate) fn saturating_count(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

@@ -7,9 +7,10 @@ use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
+use super::backoff::FailureBackoff;
 use super::indexes;
 use super::plan::{self, Plan};
-use super::pod::{self, Failures};
+use super::pod::{self, Failures, NewPod};
 use super::policy::{self, Verdict};
 
 fn now() -> Timestamp {
@@ -69,14 +70,28 @@ fn pods(text: &str) -> Vec<Arc<PartialPod>> {
 }
 
 fn planned(spec: &Value, status: &Value, text: &str) -> Plan {
-    plan::plan(&job(spec, status), &pods(text), now())
+    plan_of(&job(spec, status), &pods(text), &mut FailureBackoff::default())
+}
+
+fn plan_of(job: &Job, pods: &[Arc<PartialPod>], backoff: &mut FailureBackoff) -> Plan {
+    plan::plan(job, job.spec.as_ref().expect("a spec"), pods, backoff, now())
+}
+
+/// The pod that [`pods`] makes of one word, with some fields changed.
+fn changed_pod(word: &str, changes: &Value) -> Arc<PartialPod> {
+    let pod = serde_json::to_value(pods(word)[0].serializable()).expect("JSON");
+    Arc::new(serde_json::from_value(api_machinery::patch::merge::apply(&pod, changes)).expect("a pod"))
+}
+
+fn ago(seconds: i64) -> String {
+    api_machinery::clock::rfc3339(now() - SignedDuration::from_secs(seconds))
 }
 
 /// `+` creates a pod, `+2` one for index 2; `~a` loses its finalizer, `-a` is discarded, `!a` deleted.
 fn reported(plan: &Plan) -> String {
     let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
-    let made = plan.create.iter().map(|place| match place {
-        Some((index, _)) => format!("+{index}"),
+    let made = plan.create.iter().map(|new| match new.index {
+        Some(index) => format!("+{index}"),
         None => "+".to_owned(),
     });
     let sign = |sign: &'static str, pods: &[Arc<PartialPod>]| {
@@ -105,6 +120,7 @@ fn the_right_number_of_pods_runs() {
         (json!({"completions": null, "parallelism": 2}), "", "+ +"),
         // A work queue Job creates no more pods once one has succeeded.
         (json!({"completions": null, "parallelism": 2}), "as b", "~a"),
+        (json!({"completions": null, "parallelism": 1}), "as b c", "~a"),
         (json!({"parallelism": 0}), "a", "-a"),
         (json!({"suspend": true}), "a", "-a"),
         (json!({"suspend": true}), "", ""),
@@ -116,7 +132,6 @@ fn the_right_number_of_pods_runs() {
         (json!({}), "ad!", "+"),
         (json!({"podReplacementPolicy": "Failed"}), "ad", ""),
         (json!({"podReplacementPolicy": "Failed"}), "ad!", ""),
-        (json!({"managedBy": "example.com/other"}), "as", ""),
     ] {
         assert_eq!(reported(&planned(&spec, &json!({}), pods)), expected, "{spec}: {pods}");
     }
@@ -135,11 +150,14 @@ fn every_index_gets_one_pod() {
         (json!({}), json!({}), "as@0", "+1 +2 ~a"),
         (json!({"parallelism": 1}), json!({}), "as@0", "+1 ~a"),
         // Two pods with the same index, and one with an index out of range.
-        (json!({}), json!({}), "a@0 b@0 c@7", "-b -c"),
+        (json!({}), json!({}), "a@0 b@0 c@7", "-a -c"),
+        // A pod whose index has succeeded meanwhile may finish.
+        (json!({}), json!({"completedIndexes": "0"}), "a@0 b@1", ""),
         // The last failed pod of an index is kept until its replacement carries the failure count.
         (json!({"backoffLimitPerIndex": 2}), json!({}), "af@0 b@1 c@2", "+0"),
         (json!({"backoffLimitPerIndex": 2}), json!({}), "af@0 b@1 c@2 d@0", "~a"),
         (json!({"backoffLimitPerIndex": 2}), json!({}), "an@0 b@1 c@2", ""),
+        (json!({"backoffLimitPerIndex": 2, "parallelism": 1}), json!({}), "an@0", ""),
         // It is not tried again.
         (json!({"backoffLimitPerIndex": 0}), json!({}), "af@0 b@1 c@2", "~a"),
     ] {
@@ -150,7 +168,7 @@ fn every_index_gets_one_pod() {
         );
     }
     let plan = planned(&spec(json!({"backoffLimitPerIndex": 2})), &json!({}), "af@0 b@1 c@2");
-    assert_eq!(plan.create, [Some((0, Some(Failures { counted: 1, ignored: 0 })))]);
+    assert_eq!(plan.create, [NewPod { index: Some(0), failures: Some(Failures { counted: 1, ignored: 0 }) }]);
 }
 
 #[test]
@@ -208,34 +226,107 @@ fn completion_and_failure() {
             "a@0 bs@1",
             "SuccessCriteriaMet:SuccessPolicy".to_owned(),
         ),
+        // A rule whose indexes were all scaled away is never met.
+        (
+            indexed(json!({"successPolicy": {"rules": [{"succeededIndexes": "5"}]}})),
+            json!({}),
+            "a@0 bs@1",
+            String::new(),
+        ),
         (json!({"suspend": true}), json!({}), "", "Suspended:JobSuspended".to_owned()),
     ] {
         let plan = planned(&spec, &status, pods);
-        assert_eq!(stands(&plan.status.expect("a status")), expected, "{spec} {status}: {pods}");
+        assert_eq!(stands(&plan.status), expected, "{spec} {status}: {pods}");
     }
 }
 
 #[test]
-fn remaining_pods_are_deleted_and_finished_jobs_stay_finished() {
+fn a_failed_job_stops_its_pods_and_counts_them_as_failed() {
     let failed =
         json!([{"type": "FailureTarget", "status": "True", "reason": "DeadlineExceeded", "message": "m"}]);
     let plan = planned(&json!({}), &json!({"conditions": failed}), "a bs");
-    assert_eq!(reported(&plan), "~b !a");
-    assert_eq!(stands(&plan.status.expect("a status")), "FailureTarget:DeadlineExceeded", "one still runs");
-    let plan = planned(&json!({}), &json!({"conditions": failed}), "");
+    assert_eq!(reported(&plan), "~a ~b !a");
     assert_eq!(
-        stands(&plan.status.expect("a status")),
-        "FailureTarget:DeadlineExceeded Failed:DeadlineExceeded"
+        plan.status.uncounted_terminated_pods.clone().expect("some").failed,
+        Some(vec!["a".to_owned()])
     );
-    let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
-    let plan = planned(&json!({"completions": 9}), &complete, "as");
-    assert_eq!((reported(&plan).as_str(), plan.status), ("~a", None));
+    assert_eq!(stands(&plan.status), "FailureTarget:DeadlineExceeded", "one still runs");
+    let plan = planned(&json!({}), &json!({"conditions": failed}), "");
+    assert_eq!(stands(&plan.status), "FailureTarget:DeadlineExceeded Failed:DeadlineExceeded");
+}
+
+#[test]
+fn a_successful_job_stops_its_pods_without_counting_them() {
+    let policy = json!({"rules": [{"succeededIndexes": "1"}]});
+    let spec =
+        json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2, "successPolicy": policy});
+    let plan = planned(&spec, &json!({}), "a@0 bs@1");
+    assert_eq!(reported(&plan), "~a ~b !a");
+    assert_eq!(plan.status.uncounted_terminated_pods.expect("some").failed, None);
+}
+
+#[test]
+fn a_terminating_job_counts_its_pods_and_releases_all() {
+    let mut job = job(&json!({"completions": 5, "parallelism": 5}), &json!({}));
+    job.metadata.deletion_timestamp = job.status.as_ref().and_then(|status| status.start_time.clone());
+    let plan = plan_of(&job, &pods("a bs"), &mut FailureBackoff::default());
+    assert_eq!(reported(&plan), "~a ~b");
+    assert_eq!(plan.status.active, Some(1));
+    assert_eq!(plan.status.uncounted_terminated_pods.expect("some").succeeded, Some(vec!["b".to_owned()]));
+}
+
+#[test]
+fn the_pod_that_has_come_least_far_is_discarded() {
+    let ready_for = |word: &str, seconds: i64| {
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": ago(seconds)});
+        changed_pod(word, &json!({"status": {"conditions": [ready]}}))
+    };
+    let discarded = |spec: Value, pods: &[Arc<PartialPod>]| {
+        reported(&plan_of(&job(&spec, &json!({})), pods, &mut FailureBackoff::default()))
+    };
+    assert_eq!(discarded(json!({}), &[ready_for("a", 51), ready_for("b", 50)]), "-b");
+    let older_but_unready = changed_pod("a@0", &json!({"metadata": {"creationTimestamp": ago(900)}}));
+    let indexed = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2});
+    assert_eq!(discarded(indexed, &[older_but_unready, ready_for("b@0", 5)]), "-a");
+}
+
+#[test]
+fn a_large_job_records_its_pods_in_batches() {
+    let pods: Vec<_> =
+        (0..600).map(|uid| changed_pod("as", &json!({"metadata": {"uid": uid.to_string()}}))).collect();
+    let job = job(&json!({"completions": 600, "parallelism": 600}), &json!({}));
+    let plan = plan_of(&job, &pods, &mut FailureBackoff::default());
+    assert_eq!(plan.release.len(), 500);
+    assert_eq!(plan.create, [], "the others have succeeded all the same");
+    assert_eq!(
+        plan.status.uncounted_terminated_pods.and_then(|uids| uids.succeeded).expect("some").len(),
+        500
+    );
+}
+
+#[test]
+fn the_backoff_outlasts_the_failed_pods() {
+    let job = job(&json!({"completions": 9}), &json!({}));
+    let mut backoff = FailureBackoff::default();
+    for (pods_now, seconds) in [("an", 10), ("an", 10), ("", 10), ("bn", 20), ("", 20), ("cs", 0), ("dn", 10)]
+    {
+        let wake = plan_of(&job, &pods(pods_now), &mut backoff).wake;
+        assert_eq!(wake.map_or(0, |at| at.duration_since(now()).as_secs()), seconds, "{pods_now}");
+    }
+}
+
+#[test]
+fn a_terminating_pod_that_is_still_ready_failed_when_it_was_deleted() {
+    let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": ago(900)});
+    let metadata = json!({"deletionTimestamp": ago(-28), "deletionGracePeriodSeconds": 30});
+    let pod = changed_pod("a", &json!({"metadata": metadata, "status": {"conditions": [ready]}}));
+    assert_eq!(pod::finished_at(&pod), now() - SignedDuration::from_secs(2));
 }
 
 #[test]
 fn every_pod_is_counted_once() {
     let counts = |status: &Value, pods: &str| {
-        let status = planned(&json!({"completions": 9}), status, pods).status.expect("a status");
+        let status = planned(&json!({"completions": 9}), status, pods).status;
         let noted = status.uncounted_terminated_pods.expect("always told");
         let all = |uids: Option<Vec<String>>| uids.unwrap_or_default().join(",");
         let (succeeded, failed) = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
@@ -248,6 +339,8 @@ fn every_pod_is_counted_once() {
         (&noted, "as! bf", "4  0 b"),
         (&noted, "bf!", "4  1 "),
         (&noted, "as bf cs", "3 a,c 0 b"),
+        // It was terminating when it was recorded, and has succeeded since.
+        (&noted, "as bs", "3 a 0 b"),
         // Already counted, and held by another finalizer.
         (&json!({"succeeded": 1}), "as!", "1  0 "),
     ] {
@@ -258,7 +351,7 @@ fn every_pod_is_counted_once() {
 #[test]
 fn a_suspended_job_starts_anew() {
     let suspended = json!({"conditions": [{"type": "Suspended", "status": "True"}]});
-    let status = planned(&json!({}), &suspended, "").status.expect("a status");
+    let status = planned(&json!({}), &suspended, "").status;
     assert_eq!(status.start_time.expect("started").0, now());
     assert_eq!(status.conditions.expect("one")[0].reason.as_deref(), Some("JobResumed"));
 }
@@ -310,8 +403,10 @@ fn failures_are_evaluated() {
 
 #[test]
 fn a_new_pod_knows_its_index() {
-    let pod =
-        pod::new_pod(&job(&json!({}), &json!({})), Some((3, Some(Failures { counted: 1, ignored: 0 }))));
+    let pod = pod::new_pod(
+        &job(&json!({}), &json!({})),
+        NewPod { index: Some(3), failures: Some(Failures { counted: 1, ignored: 0 }) },
+    );
     assert_eq!(pod.metadata.generate_name.as_deref(), Some("work-3-"));
     let cached = PartialPod::try_from(&pod).expect("a pod");
     assert_eq!((pod::index(&cached), Failures::of(&cached).counted), (Some(3), 1));

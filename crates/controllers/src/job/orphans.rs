@@ -1,0 +1,55 @@
+//! Removes the tracking finalizer from pods without a controller, which nothing will count and which could otherwise
+//! never be deleted. They come from deleting a Job with `--cascade=orphan`, and from copying a Job's pod.
+
+use std::sync::Arc;
+
+use component::controller::Next;
+use component::informer::{Change, Informer};
+use component::workqueue::WorkQueue;
+use component::{Api, Context, ObjectKey};
+use kube::api::{Patch, PatchParams};
+use pod_rules::partial::PartialPod;
+use serde_json::json;
+
+use super::pod;
+use crate::wiring::{self, Cache};
+use crate::{Informers, controller_ref, finalizers};
+
+const WORKERS: usize = 4;
+
+struct Controller {
+    client: kube::Client,
+    pods: Informer<PartialPod>,
+}
+
+pub(super) fn start(context: &Context, informers: &Informers) {
+    let queue = WorkQueue::new();
+    let keys = queue.clone();
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        if let Some(orphan) = change.new.filter(|one| is_tracked_orphan(one)) {
+            keys.add(ObjectKey::of(&**orphan));
+        }
+    });
+    let controller = Arc::new(Controller { client: context.client.clone(), pods: informers.pods.clone() });
+    let caches: [&dyn Cache; 1] = [&informers.pods];
+    wiring::run(context, ("job-orphan-pod", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+}
+
+fn is_tracked_orphan(one: &PartialPod) -> bool {
+    pod::is_tracked(one) && controller_ref::controller_of(&one.metadata).is_none()
+}
+
+impl Controller {
+    async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(orphan) = self.pods.get(key).filter(|one| is_tracked_orphan(one)) else {
+            return Ok(Next::Done);
+        };
+        // The resourceVersion keeps the finalizer on a pod that a Job has just adopted.
+        let patch = Patch::Strategic(json!({"metadata": {
+            "resourceVersion": orphan.metadata.resource_version,
+            "$deleteFromPrimitiveList/finalizers": [pod::FINALIZER],
+        }}));
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
+        finalizers::written(api.patch(&key.name, &PatchParams::default(), &patch).await)
+    }
+}

@@ -4,6 +4,7 @@ mod bursts;
 mod checkers;
 mod collector;
 mod unreadable;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 

@@ -103,7 +103,7 @@ impl<'a> Snapshot<'a> {
                 Eligibility::Wanted if pods.is_empty() => plan.create.push((*node).to_owned()),
                 Eligibility::Wanted | Eligibility::Tolerated => {
                     let mut is_held_back = false;
-                    for pod in pods.iter().filter(|pod| status::is_terminal(pod)) {
+                    for pod in pods.iter().filter(status::is_terminal) {
                         if status::phase(pod) == "Failed" && backing_off(node) {
                             is_held_back = true;
                             continue;

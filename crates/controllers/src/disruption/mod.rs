@@ -117,14 +117,12 @@ fn enqueue_by_pod(
 ) {
     pods.on_change(move |change: Change<'_, PartialPod>| {
         let health = |pod: &Arc<PartialPod>| (status::is_ready(pod), status::is_deleting(pod));
-        match (change.old, change.new) {
-            (Some(old), Some(new)) if controller_ref::same_claim(&old.metadata, &new.metadata) => {
-                if health(old) == health(new) {
-                    return;
-                }
+        if let (Some(old), Some(new)) = (change.old, change.new) {
+            if !controller_ref::same_claim(&old.metadata, &new.metadata) {
+                budgets.each_selecting(&old.metadata, |budget| queue.add(budget));
+            } else if health(old) == health(new) {
+                return;
             }
-            (Some(old), Some(_)) => budgets.each_selecting(&old.metadata, |budget| queue.add(budget)),
-            _ => {}
         }
         let pod = change.latest();
         let names = RefCell::new(BTreeSet::new());

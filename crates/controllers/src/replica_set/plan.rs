@@ -20,6 +20,7 @@ use crate::pod_control::Failure;
 pub(crate) const BURST: usize = 500;
 /// How cheap a pod is to delete, relative to others of its set.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+const MAX_NAME_LENGTH: usize = 253;
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
 /// Groups pods by ownership. Terminal and terminating pods are neither counted, adopted nor released.
@@ -169,9 +170,12 @@ pub(crate) fn sidecar_statuses(pod: &PartialPod) -> impl Iterator<Item = &Partia
 pub(crate) fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     let template = set.spec.template.clone().unwrap_or_default();
     let from = template.metadata.unwrap_or_default();
+    let name = set.metadata.name.as_deref().unwrap_or_default();
+    // The ReplicaSet of a Deployment with a long name has no room for the hyphen. The server shortens the prefix anyway.
+    let prefix = if name.len() < MAX_NAME_LENGTH { format!("{name}-") } else { name.to_owned() };
     Pod {
         metadata: ObjectMeta {
-            generate_name: Some(format!("{}-", set.metadata.name.as_deref().unwrap_or_default())),
+            generate_name: Some(prefix),
             namespace: set.metadata.namespace.clone(),
             labels: from.labels,
             annotations: from.annotations,

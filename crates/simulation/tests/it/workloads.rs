@@ -320,3 +320,14 @@ fn the_rollback_annotation_is_acted_on() {
         assert_eq!(deployment["metadata"]["annotations"], json!({"deployment.kubernetes.io/revision": "3"}));
     });
 }
+
+#[test]
+fn a_deployment_with_a_long_name_gets_pods() {
+    simulated(async {
+        let mut world = World::start().await;
+        let mut deployment = workload("web", json!({}));
+        deployment["metadata"]["name"] = "a".repeat(250).into();
+        world.create(&format!("{APPS}/deployments"), deployment).await;
+        assert_eq!(world.list("pods").len(), 1);
+    });
+}

@@ -28,9 +28,14 @@ impl MetadataApi {
         T::decode(&self.client.request_text(request).await?).map_err(Error::SerdeError)
     }
 
+    /// Gets the metadata of an object.
+    pub async fn get_metadata(&self, name: &str) -> Result<Metadata> {
+        self.send(built(self.request.get_metadata(name, &GetParams::default()))?).await
+    }
+
     /// Gets the metadata of an object; `None` if it does not exist.
     pub async fn get_metadata_opt(&self, name: &str) -> Result<Option<Metadata>> {
-        match self.send(built(self.request.get_metadata(name, &GetParams::default()))?).await {
+        match self.get_metadata(name).await {
             Err(Error::Api(status)) if status.is_not_found() => Ok(None),
             found => found.map(Some),
         }

@@ -42,6 +42,8 @@ pub trait AnyInformer: Send + Sync {
     fn on_change(&self, handler: Handler);
     /// As [`Informer::synced`].
     fn synced(&self) -> BoxFuture<'_, ()>;
+    /// As [`Informer::has_synced`].
+    fn has_synced(&self) -> bool;
     /// As [`Informer::reached`].
     fn reached(&self, revision: u64) -> BoxFuture<'_, ()>;
 }
@@ -72,6 +74,10 @@ impl<K: Object> AnyInformer for Informer<K> {
 
     fn synced(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.synced())
+    }
+
+    fn has_synced(&self) -> bool {
+        self.has_synced()
     }
 
     fn reached(&self, revision: u64) -> BoxFuture<'_, ()> {

@@ -1,12 +1,13 @@
 //! Discovers every deletable resource, and runs a metadata-only informer for each that can be watched. The garbage
 //! collector and the namespace controller use them.
 //!
-//! Discovery runs again whenever a CRD or an APIService changes.
+//! Discovery runs again whenever a CRD or an APIService changes, and periodically. Its result is never known to be complete
+//! or current, and an informer may never sync, as when a conversion webhook is down.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use component::informer::{Informer, Selection};
@@ -14,7 +15,7 @@ use component::metadata_api::MetadataApi;
 use component::{Context, ObjectKey};
 use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
-use kube::core::{ApiResource, DynamicObject, PartialObjectMeta};
+use kube::core::{ApiResource, DynamicObject};
 use retry::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -24,12 +25,11 @@ use crate::informers::Informers;
 
 /// CRDs arrive in bundles: discovery waits this long after the first change.
 const DEBOUNCE: Duration = Duration::from_millis(500);
+/// An aggregated API server changes its resources without a change of its APIService.
+const REDISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// The initial and maximum backoff of discovery.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-
-/// An object, by its metadata.
-pub type Metadata = PartialObjectMeta<DynamicObject>;
 
 /// The CRD resource, named as by [`Discovered::name`].
 const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
@@ -49,6 +49,8 @@ pub struct Discovered {
     pub namespaced: bool,
     /// Its verbs.
     pub verbs: BTreeSet<String>,
+    /// Every `apiVersion` in which it is served.
+    pub api_versions: BTreeSet<String>,
 }
 
 /// The result of API discovery.
@@ -60,7 +62,30 @@ pub struct Discovery {
     pub missing: Vec<String>,
 }
 
+impl Discovery {
+    /// Whether a kind is served in the same version and scope as before.
+    pub fn still_serves(&self, known: &Discovered) -> bool {
+        self.kinds.iter().any(|kind| kind.api == known.api && kind.namespaced == known.namespaced)
+    }
+
+    /// Whether the discovery of any version of this group failed.
+    pub fn is_incomplete_for(&self, group: &str) -> bool {
+        self.missing.iter().any(|api_version| group_of(api_version) == group)
+    }
+}
+
+/// The group in an `apiVersion`.
+fn group_of(api_version: &str) -> &str {
+    api_version.split_once('/').map_or("", |(group, _)| group)
+}
+
 impl Discovered {
+    /// Whether a reference means this kind, in any version. Upstream's REST mapper also accepts the kind in lower case.
+    fn is_named(&self, api_version: &str, kind: &str) -> bool {
+        let lower_case = self.api.kind.bytes().map(|byte| byte.to_ascii_lowercase());
+        self.api.group == group_of(api_version) && (self.api.kind == kind || lower_case.eq(kind.bytes()))
+    }
+
     /// Whether it supports all of these verbs.
     pub fn supports(&self, verbs: &[&str]) -> bool {
         verbs.iter().all(|verb| self.verbs.contains(*verb))
@@ -85,7 +110,7 @@ impl Discovered {
     }
 
     /// Whether it gets an informer.
-    fn is_followed(&self) -> bool {
+    fn is_watchable(&self) -> bool {
         let name = (self.api.group.as_str(), self.api.plural.as_str());
         self.supports(&["delete", "list", "watch"]) && !NOT_WATCHED.contains(&name)
     }
@@ -107,23 +132,26 @@ pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
 /// Takes each resource of a group from the first version that has it: the most preferred.
 fn read_group(group: APIGroupDiscovery, found: &mut Discovery) {
     let name = group.metadata.and_then(|metadata| metadata.name).unwrap_or_default();
-    let mut seen = BTreeSet::new();
+    let mut kinds: BTreeMap<String, Discovered> = BTreeMap::new();
     for version in group.versions {
         let number = version.version.unwrap_or_default();
         let api_version = if name.is_empty() { number.clone() } else { format!("{name}/{number}") };
         if version.freshness.as_deref() == Some("Stale") {
-            found.missing.push(api_version.clone());
+            found.missing.push(api_version);
+            continue;
         }
         for resource in version.resources {
             let plural = resource.resource.clone().unwrap_or_default();
-            if seen.insert(plural.clone()) {
-                found.kinds.push(discovered(&name, &number, &api_version, plural, resource));
-            }
+            let kind = kinds
+                .entry(plural.clone())
+                .or_insert_with(|| read_resource(&name, &number, &api_version, plural, resource));
+            kind.api_versions.insert(api_version.clone());
         }
     }
+    found.kinds.extend(kinds.into_values());
 }
 
-fn discovered(
+fn read_resource(
     group: &str,
     version: &str,
     api_version: &str,
@@ -140,6 +168,7 @@ fn discovered(
         },
         namespaced: resource.scope.as_deref() == Some("Namespaced"),
         verbs: resource.verbs.into_iter().collect(),
+        api_versions: BTreeSet::from([api_version.to_owned()]),
     }
 }
 
@@ -171,6 +200,7 @@ pub struct WatchedKind {
 }
 
 type Listener = Arc<dyn Fn(&Arc<WatchedKind>) + Send + Sync>;
+type RetirementListener = Arc<dyn Fn(&WatchedKind, Option<&WatchedKind>) + Send + Sync>;
 
 /// The informers of all discovered kinds. Kinds may be added at any time.
 #[derive(Clone)]
@@ -185,7 +215,10 @@ pub struct Resources {
 #[derive(Default)]
 struct State {
     kinds: BTreeMap<Arc<str>, Arc<WatchedKind>>,
+    /// The last discovery's kinds, including those that cannot be watched.
+    served: Vec<Arc<Discovered>>,
     listeners: Vec<Listener>,
+    retirement_listeners: Vec<RetirementListener>,
 }
 
 impl Resources {
@@ -194,29 +227,28 @@ impl Resources {
         let shared = Arc::new(informers.numerous());
         let discovered = Arc::new(watch::Sender::new(false));
         let resources = Self { context: context.clone(), shared, state: Arc::default(), discovered };
-        let (found, shutdown) = (resources.clone(), context.shutdown.clone());
-        context.tasks.spawn(async move {
-            shutdown.run_until_cancelled(found.keep()).await;
-        });
+        let rediscovery = resources.clone().discover_forever();
+        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(rediscovery));
         resources
     }
 
-    async fn keep(&self) {
+    async fn discover_forever(self) {
         self.discover_until_done().await;
         self.discovered.send_replace(true);
-        let (bell, mut changes) = watch::channel(());
+        let (notifier, mut changes) = watch::channel(());
         for source in [CRDS, API_SERVICES].into_iter().filter_map(|name| self.get(name)) {
-            let bell = bell.clone();
+            let notifier = notifier.clone();
             source.objects.on_change(Box::new(move |change| {
                 let labels = change.latest().metadata().labels.as_ref();
                 if !labels.is_some_and(|labels| labels.contains_key(OWN_SERVER)) {
-                    bell.send_replace(());
+                    notifier.send_replace(());
                 }
             }));
         }
-        drop(bell);
-        while changes.changed().await.is_ok() {
-            tokio::time::sleep(DEBOUNCE).await;
+        loop {
+            if tokio::time::timeout(REDISCOVERY_INTERVAL, changes.changed()).await.is_ok() {
+                tokio::time::sleep(DEBOUNCE).await;
+            }
             changes.mark_unchanged();
             self.discover_until_done().await;
         }
@@ -226,7 +258,7 @@ impl Resources {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             match discover(&self.context.client).await {
-                Ok(found) => return self.follow(found),
+                Ok(found) => return self.update_informers(found),
                 Err(error) => {
                     tracing::warn!(%error, "API discovery failed; retrying");
                     backoff.wait().await;
@@ -239,61 +271,99 @@ impl Resources {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Starts informers for new kinds, and stops those of removed or changed kinds.
-    fn follow(&self, found: Discovery) {
-        let Discovery { kinds, missing } = found;
-        let is_missing = |kind: &Discovered| {
-            let group =
-                |version: &String| version.split_once('/').map_or("", |(group, _)| group) == kind.api.group;
-            missing.iter().any(group)
-        };
-        let (new, listeners) = {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-            state.kinds.retain(|_, known| {
-                let stays = kinds.contains(&known.kind) || is_missing(&known.kind);
-                if !stays {
-                    known.stop.cancel();
-                }
-                stays
-            });
-            let mut new = Vec::new();
-            for kind in kinds.into_iter().filter(Discovered::is_followed) {
-                let name: Arc<str> = kind.name().into();
-                if let Entry::Vacant(place) = state.kinds.entry(name.clone()) {
-                    new.push(place.insert(Arc::new(self.start_kind(name, kind))).clone());
-                }
+    fn update_informers(&self, found: Discovery) {
+        // A version whose discovery failed is taken to be unchanged.
+        let is_stale = |kind: &Discovered| found.missing.contains(&kind.api.api_version);
+        let mut state = self.state_mut();
+        let mut retired = Vec::new();
+        state.kinds.retain(|_, watched| {
+            let stays = found.still_serves(&watched.kind) || is_stale(&watched.kind);
+            if !stays {
+                watched.stop.cancel();
+                retired.push(watched.clone());
             }
-            (new, state.listeners.clone())
-        };
+            stays
+        });
+        let mut started = Vec::new();
+        for kind in found.kinds.iter().filter(|kind| kind.is_watchable()) {
+            let name: Arc<str> = kind.name().into();
+            if let Entry::Vacant(entry) = state.kinds.entry(name.clone()) {
+                let watched = Arc::new(self.start_informer(name, kind.clone()));
+                entry.insert(watched.clone());
+                started.push(watched);
+            }
+        }
+        state.served.retain(|kind| is_stale(kind));
+        state.served.extend(found.kinds.into_iter().map(Arc::new));
+        let listeners = state.listeners.clone();
         // Listeners look things up here: they are called without the lock.
-        for followed in &new {
+        drop(state);
+        for watched in &started {
             for listener in &listeners {
-                listener(followed);
+                listener(watched);
             }
+        }
+        for watched in retired {
+            let retirement = self.clone().retire(watched);
+            self.context.tasks.spawn(self.context.shutdown.clone().run_until_cancelled_owned(retirement));
         }
     }
 
-    fn start_kind(&self, name: Arc<str>, kind: Discovered) -> WatchedKind {
-        let all = Api::all_with(self.context.client.clone(), &kind.api);
-        let (tasks, stop) = (&self.context.tasks, self.context.shutdown.child_token());
+    fn start_informer(&self, name: Arc<str>, kind: Discovered) -> WatchedKind {
+        let stop = self.context.shutdown.child_token();
         let objects = match self.shared.get(&*name) {
             Some(shared) => shared.clone(),
-            None => Arc::new(Informer::start_metadata(tasks, stop.clone(), all, Selection::default())),
+            None => {
+                let api = Api::all_with(self.context.client.clone(), &kind.api);
+                let tasks = &self.context.tasks;
+                Arc::new(Informer::start_metadata(tasks, stop.clone(), api, Selection::default()))
+            }
         };
         WatchedKind { name, kind, objects, stop }
+    }
+
+    /// Tells the listeners about a stopped informer, once its successor in another version has synced.
+    async fn retire(self, stopped: Arc<WatchedKind>) {
+        let successor = loop {
+            let Some(current) = self.get(&stopped.name) else { break None };
+            if current.stop.run_until_cancelled(current.objects.synced()).await.is_some() {
+                break Some(current);
+            }
+            if self.context.shutdown.is_cancelled() {
+                return;
+            }
+        };
+        let listeners = self.state().retirement_listeners.clone();
+        for listener in listeners {
+            listener(&stopped, successor.as_deref());
+        }
     }
 
     /// Calls `listener` once for every watched kind, present or future.
     pub fn on_kind(&self, listener: impl Fn(&Arc<WatchedKind>) + Send + Sync + 'static) {
         let listener: Listener = Arc::new(listener);
         let known: Vec<Arc<WatchedKind>> = {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state_mut();
             state.listeners.push(listener.clone());
             state.kinds.values().cloned().collect()
         };
-        for followed in &known {
-            listener(followed);
+        for watched in &known {
+            listener(watched);
         }
+    }
+
+    /// Calls `listener` with each informer that was stopped, and with its synced successor if the kind is still served. No
+    /// handler has seen the changes between the two.
+    pub fn on_kind_retired(
+        &self,
+        listener: impl Fn(&WatchedKind, Option<&WatchedKind>) + Send + Sync + 'static,
+    ) {
+        self.state_mut().retirement_listeners.push(Arc::new(listener));
     }
 
     /// Looks up a watched kind by name.
@@ -301,23 +371,36 @@ impl Resources {
         self.state().kinds.get(name).cloned()
     }
 
-    /// The watched kind that an owner reference names, in any version.
+    /// The watched kind that a reference names, in any version.
     pub fn of_kind(&self, api_version: &str, kind: &str) -> Option<Arc<WatchedKind>> {
-        let group = api_version.split_once('/').map_or("", |(group, _)| group);
-        let state = self.state();
-        let mut kinds = state.kinds.values();
-        kinds.find(|known| known.kind.api.group == group && known.kind.api.kind == kind).cloned()
+        self.state().kinds.values().find(|watched| watched.kind.is_named(api_version, kind)).cloned()
     }
 
-    /// Waits until discovery has succeeded and all its informers have synced.
-    pub async fn synced(&self) {
+    /// Like [`Resources::of_kind`], but also finds kinds that are not watched.
+    pub fn served_kind(&self, api_version: &str, kind: &str) -> Option<Arc<Discovered>> {
+        self.state().served.iter().find(|served| served.is_named(api_version, kind)).cloned()
+    }
+
+    /// Waits until discovery has succeeded once.
+    pub async fn discovered(&self) {
         let mut discovered = self.discovered.subscribe();
         if discovered.wait_for(|discovered| *discovered).await.is_err() {
             unreachable!("this handle keeps the sender");
         }
+    }
+
+    /// Waits for discovery, and then at most `timeout` for its informers to sync. Returns the kinds that have not.
+    pub async fn wait_for_sync(&self, timeout: Duration) -> Vec<Arc<str>> {
+        self.discovered().await;
+        let deadline = tokio::time::Instant::now() + timeout;
         let kinds: Vec<Arc<WatchedKind>> = self.state().kinds.values().cloned().collect();
-        for followed in kinds {
-            followed.objects.synced().await;
+        let mut unsynced = Vec::new();
+        for watched in kinds {
+            let synced = watched.stop.run_until_cancelled(watched.objects.synced());
+            if tokio::time::timeout_at(deadline, synced).await.is_err() {
+                unsynced.push(watched.name.clone());
+            }
         }
+        unsynced
     }
 }

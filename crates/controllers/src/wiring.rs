@@ -29,10 +29,11 @@ impl<K: Object> Cache for Informer<K> {
     }
 }
 
+/// Only discovery is awaited: a kind that cannot be listed must not hold up the controllers of other kinds.
 impl Cache for Resources {
     fn complete(&self) -> BoxFuture<'static, ()> {
         let resources = self.clone();
-        async move { resources.synced().await }.boxed()
+        async move { resources.discovered().await }.boxed()
     }
 }
 

@@ -41,7 +41,9 @@ impl Graph {
     /// Records that an object was added, updated or deleted.
     pub fn change(&mut self, item: &Item, old: Option<&ObjectMeta>, new: Option<&ObjectMeta>) -> Affected {
         if old.map(owners) != new.map(owners) {
-            for owner in old.into_iter().flat_map(owners) {
+            // An owner that stays is not unlinked, which would forget that it was seen deleted.
+            let stays = |uid: &str| new.into_iter().flat_map(owners).any(|owner| owner.uid == uid);
+            for owner in old.into_iter().flat_map(owners).filter(|owner| !stays(&owner.uid)) {
                 self.unlink(&owner.uid, item);
             }
             for owner in new.into_iter().flat_map(owners) {
@@ -49,36 +51,46 @@ impl Graph {
             }
         }
         let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
-        let mut woken = Affected::default();
+        let mut affected = Affected::default();
         // Another object under the old name: the old one is gone.
         let old = match (old, new) {
             (Some(before), Some(after)) if uid(before) == uid(after) => old,
             (Some(before), _) => {
-                woken.owners = !owners(before).is_empty();
-                woken.dependents = self.dependents(&uid(before));
-                if !woken.dependents.is_empty() {
+                affected.owners = !owners(before).is_empty();
+                affected.dependents = self.dependents(&uid(before));
+                if !affected.dependents.is_empty() {
                     self.deleted.insert(uid(before));
                 }
                 None
             }
             (None, _) => None,
         };
-        let Some(new) = new else { return woken };
+        let Some(new) = new else { return affected };
         let deleting = |meta: &ObjectMeta| meta.deletion_timestamp.is_some();
         match old {
-            None => woken.itself = !owners(new).is_empty() || (deleting(new) && propagation(new).is_some()),
+            None => {
+                affected.itself = !owners(new).is_empty() || (deleting(new) && propagation(new).is_some())
+            }
             Some(old) => {
                 let changed = owners(old) != owners(new)
                     || deleting(old) != deleting(new)
                     || propagation(old) != propagation(new);
-                woken.itself = changed;
-                woken.owners = changed && !owners(old).is_empty();
+                affected.itself = changed;
+                affected.owners = changed && !owners(old).is_empty();
             }
         }
         if is_waiting(new) && !old.is_some_and(is_waiting) {
-            woken.dependents.extend(self.dependents(&uid(new)));
+            affected.dependents.extend(self.dependents(&uid(new)));
         }
-        woken
+        affected
+    }
+
+    /// Drops an object whose kind is no longer served. It may still exist, so its dependents are not affected.
+    pub fn forget(&mut self, item: &Item, object: &ObjectMeta) -> Affected {
+        for owner in owners(object) {
+            self.unlink(&owner.uid, item);
+        }
+        Affected { owners: true, ..Affected::default() }
     }
 
     fn unlink(&mut self, uid: &str, item: &Item) {

@@ -6,26 +6,45 @@
 
 mod act;
 mod graph;
+mod owners;
 mod plan;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use component::events::Recorder;
 use component::informer::Change;
 use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
+use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::any_kind::AnyObject;
 use crate::resources::{Item, Resources, WatchedKind};
-use crate::wiring;
-use graph::Graph;
+use crate::wiring::{self, Cache};
+use graph::{Affected, Graph};
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 8;
+/// How long the collector waits for all kinds before it starts without those that cannot be listed.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why an object could not be reconciled.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    /// A request failed.
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+    /// An owner's kind is not served, or not in the version that the reference names.
+    #[error("an owner reference names the unknown kind {kind} in {api_version}")]
+    UnknownKind { api_version: String, kind: String },
+    /// The cache of owners is far behind.
+    #[error("the owner {0} exists, but was not observed yet")]
+    NotObserved(Item),
+}
 
 #[derive(Clone)]
 struct Collector {
@@ -38,7 +57,22 @@ struct Collector {
     absent: Arc<Mutex<BTreeSet<(Item, String)>>>,
 }
 
-/// Starts the collector on all present and future kinds of `resources`, once the present ones have synced.
+/// The caches of all kinds. An owner must not be finalized before its dependents are known.
+struct AllKinds(Resources);
+
+impl Cache for AllKinds {
+    fn complete(&self) -> BoxFuture<'static, ()> {
+        let resources = self.0.clone();
+        let sync = async move {
+            for kind in resources.wait_for_sync(INITIAL_SYNC_TIMEOUT).await {
+                tracing::warn!(%kind, "failed to list a kind in time; collecting garbage without it until it can be listed");
+            }
+        };
+        sync.boxed()
+    }
+}
+
+/// Starts the collector on all present and future kinds of `resources`.
 pub fn start(context: &Context, resources: &Resources) {
     let collector = Collector {
         client: context.client.clone(),
@@ -49,15 +83,11 @@ pub fn start(context: &Context, resources: &Resources) {
         absent: Arc::default(),
     };
     let listener = collector.clone();
-    resources.on_kind(move |followed| listener.listen(followed));
-    let queue = collector.queue.clone();
-    wiring::run(
-        context,
-        ("garbage-collector", queue, WORKERS),
-        &[resources],
-        collector,
-        wiring::call!(reconcile),
-    );
+    resources.on_kind_retired(move |stopped, successor| listener.kind_retired(stopped, successor));
+    let listener = collector.clone();
+    resources.on_kind(move |watched| listener.watch_kind(watched));
+    let workers = ("garbage-collector", collector.queue.clone(), WORKERS);
+    wiring::run(context, workers, &[&AllKinds(resources.clone())], collector, wiring::call!(reconcile));
 }
 
 /// Whether an update changes nothing that the collector reads, as most do.
@@ -71,38 +101,64 @@ impl Collector {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn listen(&self, followed: &Arc<WatchedKind>) {
-        let (collector, kind) = (self.clone(), followed.name.clone());
-        followed.objects.on_change(Box::new(move |change| collector.changed(&kind, &change)));
+    fn watch_kind(&self, watched: &WatchedKind) {
+        let collector = self.clone();
+        let kind = watched.name.clone();
+        watched.objects.on_change(Box::new(move |change| collector.object_changed(&kind, &change)));
     }
 
     /// Updates the graph and queues the affected objects.
-    fn changed(&self, kind: &Arc<str>, change: &Change<'_, dyn AnyObject>) {
+    fn object_changed(&self, kind: &Arc<str>, change: &Change<'_, dyn AnyObject>) {
         let old = change.old.map(|object| object.metadata());
-        if old.zip(change.new).is_some_and(|(old, new)| same_for_collection(old, new.metadata())) {
+        let new = change.new.map(|object| object.metadata());
+        if old.zip(new).is_some_and(|(old, new)| same_for_collection(old, new)) {
             return;
         }
         let item = Item { kind: kind.clone(), key: change.latest().key() };
-        let woken = self.graph().change(&item, old, change.new.map(|object| object.metadata()));
-        if woken.owners {
+        let affected = self.graph().change(&item, old, new);
+        self.enqueue(item, old, affected);
+    }
+
+    /// Catches up with what happened to the objects of a stopped informer.
+    fn kind_retired(&self, stopped: &WatchedKind, successor: Option<&WatchedKind>) {
+        for object in stopped.objects.list() {
+            let item = Item { kind: stopped.name.clone(), key: object.key() };
+            let old = object.metadata();
+            // The successor is read under the lock, so that its handler cannot apply a newer state in between.
+            let mut graph = self.graph();
+            let affected = match successor {
+                Some(successor) => {
+                    let current = successor.objects.get(&item.key);
+                    graph.change(&item, Some(old), current.as_ref().map(|current| current.metadata()))
+                }
+                None => graph.forget(&item, old),
+            };
+            drop(graph);
+            // Its owners may have waited for the successor.
+            self.enqueue(item, Some(old), Affected { owners: true, ..affected });
+        }
+    }
+
+    fn enqueue(&self, item: Item, old: Option<&ObjectMeta>, affected: Affected) {
+        if affected.owners {
             for reference in old.into_iter().flat_map(plan::owners) {
                 if let Some(owner) = self.owner_item(reference, &item.key.namespace) {
                     self.queue.add(owner);
                 }
             }
         }
-        for dependent in woken.dependents {
+        for dependent in affected.dependents {
             self.queue.add(dependent);
         }
-        if woken.itself {
+        if affected.itself {
             self.queue.add(item);
         }
     }
 
-    /// The key of an owner; `None` if the reference cannot be resolved.
+    /// The key of an owner; `None` if its kind is not watched.
     fn owner_item(&self, reference: &OwnerReference, namespace: &str) -> Option<Item> {
-        let followed = self.resources.of_kind(&reference.api_version, &reference.kind)?;
-        let namespace = if followed.kind.namespaced { namespace } else { "" };
-        Some(Item { kind: followed.name.clone(), key: ObjectKey::new(namespace, &reference.name) })
+        let watched = self.resources.of_kind(&reference.api_version, &reference.kind)?;
+        let namespace = if watched.kind.namespaced { namespace } else { "" };
+        Some(Item { kind: watched.name.clone(), key: ObjectKey::new(namespace, &reference.name) })
     }
 }

@@ -19,11 +19,13 @@ use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
+use kube::core::ObjectMeta;
 use tokio::time::Instant;
 
-use crate::api_errors::{is_not_found, message};
+use crate::api_errors::{is_method_not_allowed, is_not_found, message};
 use crate::informers::Informers;
-use crate::resources::{Discovered, Metadata, Resources, discover};
+use crate::live;
+use crate::resources::{Discovered, Resources, discover};
 use crate::wiring::{self, Cache};
 use plan::Content;
 
@@ -34,19 +36,20 @@ const WORKERS: usize = 4;
 const MIN_TERMINATION_DELAY: Duration = Duration::from_secs(5);
 /// Deletions within this time cause one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// The recheck interval for content that is not watched.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const PAGE_SIZE: u32 = 500;
+/// The recheck interval while content remains: not all of it is watched, and the conditions name its finalizers.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(8);
 
-/// A namespace's uid, and when its deletion was first seen.
-type Seen = (Option<String>, Instant);
+/// When the deletion of a namespace was first seen.
+struct SeenDeletion {
+    uid: Option<String>,
+    at: Instant,
+}
 
 #[derive(Clone)]
 struct Controller {
     context: Context,
     namespaces: Informer<Namespace>,
-    resources: Resources,
-    seen: Arc<Mutex<BTreeMap<String, Seen>>>,
+    seen: Arc<Mutex<BTreeMap<String, SeenDeletion>>>,
 }
 
 /// Starts the controller.
@@ -58,14 +61,16 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
-    let (keys, namespaces) = (queue.clone(), informers.namespaces.clone());
-    resources.on_kind(move |followed| {
-        let (keys, namespaces) = (keys.clone(), namespaces.clone());
-        followed.objects.on_change(Box::new(move |change| {
+    let keys = queue.clone();
+    let namespaces = informers.namespaces.clone();
+    resources.on_kind(move |watched| {
+        let keys = keys.clone();
+        let namespaces = namespaces.clone();
+        watched.objects.on_change(Box::new(move |change| {
             let namespace = change.latest().metadata().namespace.as_deref().unwrap_or("");
-            let ours =
+            let is_ours =
                 || namespaces.get(&ObjectKey::new("", namespace)).is_some_and(|found| plan::is_ours(&found));
-            if change.new.is_none() && !namespace.is_empty() && ours() {
+            if change.new.is_none() && !namespace.is_empty() && is_ours() {
                 keys.add_after(namespace.to_owned(), DEBOUNCE);
             }
         }));
@@ -73,7 +78,6 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
     let controller = Controller {
         context: context.clone(),
         namespaces: informers.namespaces.clone(),
-        resources: resources.clone(),
         seen: Arc::default(),
     };
     let caches: [&dyn Cache; 1] = [&informers.namespaces];
@@ -93,20 +97,19 @@ impl Controller {
         if namespace.metadata.uid != cached.metadata.uid || !plan::is_ours(&namespace) {
             return Ok(Next::Done);
         }
-        let settled = self.first_seen(name, &namespace.metadata.uid) + MIN_TERMINATION_DELAY;
-        let (content, untold) = self.empty(name).await?;
+        let earliest_finalization = self.first_seen(name, &namespace.metadata.uid) + MIN_TERMINATION_DELAY;
+        let content = self.delete_content(name).await;
         if let Some(conditions) = plan::conditions(&namespace, &content, self.context.clock.now()) {
             namespace.status =
                 Some(NamespaceStatus { phase: Some("Terminating".to_owned()), conditions: Some(conditions) });
             namespace = api.replace_status(name, &PostParams::default(), &namespace).await?;
         }
         if !content.is_empty() {
-            let failed = !content.failures.is_empty() || !content.undiscovered.is_empty();
-            return Ok(if untold || failed { Next::After(RECHECK_INTERVAL) } else { Next::Done });
+            return Ok(Next::After(RECHECK_INTERVAL));
         }
         let now = Instant::now();
-        if now < settled {
-            return Ok(Next::After(settled - now));
+        if now < earliest_finalization {
+            return Ok(Next::After(earliest_finalization - now));
         }
         match api
             .replace_subresource("finalize", name, &PostParams::default(), &plan::finalized(&namespace))
@@ -121,82 +124,91 @@ impl Controller {
     fn first_seen(&self, name: &str, uid: &Option<String>) -> Instant {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         match seen.get(name) {
-            Some((known, at)) if known == uid => *at,
+            Some(deletion) if deletion.uid == *uid => deletion.at,
             _ => {
                 let now = Instant::now();
-                seen.insert(name.to_owned(), (uid.clone(), now));
+                seen.insert(name.to_owned(), SeenDeletion { uid: uid.clone(), at: now });
                 now
             }
         }
     }
 
-    /// Deletes a namespace's content and reports what remains. The flag is set if some of that is not watched.
-    async fn empty(&self, name: &str) -> kube::Result<(Content, bool)> {
+    /// Deletes a namespace's content and reports what remains. A kind that fails does not keep the others from being deleted.
+    async fn delete_content(&self, namespace: &str) -> Content {
         let mut content = Content::default();
         let found = match discover(&self.context.client).await {
             Ok(found) => found,
             Err(error) => {
-                content.undiscovered.push(message(&error));
-                return Ok((content, true));
+                content.discovery_failure = Some(message(&error));
+                return content;
             }
         };
-        content.undiscovered = found.missing;
-        let kinds = found.kinds.iter().filter(|kind| kind.namespaced && kind.supports(&["delete", "list"]));
+        content.discovery_failure = plan::describe_stale_discovery(&found.missing);
+        let kinds = found.kinds.iter().filter(|kind| kind.namespaced && kind.supports(&["delete"]));
         let (first, others): (Vec<&Discovered>, Vec<&Discovered>) =
             kinds.partition(|kind| kind.name() == plan::DELETED_FIRST);
-        let mut untold = false;
         for kinds in [first, others] {
             for kind in kinds {
-                let before = content.remaining.len();
-                if let Err(error) = self.empty_kind(name, kind, &mut content).await {
-                    content.failures.push(format!("{}: {}", kind.name(), message(&error)));
+                match self.delete_kind(namespace, kind).await {
+                    Ok(remaining) => {
+                        content.remains(&format!("{}.{}", kind.api.plural, kind.api.group), remaining.iter());
+                    }
+                    Err(error) => content.failures.push(message(&error)),
                 }
-                untold |= content.remaining.len() > before && self.resources.get(&kind.name()).is_none();
             }
             if !content.remaining.is_empty() {
                 break;
             }
         }
-        Ok((content, untold))
+        content
     }
 
-    /// Deletes the objects of one kind, unless they are being deleted already, and notes those that are left.
-    async fn empty_kind(&self, name: &str, kind: &Discovered, content: &mut Content) -> kube::Result<()> {
-        let api = kind.metadata_api(&self.context.client, name);
-        let mut left = list(&api).await?;
-        if left.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
-            if kind.supports(&["deletecollection"]) {
-                api.delete_collection(&DeleteParams::background(), &ListParams::default()).await?;
-            } else {
-                delete_each(&api, &left).await?;
+    /// Deletes the objects of one kind, and returns those that remain.
+    async fn delete_kind(&self, namespace: &str, kind: &Discovered) -> kube::Result<Vec<ObjectMeta>> {
+        let api = kind.metadata_api(&self.context.client, namespace);
+        let Some(objects) = self.list(&api, kind).await? else {
+            delete_all(&api, kind, &[]).await?;
+            return Ok(Vec::new());
+        };
+        if !objects.iter().any(plan::needs_deletion) {
+            return Ok(objects);
+        }
+        delete_all(&api, kind, &objects).await?;
+        live::list_metadata(&api).await
+    }
+
+    /// Lists a kind; `None` if it cannot be listed by design. Some aggregated API servers advertise verbs that they lack.
+    async fn list(&self, api: &MetadataApi, kind: &Discovered) -> kube::Result<Option<Vec<ObjectMeta>>> {
+        if !kind.supports(&["list"]) {
+            return Ok(None);
+        }
+        match live::list_metadata(api).await {
+            Ok(objects) => Ok(Some(objects)),
+            Err(error) if is_method_not_allowed(&error) => Ok(None),
+            // If the kind has just moved to another version, its objects are still there.
+            Err(error)
+                if is_not_found(&error) && discover(&self.context.client).await?.still_serves(kind) =>
+            {
+                Ok(None)
             }
-            left = list(&api).await?;
-        }
-        let plural = format!("{}.{}", kind.api.plural, kind.api.group);
-        content.remains(&plural, left.iter().map(|object| &object.metadata));
-        Ok(())
-    }
-}
-
-async fn list(api: &MetadataApi) -> kube::Result<Vec<Metadata>> {
-    let mut parameters = ListParams::default().limit(PAGE_SIZE);
-    let mut items = Vec::new();
-    loop {
-        let page = api.list_metadata(&parameters).await?;
-        items.extend(page.items);
-        match page.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => parameters.continue_token = Some(token),
-            None => return Ok(items),
+            Err(error) => Err(error),
         }
     }
 }
 
-async fn delete_each(api: &MetadataApi, objects: &[Metadata]) -> kube::Result<()> {
-    for object in objects {
-        let preconditions = Preconditions { uid: object.metadata.uid.clone(), resource_version: None };
+/// Deletes the collection or, where that is not supported, each of the listed objects.
+async fn delete_all(api: &MetadataApi, kind: &Discovered, listed: &[ObjectMeta]) -> kube::Result<()> {
+    if kind.supports(&["deletecollection"]) {
+        match api.delete_collection(&DeleteParams::background(), &ListParams::default()).await {
+            Err(error) if is_method_not_allowed(&error) || is_not_found(&error) => {}
+            result => return result,
+        }
+    }
+    for object in listed {
+        let preconditions = Preconditions { uid: object.uid.clone(), resource_version: None };
         let parameters = DeleteParams::background().preconditions(preconditions);
-        match api.delete(object.metadata.name.as_deref().unwrap_or_default(), &parameters).await {
-            Ok(_) => {}
+        match api.delete(object.name.as_deref().unwrap_or_default(), &parameters).await {
+            Ok(()) => {}
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error),
         }

@@ -15,8 +15,8 @@ pub const DELETED_FIRST: &str = "pods";
 /// The content that one reconcile found in a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Group versions that could not be discovered.
-    pub undiscovered: Vec<String>,
+    /// Why discovery failed, as a whole or for some groups.
+    pub discovery_failure: Option<String>,
     /// The server's errors for resources that could not be deleted or listed.
     pub failures: Vec<String>,
     /// How many objects are left, by `plural.group`.
@@ -42,8 +42,33 @@ impl Content {
 
     /// Whether everything was found and nothing is left.
     pub fn is_empty(&self) -> bool {
-        self.undiscovered.is_empty() && self.failures.is_empty() && self.remaining.is_empty()
+        self.discovery_failure.is_none() && self.failures.is_empty() && self.remaining.is_empty()
     }
+}
+
+/// Upstream's message for group versions whose discovery failed; `None` if there are none.
+pub fn describe_stale_discovery(api_versions: &[String]) -> Option<String> {
+    if api_versions.is_empty() {
+        return None;
+    }
+    let mut causes: Vec<String> = api_versions
+        .iter()
+        .map(|version| format!("{version}: stale GroupVersion discovery: {version}"))
+        .collect();
+    causes.sort();
+    Some(format!(
+        "Discovery failed for some groups, {} failing: unable to retrieve the complete list of server APIs: {}",
+        causes.len(),
+        causes.join(", ")
+    ))
+}
+
+/// Whether a background deletion would change an object. It also ends a foreground or orphan deletion that is under way, so a
+/// namespace does not wait for the garbage collector.
+pub fn needs_deletion(object: &ObjectMeta) -> bool {
+    let mut finalizers = object.finalizers.iter().flatten();
+    object.deletion_timestamp.is_none()
+        || finalizers.any(|name| name == "foregroundDeletion" || name == "orphan")
 }
 
 /// Whether this controller has work with a namespace.
@@ -103,13 +128,9 @@ fn condition_texts(content: &Content) -> [ConditionText; 5] {
             counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();
         parts.join(", ")
     };
-    let discovery = match content.undiscovered.as_slice() {
-        [] => (false, "ResourcesDiscovered", "All resources successfully discovered".to_owned()),
-        failed => {
-            let text =
-                format!("Discovery failed for some groups, {} failing: {}", failed.len(), failed.join(", "));
-            (true, "DiscoveryFailed", text)
-        }
+    let discovery = match &content.discovery_failure {
+        None => (false, "ResourcesDiscovered", "All resources successfully discovered".to_owned()),
+        Some(failure) => (true, "DiscoveryFailed", failure.clone()),
     };
     let deletion = match content.failures.as_slice() {
         [] => {
@@ -117,7 +138,10 @@ fn condition_texts(content: &Content) -> [ConditionText; 5] {
             (false, "ContentDeleted", text.to_owned())
         }
         failed => {
-            let (count, all) = (failed.len(), failed.join(", "));
+            let count = failed.len();
+            let mut sorted = failed.to_vec();
+            sorted.sort();
+            let all = sorted.join(", ");
             (
                 true,
                 "ContentDeletionFailed",

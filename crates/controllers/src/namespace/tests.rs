@@ -43,7 +43,10 @@ fn conditions_report_remaining_content() {
     left.remains("pods.", [&ObjectMeta::default(), &held].into_iter());
     left.remains("deployments.apps", [&held].into_iter());
     left.remains("secrets.", [].into_iter());
-    let undiscovered = Content { undiscovered: vec!["b/v1".to_owned()], ..Content::default() };
+    let undiscovered = Content {
+        discovery_failure: plan::describe_stale_discovery(&["b/v1".to_owned()]),
+        ..Content::default()
+    };
     let failed = Content { failures: vec!["pods: no".to_owned()], ..Content::default() };
     // The remaining content, and the type, reason and message of each true condition.
     type ConditionText = &'static [(&'static str, &'static str, &'static str)];
@@ -69,7 +72,8 @@ fn conditions_report_remaining_content() {
             &[(
                 "NamespaceDeletionDiscoveryFailure",
                 "DiscoveryFailed",
-                "Discovery failed for some groups, 1 failing: b/v1",
+                "Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: \
+                 b/v1: stale GroupVersion discovery: b/v1",
             )],
         ),
         (
@@ -119,4 +123,19 @@ fn unchanged_conditions_are_not_written() {
         .map(|condition| condition.type_.as_str())
         .collect();
     assert_eq!(moved, ["NamespaceContentRemaining"]);
+}
+
+#[test]
+fn terminating_content_is_deleted_again_only_if_it_waits_for_the_garbage_collector() {
+    let terminating =
+        |finalizer: &str| json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [finalizer]});
+    for (metadata, expected) in [
+        (json!({}), true),
+        (terminating("x/y"), false),
+        (terminating("foregroundDeletion"), true),
+        (terminating("orphan"), true),
+    ] {
+        let object: ObjectMeta = serde_json::from_value(metadata).unwrap();
+        assert_eq!(plan::needs_deletion(&object), expected, "{object:?}");
+    }
 }

@@ -10,7 +10,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::quantity::{Notation, Quantity};
@@ -33,7 +32,7 @@ use serde_json::Value;
 use crate::resources::{Resources, WatchedKind};
 use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
-use crate::{Informers, api_errors, batching};
+use crate::{Informers, api_errors, batching, live};
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 5;
@@ -90,67 +89,82 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resourc
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
-    let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
+    let waker = QuotaWaker { queue: queue.clone(), quotas: informers.resource_quotas.clone() };
+    let on_pod = waker.clone();
     informers.pods.on_change(move |change| {
         if plan::may_release(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
-            let namespace = change.latest().metadata.namespace.as_deref();
-            wake_all(&keys, &quotas, namespace, |_| true);
+            on_pod.wake(change.latest().metadata.namespace.as_deref(), |_| true);
         }
     });
-    wake_by_changes(queue, &informers.resource_quotas, &informers.services);
-    wake_by_changes(queue, &informers.resource_quotas, &informers.persistent_volume_claims);
-    let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
+    waker.clone().wake_on_change(&informers.services);
+    waker.clone().wake_on_change(&informers.persistent_volume_claims);
+    let on_claim = waker.clone();
     informers.resource_claims.on_change(move |change| {
         if change.new.is_none() {
             let namespace = change.latest().metadata.namespace.as_deref();
-            wake_all(&keys, &quotas, namespace, |name| Kind::ResourceClaim.counts(name));
+            on_claim.wake(namespace, |name| Kind::ResourceClaim.counts(name));
         }
     });
-    let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
-    resources.on_kind(move |followed| {
-        let Some(kind @ Kind::Other(..)) = kind_of(followed) else { return };
-        let (keys, quotas) = (keys.clone(), quotas.clone());
-        followed.objects.on_change(Box::new(move |change| {
+    resources.on_kind(move |watched| {
+        let Some(kind @ Kind::Other(..)) = kind_of(watched) else { return };
+        // A quota may be older than the CRD that it limits, and admits no object until it has been counted.
+        for quota in waker.quotas.list() {
+            waker.wake_if_limiting(&quota, &|name| kind.counts(name));
+        }
+        let waker = waker.clone();
+        watched.objects.on_change(Box::new(move |change| {
             if change.new.is_none() {
-                let namespace = change.latest().metadata().namespace.as_deref();
-                wake_all(&keys, &quotas, namespace, |name| kind.counts(name));
+                waker.wake(change.latest().metadata().namespace.as_deref(), |name| kind.counts(name));
             }
         }));
     });
 }
 
-/// Queues the quotas of a namespace in which an object has changed or gone. What is new has been charged.
-fn wake_by_changes<K: Object>(
-    queue: &WorkQueue<ObjectKey>,
-    quotas: &Informer<ResourceQuota>,
-    objects: &Informer<K>,
-) {
-    let (keys, quotas) = (queue.clone(), quotas.clone());
-    objects.on_change(move |change| {
-        if change.old.is_some() {
-            wake_all(&keys, &quotas, change.latest().meta().namespace.as_deref(), |_| true);
-        }
-    });
+/// Queues the quotas that a change concerns.
+#[derive(Clone)]
+struct QuotaWaker {
+    queue: WorkQueue<ObjectKey>,
+    quotas: Informer<ResourceQuota>,
 }
 
-/// Queues the quotas of a namespace that limit a matching resource name.
-fn wake_all(
-    queue: &WorkQueue<ObjectKey>,
-    quotas: &Informer<ResourceQuota>,
-    namespace: Option<&str>,
-    matters: impl Fn(&str) -> bool,
-) {
-    let Some(namespace) = namespace else { return };
-    for quota in quotas.in_namespace(namespace) {
+impl QuotaWaker {
+    /// Queues the quotas of a namespace in which an object has changed or gone. What is new has been charged.
+    fn wake_on_change<K: Object>(self, objects: &Informer<K>) {
+        objects.on_change(move |change| {
+            if change.old.is_some() {
+                self.wake(change.latest().meta().namespace.as_deref(), |_| true);
+            }
+        });
+    }
+
+    /// Queues the quotas of a namespace that limit a matching resource name.
+    fn wake(&self, namespace: Option<&str>, matches: impl Fn(&str) -> bool) {
+        let Some(namespace) = namespace else { return };
+        for quota in self.quotas.in_namespace(namespace) {
+            self.wake_if_limiting(&quota, &matches);
+        }
+    }
+
+    fn wake_if_limiting(&self, quota: &ResourceQuota, matches: &dyn Fn(&str) -> bool) {
         let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
-        if hard.is_some_and(|hard| hard.keys().any(|name| matters(name))) {
-            queue.add_after(ObjectKey::of(&*quota), DEBOUNCE);
+        if hard.is_some_and(|hard| hard.keys().any(|name| matches(name))) {
+            self.queue.add_after(ObjectKey::of(quota), DEBOUNCE);
         }
     }
 }
 
-fn kind_of(followed: &WatchedKind) -> Option<Kind> {
-    Kind::of(&followed.kind.api.group, &followed.kind.api.plural).filter(|_| followed.kind.namespaced)
+/// The result of counting a namespace.
+#[derive(Default)]
+struct Usage {
+    amounts: Amounts,
+    /// When it will drop without an event.
+    drops_after: Option<Duration>,
+    /// Why a kind could not be counted.
+    failure: Option<kube::Error>,
+}
+
+fn kind_of(watched: &WatchedKind) -> Option<Kind> {
+    Kind::of(&watched.kind.api.group, &watched.kind.api.plural).filter(|_| watched.kind.namespaced)
 }
 
 /// An object as JSON, which the quota rules read.
@@ -164,13 +178,13 @@ impl Controller {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         batching::pace(&self.queue, key, COST_PER_POD * self.pods.count_in(&key.namespace));
         // Live: everything that was charged up to this revision has to be in what is counted.
-        let Some(quota) = crate::live::get(&api, &key.name).await? else { return Ok(Next::Done) };
+        let Some(quota) = live::get(&api, &key.name).await? else { return Ok(Next::Done) };
         let revision =
             quota.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
         let parsed = Quota::of(&wire(&quota)?);
         let now = self.context.clock.now();
-        let (counted, recheck) = self.count(&key.namespace, &parsed, revision, now).await?;
-        if let Some(status) = plan::status(&parsed, counted) {
+        let usage = self.count(&key.namespace, &parsed, revision, now).await?;
+        if let Some(status) = plan::status(&parsed, usage.amounts) {
             let changed = ResourceQuota { status: Some(status), ..quota };
             match api.replace_status(&key.name, &PostParams::default(), &changed).await {
                 Ok(_) => {}
@@ -179,54 +193,64 @@ impl Controller {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Next::After(recheck.map_or(self.resync, |recheck| recheck.min(self.resync))))
+        match usage.failure {
+            Some(error) => Err(error),
+            None => Ok(Next::After(usage.drops_after.map_or(self.resync, |delay| delay.min(self.resync)))),
+        }
     }
 
-    /// The namespace's usage, and when it will drop without an event.
+    /// The namespace's usage.
     async fn count(
         &self,
         namespace: &str,
         quota: &Quota,
         revision: u64,
         now: Timestamp,
-    ) -> kube::Result<(Amounts, Option<Duration>)> {
+    ) -> kube::Result<Usage> {
         let wants = |kind: &Kind| quota.wanted.keys().any(|name| kind.counts(name));
-        let (mut sum, mut recheck) = (Amounts::new(), None);
+        let mut usage = Usage::default();
         if wants(&Kind::Pod) {
             let pods = self.objects(&self.pods, namespace, revision, |pod| wire(&pod.serializable())).await?;
             let ends = pods.iter().filter_map(quota::given_up_at);
             let left = ends.filter_map(|at| Duration::try_from(at.duration_since(now)).ok());
             // From the first whole second after it.
-            recheck = left.map(|left| left + Duration::from_secs(1)).min();
-            sum.extend(quota.count(&Kind::Pod, pods.iter(), now));
+            usage.drops_after = left.map(|left| left + Duration::from_secs(1)).min();
+            usage.amounts.extend(quota.count(&Kind::Pod, pods.iter(), now));
         }
         if wants(&Kind::Service) {
             let services = self.objects(&self.services, namespace, revision, wire).await?;
-            sum.extend(quota.count(&Kind::Service, services.iter(), now));
+            usage.amounts.extend(quota.count(&Kind::Service, services.iter(), now));
         }
         if wants(&Kind::Claim) {
             let claims = self.objects(&self.claims, namespace, revision, wire).await?;
-            sum.extend(quota.count(&Kind::Claim, claims.iter(), now));
+            usage.amounts.extend(quota.count(&Kind::Claim, claims.iter(), now));
         }
         // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
         if wants(&Kind::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some() {
             let claims = self.objects(&self.resource_claims, namespace, revision, wire).await?;
-            sum.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
+            usage.amounts.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
         }
         for name in quota.wanted.keys() {
-            let Some(followed) = self.resources.get(name.strip_prefix("count/").unwrap_or(name)) else {
+            let Some(watched) = self.resources.get(name.strip_prefix("count/").unwrap_or(name)) else {
                 continue;
             };
-            let Some(kind @ Kind::Other(..)) = kind_of(&followed).filter(|kind| kind.counts(name)) else {
+            let Some(kind @ Kind::Other(..)) = kind_of(&watched).filter(|kind| kind.counts(name)) else {
                 continue;
             };
-            let count = match quota.excludes(&kind) {
-                true => 0,
-                false => self.number(&followed, namespace, revision).await?,
+            let count = if quota.excludes(&kind) {
+                Ok(0)
+            } else {
+                self.count_objects(&watched, namespace, revision).await
             };
-            sum.insert(name.clone(), Quantity::from_units(count, Notation::DecimalSi));
+            match count {
+                Ok(count) => {
+                    usage.amounts.insert(name.clone(), Quantity::from_units(count, Notation::DecimalSi));
+                }
+                // The quota's other resources are still enforced and released.
+                Err(error) => usage.failure = Some(error),
+            }
         }
-        Ok((sum, recheck))
+        Ok(usage)
     }
 
     /// A namespace's objects as JSON, at least as fresh as `revision`.
@@ -248,13 +272,24 @@ impl Controller {
     }
 
     /// The number of a namespace's objects of a kind, at least as fresh as `revision`.
-    async fn number(&self, followed: &Arc<WatchedKind>, namespace: &str, revision: u64) -> kube::Result<i64> {
+    async fn count_objects(
+        &self,
+        watched: &WatchedKind,
+        namespace: &str,
+        revision: u64,
+    ) -> kube::Result<i64> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        if tokio::time::timeout(CACHE_TIMEOUT, followed.objects.reached(revision)).await.is_ok() {
-            return Ok(count(followed.objects.count(namespace)));
+        if tokio::time::timeout(CACHE_TIMEOUT, watched.objects.reached(revision)).await.is_ok() {
+            return Ok(count(watched.objects.count(namespace)));
         }
-        let api = followed.kind.metadata_api(&self.context.client, namespace);
+        let api = watched.kind.metadata_api(&self.context.client, namespace);
         let page = api.list_metadata(&ListParams::default().limit(1)).await?;
-        Ok(count(page.items.len()) + page.metadata.remaining_item_count.unwrap_or(0))
+        let is_complete = page.metadata.continue_.as_deref().is_none_or(str::is_empty);
+        match page.metadata.remaining_item_count {
+            Some(remaining) => Ok(count(page.items.len()) + remaining),
+            None if is_complete => Ok(count(page.items.len())),
+            // The field is optional.
+            None => Ok(count(live::list_metadata(&api).await?.len())),
+        }
     }
 }

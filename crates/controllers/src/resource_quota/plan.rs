@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pod_rules::amounts::Amounts;
-use pod_rules::partial::PartialPod;
+use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::quota::Quota;
 use pod_rules::status::{is_deleting, is_terminal};
 
@@ -31,8 +31,23 @@ pub fn may_release(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
             is_terminal(old) != is_terminal(new)
                 || is_deleting(old) != is_deleting(new)
                 || old.metadata.generation != new.metadata.generation
+                || has_been_resized(old, new)
         }
     }
+}
+
+/// Whether the kubelet has applied other resources to a container. Until then a shrinking pod counts with its former size.
+fn has_been_resized(old: &PartialPod, new: &PartialPod) -> bool {
+    container_statuses(old).any(|before| {
+        let after = container_statuses(new).find(|after| after.name == before.name);
+        before.resources.is_some() && after.is_some_and(|after| after.resources != before.resources)
+    })
+}
+
+fn container_statuses(pod: &PartialPod) -> impl Iterator<Item = &PartialContainerStatus> {
+    let lists =
+        pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    lists.flatten().flatten()
 }
 
 /// The status that is missing. What could not be counted stays as it was last seen.

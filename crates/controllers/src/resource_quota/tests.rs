@@ -88,3 +88,13 @@ fn pod_changes_that_release_quota() {
         assert_eq!(plan::may_release(old.as_ref(), new.as_ref()), want, "{old:?} {new:?}");
     }
 }
+
+#[test]
+fn a_completed_resize_releases_quota() {
+    let pod = |cpu: &str| -> PartialPod {
+        let container = json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
+        serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).expect("a pod")
+    };
+    assert!(plan::may_release(Some(&pod("2")), Some(&pod("1"))));
+    assert!(!plan::may_release(Some(&pod("2")), Some(&pod("2"))));
+}

@@ -30,6 +30,8 @@ const ADDRESSES: &str = "ipaddresses.networking.k8s.io";
 /// The minimum time before a deleted ServiceCIDR is finalized. By then every API server has seen the deletion, and its
 /// allocations are visible here.
 const GRACE: Duration = Duration::from_secs(10);
+/// The recheck interval while the IPAddresses have not been listed.
+const SYNC_RECHECK: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 struct Controller {
@@ -84,6 +86,12 @@ impl Controller {
                 }
             }
             Some(_) if step == Step::Nothing => return Ok(Next::Done),
+            // An empty cache would make every range look unused.
+            Some(_)
+                if self.resources.get(ADDRESSES).is_some_and(|addresses| !addresses.objects.has_synced()) =>
+            {
+                return Ok(Next::After(SYNC_RECHECK));
+            }
             Some(_) if plan::is_needed(&range, &self.ranges.list(), &self.addresses()) => {
                 return self.set_state(&range, plan::TERMINATING).await;
             }

@@ -17,7 +17,7 @@ use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 
-use crate::api_errors::{is_conflict, is_not_found, message};
+use crate::api_errors::{is_conflict, is_not_found, is_object_not_found, message};
 use crate::resources::{Discovered, Resources, discover};
 use crate::wiring::{self, Cache};
 use plan::{Outcome, Phase};
@@ -66,6 +66,8 @@ impl Controller {
         let wanted = found.kinds.iter().find(|kind| kind.api.group == group && kind.api.plural == plural);
         let outcome = match wanted {
             Some(kind) if kind.supports(&["list", "patch"]) => self.migrate(&migration, kind).await?,
+            // The resource may exist behind an aggregated API server that is down.
+            None if found.is_incomplete_for(group) => return Ok(Next::After(plan::RECHECK_INTERVAL)),
             _ => match plan::may_appear(&migration, self.context.clock.now()) {
                 Some(wait) => return Ok(Next::After(wait)),
                 None => Outcome::Failed("resource not found".to_owned()),
@@ -119,8 +121,11 @@ impl Controller {
                 self.write_status(name, &Phase::Running, page.metadata.resource_version.as_deref()).await?;
             }
             for object in &page.items {
-                if let Err(error) = self.write(kind, &object.metadata).await {
-                    return Ok(Outcome::Failed(message(&error)));
+                match self.rewrite(kind, &object.metadata).await {
+                    Ok(()) => {}
+                    // The version is no longer served. The retry discovers the new one.
+                    Err(error) if is_not_found(&error) => return Err(error),
+                    Err(error) => return Ok(Outcome::Failed(message(&error))),
                 }
             }
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
@@ -133,7 +138,7 @@ impl Controller {
         Ok(if same { Outcome::Complete } else { Outcome::Gone })
     }
 
-    async fn write(&self, kind: &Discovered, object: &kube::core::ObjectMeta) -> kube::Result<()> {
+    async fn rewrite(&self, kind: &Discovered, object: &kube::core::ObjectMeta) -> kube::Result<()> {
         let api = kind.metadata_api(&self.context.client, object.namespace.as_deref().unwrap_or_default());
         // The UID and resourceVersion preconditions reject any other object or revision.
         let body = json!({"metadata": {"uid": object.uid, "resourceVersion": object.resource_version}});
@@ -143,7 +148,7 @@ impl Controller {
             .await
         {
             Ok(_) => Ok(()),
-            Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(()),
+            Err(error) if is_conflict(&error) || is_object_not_found(&error) => Ok(()),
             Err(error) => Err(error),
         }
     }

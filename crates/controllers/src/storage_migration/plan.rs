@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// How long to wait for an unknown resource: its CRD may have been created with the migration.
 const GRACE: SignedDuration = SignedDuration::from_mins(1);
 /// The recheck interval meanwhile.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of rewriting the objects.
 #[derive(Clone, Debug, PartialEq, Eq)]

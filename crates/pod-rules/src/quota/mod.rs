@@ -205,6 +205,20 @@ mod tests {
     }
 
     #[test]
+    fn a_claim_is_charged_whole_bytes_in_the_scope_of_each_of_its_classes() {
+        let scope = json!({"scopeName": "VolumeAttributesClass", "operator": "NotIn", "values": ["gold"]});
+        let spec =
+            json!({"hard": {"requests.storage": "5Gi"}, "scopeSelector": {"matchExpressions": [scope]}});
+        let claims = ["gold", "silver"].map(|current| {
+            let spec =
+                json!({"volumeAttributesClassName": "gold", "resources": {"requests": {"storage": "1.1Gi"}}});
+            json!({"spec": spec, "status": {"currentVolumeAttributesClassName": current}})
+        });
+        let sum = Quota::of(&json!({"spec": spec})).count(&Kind::Claim, claims.iter(), Timestamp::UNIX_EPOCH);
+        assert_eq!(amounts::write(&sum), json!({"requests.storage": "1181116007"}));
+    }
+
+    #[test]
     fn usage_starts_at_zero_for_each_resource() {
         let quota = Quota::of(&json!({"spec": {"hard": {"pods": "5", "cpu": "1", "secrets": "3"}}}));
         let now = Timestamp::UNIX_EPOCH;

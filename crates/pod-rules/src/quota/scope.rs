@@ -35,12 +35,13 @@ impl Scope {
 
     /// Whether an object with these values matches: pods have at most one, PVCs that are being modified several.
     fn fits(&self, found: &[&str]) -> bool {
-        let listed = found.iter().any(|value| self.values.iter().any(|wanted| wanted == value));
+        let is_listed = |value: &&str| self.values.iter().any(|wanted| wanted == value);
         match self.operator.as_str() {
             "Exists" => !found.is_empty(),
             "DoesNotExist" => found.is_empty(),
-            "In" => listed,
-            "NotIn" => !listed,
+            "In" => found.iter().any(is_listed),
+            // One value that matches suffices, so a PVC between two classes is charged to the quotas of both.
+            "NotIn" => found.is_empty() || !found.iter().all(is_listed),
             _ => false,
         }
     }

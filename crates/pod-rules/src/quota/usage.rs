@@ -162,7 +162,11 @@ pub(super) fn of_service(service: &Value) -> Amounts {
 pub(super) fn of_claim(claim: &Value) -> Amounts {
     let old = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
     let class = old.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
-    let storage = |pointer: &str| claim.pointer(pointer).and_then(Quantity::from_json);
+    // Storage is charged in whole bytes: `1.1Gi` is not one.
+    let storage = |pointer: &str| {
+        let size = claim.pointer(pointer).and_then(Quantity::from_json)?;
+        Some(Quantity::from_units(size.units(), size.notation()))
+    };
     let requested =
         storage("/spec/resources/requests/storage").max(storage("/status/allocatedResources/storage"));
     let mut all = Amounts::from([("count/persistentvolumeclaims".to_owned(), number(1))]);

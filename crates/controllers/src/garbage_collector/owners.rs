@@ -1,0 +1,146 @@
+//! Finds out whether the owners of an object exist. Only the API server's word that an object is missing, or its observed
+//! deletion, makes an owner absent: an unknown kind or a version that is not served does not.
+
+use std::collections::BTreeSet;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use component::ObjectKey;
+use component::events::EventType;
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::core::ObjectMeta;
+
+use super::plan::{self, Owner};
+use super::{Collector, Error};
+use crate::api_errors::is_not_found;
+use crate::live;
+use crate::resources::{Discovered, Item};
+
+/// How long to wait for an informer to show an owner that exists.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most cached absent owners. The cache is cleared when it is full.
+const MAX_ABSENT_OWNERS: usize = 2048;
+
+impl Collector {
+    /// The state of one owner of `dependent`, an object of the kind `dependent_kind`.
+    pub(super) async fn owner_state(
+        &self,
+        dependent_kind: &Discovered,
+        dependent: &ObjectMeta,
+        reference: &OwnerReference,
+    ) -> Result<Owner, Error> {
+        match self.read_owner(dependent_kind, dependent, reference).await {
+            // Deleting a CRD deletes its objects and then the resource, often before their dependents are reconciled.
+            Err(Error::UnknownKind { .. }) if self.graph().saw_deleted(&reference.uid) => Ok(Owner::Absent),
+            state => state,
+        }
+    }
+
+    async fn read_owner(
+        &self,
+        dependent_kind: &Discovered,
+        dependent: &ObjectMeta,
+        reference: &OwnerReference,
+    ) -> Result<Owner, Error> {
+        let unknown_kind = || Error::UnknownKind {
+            api_version: reference.api_version.clone(),
+            kind: reference.kind.clone(),
+        };
+        let kind =
+            self.resources.served_kind(&reference.api_version, &reference.kind).ok_or_else(unknown_kind)?;
+        if kind.namespaced && !dependent_kind.namespaced {
+            self.report_invalid_namespace(dependent_kind, dependent, reference);
+            return Ok(Owner::Unresolvable);
+        }
+        let namespace = dependent.namespace.as_deref().filter(|_| kind.namespaced).unwrap_or_default();
+        let owner = Item { kind: kind.name().into(), key: ObjectKey::new(namespace, &reference.name) };
+        if self.is_cached_as_present(&owner, reference) {
+            return Ok(Owner::Present);
+        }
+        let identity = (owner.clone(), reference.uid.clone());
+        if self.absent_owners().contains(&identity) {
+            return Ok(Owner::Absent);
+        }
+        let api = kind.metadata_api(&self.client, namespace);
+        let current = match live::get_metadata(&api, &reference.name).await {
+            Err(error) if is_not_found(&error) => return Err(unknown_kind()),
+            current => current?,
+        };
+        match current.filter(|current| current.uid.as_deref() == Some(&reference.uid)) {
+            Some(current) if plan::is_waiting(&current) => Ok(Owner::Waiting),
+            Some(current) => {
+                self.wait_until_cached(&owner, &current).await?;
+                Ok(Owner::Present)
+            }
+            // Upstream cannot resolve a reference in a version that is not served, and so keeps the dependent.
+            None if !kind.api_versions.contains(&reference.api_version) => Err(unknown_kind()),
+            None => {
+                let saw_deleted = self.graph().saw_deleted(&reference.uid);
+                if !saw_deleted && self.exists_in_other_namespace(&owner, &reference.uid) {
+                    self.report_invalid_namespace(dependent_kind, dependent, reference);
+                }
+                let mut absent = self.absent_owners();
+                if absent.len() >= MAX_ABSENT_OWNERS {
+                    absent.clear();
+                }
+                absent.insert(identity);
+                Ok(Owner::Absent)
+            }
+        }
+    }
+
+    fn absent_owners(&self) -> MutexGuard<'_, BTreeSet<(Item, String)>> {
+        self.absent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the cache has the owner and it is not in foreground deletion. A change of that requeues its dependents.
+    pub(super) fn is_cached_as_present(&self, owner: &Item, reference: &OwnerReference) -> bool {
+        let cached = self.resources.get(&owner.kind).and_then(|watched| watched.objects.get(&owner.key));
+        cached.is_some_and(|cached| {
+            cached.metadata().uid.as_deref() == Some(&reference.uid) && !plan::is_waiting(cached.metadata())
+        })
+    }
+
+    /// Waits until the cache shows a live owner: only then does its deletion requeue its dependents. Without a working
+    /// informer there is nothing to wait for, and the dependent polls.
+    async fn wait_until_cached(&self, owner: &Item, current: &ObjectMeta) -> Result<(), Error> {
+        let watched = self.resources.get(&owner.kind);
+        let Some(watched) = watched.filter(|watched| watched.objects.has_synced()) else { return Ok(()) };
+        let revision = current.resource_version.as_deref().and_then(|version| version.parse().ok());
+        let reached = watched.objects.reached(revision.unwrap_or(0));
+        tokio::time::timeout(OBSERVE_TIMEOUT, reached).await.map_err(|_| Error::NotObserved(owner.clone()))
+    }
+
+    /// Whether an object with this UID exists in another namespace. Checked once per owner that was never seen.
+    fn exists_in_other_namespace(&self, owner: &Item, uid: &str) -> bool {
+        let watched = self.resources.get(&owner.kind).filter(|watched| watched.kind.namespaced);
+        let objects = watched.map(|watched| watched.objects.list()).unwrap_or_default();
+        objects
+            .iter()
+            .any(|object| object.metadata().uid.as_deref() == Some(uid) && object.key() != owner.key)
+    }
+
+    fn report_invalid_namespace(
+        &self,
+        dependent_kind: &Discovered,
+        dependent: &ObjectMeta,
+        reference: &OwnerReference,
+    ) {
+        let namespace = dependent.namespace.as_deref().unwrap_or("");
+        let OwnerReference { api_version, kind, name, uid, .. } = reference;
+        let note = format!(
+            "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
+             does not exist in namespace {namespace:?}"
+        );
+        let about = ObjectReference {
+            api_version: Some(dependent_kind.api.api_version.clone()),
+            kind: Some(dependent_kind.api.kind.clone()),
+            namespace: dependent.namespace.clone(),
+            name: dependent.name.clone(),
+            uid: dependent.uid.clone(),
+            ..ObjectReference::default()
+        };
+        self.recorder.event(&about, EventType::Warning, "OwnerRefInvalidNamespace", note);
+    }
+}

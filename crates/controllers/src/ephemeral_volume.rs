@@ -32,8 +32,8 @@ struct Controller {
 /// Why a pod's PVCs could not be created.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("{}", api_errors::message(.0))]
-    Api(#[from] kube::Error),
+    #[error("create PVC {claim}: {}", api_errors::message(.source))]
+    Create { claim: String, source: kube::Error },
     /// A PVC with another owner has the name. Its deletion requeues the pod.
     #[error("{0}")]
     Foreign(String),
@@ -108,7 +108,7 @@ impl Controller {
             if let Err(error) = self.ensure(&pod, &claim_for(&pod, volume, template)).await {
                 let note = format!("ephemeral volume {volume}: {error}");
                 self.events.event(&reference(&*pod), EventType::Warning, "FailedBinding", note);
-                if let Error::Api(_) = error {
+                if let Error::Create { .. } = error {
                     done = Err(error);
                 }
             }
@@ -122,15 +122,18 @@ impl Controller {
             return volumes::made_for(pod, &known).map_err(Error::Foreign);
         }
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
+        let create_error = |source| Error::Create { claim: key.name.clone(), source };
         match api.create(&PostParams::default(), wanted).await {
             Ok(_) => Ok(()),
             Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
             // Created by us and not yet observed, or by another client.
-            Err(error) if api_errors::is_already_exists(&error) => match api.get_opt(&key.name).await? {
-                Some(known) => volumes::made_for(pod, &known).map_err(Error::Foreign),
-                None => Err(Error::Api(error)),
-            },
-            Err(error) => Err(Error::Api(error)),
+            Err(error) if api_errors::is_already_exists(&error) => {
+                match api.get_opt(&key.name).await.map_err(create_error)? {
+                    Some(known) => volumes::made_for(pod, &known).map_err(Error::Foreign),
+                    None => Err(create_error(error)),
+                }
+            }
+            Err(error) => Err(create_error(error)),
         }
     }
 }

@@ -122,7 +122,11 @@ partial_structs! {
     /// Part of `ContainerState`.
     struct PartialContainerState {
         terminated: Option<PartialTermination>,
+        waiting: Option<PartialWaiting>,
     }
+
+    /// `ContainerStateWaiting`, without its reason.
+    struct PartialWaiting {}
 
     /// Part of `ContainerStateTerminated`.
     struct PartialTermination {

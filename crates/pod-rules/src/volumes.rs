@@ -193,13 +193,20 @@ pub fn mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Opt
         Some("requested PV is too small")
     } else if class_of_volume(volume) != class_of_claim(claim) {
         Some("storageClassName does not match")
-    } else if mode_of_volume(volume) != mode_of_claim(claim) {
+    } else if attributes_of_volume(volume) != attributes_of_claim(claim) {
+        Some("volumeAttributesClassName does not match")
+    } else if !has_volume_mode(claim, volume) {
         Some("incompatible volumeMode")
-    } else if !has_modes(claim, volume) {
+    } else if !has_access_modes(claim, volume) {
         Some("incompatible accessMode")
     } else {
         None
     }
+}
+
+/// Whether a PV and a PVC are both file systems, or both block devices.
+pub fn has_volume_mode(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+    mode_of_volume(volume) == mode_of_claim(claim)
 }
 
 fn mode_of_claim(claim: &PersistentVolumeClaim) -> &str {
@@ -220,7 +227,8 @@ fn attributes_of_volume(volume: &PersistentVolume) -> &str {
     class.unwrap_or_default()
 }
 
-fn has_modes(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+/// Whether a PV has all access modes that a PVC requests.
+pub fn has_access_modes(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     let has = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
     let wants = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
     wants.iter().all(|mode| has.contains(mode))
@@ -254,7 +262,7 @@ pub fn best_match<'a>(
             && free
             && (node.is_some() || !waits)
             && class_of_volume(volume) == class_of_claim(claim)
-            && has_modes(claim, volume)
+            && has_access_modes(claim, volume)
             && selector.is_none_or(|one| labels::selects(Some(one), volume.metadata.labels.as_ref()));
         let size = size.map_or(0, Quantity::nanos);
         if matches && best.is_none_or(|(smallest, _)| size < smallest) {

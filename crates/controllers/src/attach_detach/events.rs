@@ -36,9 +36,9 @@ impl Controller {
     pub(super) fn report_outcome(&self, change: &Change<'_, VolumeAttachment>) {
         let Some((old, new)) = change.old.zip(change.new) else { return };
         let Some((kind, reason, note)) = outcome(old, new) else { return };
-        let key = attached(new);
-        let Some(volume) = self.volumes.get(&key) else { return };
-        for pod in self.users(&key, &volume).iter().filter(|pod| node_name(&***pod) == new.spec.node_name) {
+        let Some(volume) = self.volumes.get(&attached(new)) else { return };
+        for pod in self.users_of_volume(&volume).iter().filter(|pod| node_name(&***pod) == new.spec.node_name)
+        {
             self.events.event(&reference(&**pod), kind, reason, note.clone());
         }
     }

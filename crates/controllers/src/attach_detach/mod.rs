@@ -7,9 +7,10 @@
 mod events;
 mod node_status;
 mod orphans;
+mod plan;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
@@ -30,20 +31,17 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
 
 use self::node_status::{is_listed, is_usable, listed};
+use self::plan::{NodeHealth, needed_claims};
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
 use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 4;
-/// Volumes are force-detached from a node that has not been ready for this long, even if it reports them as mounted.
-const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
 /// The delay after the API server had a newer Node than the cache.
 const STALE_NODE_RECHECK: Duration = Duration::from_secs(1);
-/// How often an attachment is checked that names a deleted PersistentVolume, or another one with the same handle.
+/// How often an attachment is checked that names a deleted PersistentVolume.
 const ORPHAN_RECHECK: Duration = Duration::from_secs(10);
-/// The taint by which an administrator confirms that a node is shut down.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 struct Controller {
     client: kube::Client,
@@ -51,15 +49,18 @@ struct Controller {
     nodes: Informer<Node>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
+    volumes_by_handle: Index<PersistentVolume>,
     pods_by_claim: Index<PartialPod>,
-    pods_by_node: Index<PartialPod>,
     drivers: Informer<CSIDriver>,
     attachments: Informer<VolumeAttachment>,
     attachments_by_node: Index<VolumeAttachment>,
     attachments_by_volume: Index<VolumeAttachment>,
+    volume_queue: WorkQueue<ObjectKey>,
     node_queue: WorkQueue<ObjectKey>,
     events: Recorder,
     force_detach: bool,
+    /// Since when no pod has needed a VolumeAttachment, by its name. As upstream, a restart starts the timeout again.
+    unneeded_since: Mutex<BTreeMap<String, Timestamp>>,
     writes: Freshness<ObjectKey>,
 }
 
@@ -73,15 +74,19 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         nodes: informers.nodes.clone(),
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
+        volumes_by_handle: informers.persistent_volumes.index(|volume| {
+            Vec::from_iter(source(volume).map(|(driver, handle)| attachments::volume(driver, handle)))
+        }),
         pods_by_claim: informers.pods_by_claim.clone(),
         drivers: informers.csi_drivers.clone(),
-        pods_by_node: informers.pods_by_node.clone(),
         attachments: attachments.clone(),
         attachments_by_node: attachments.index(|attachment| vec![attachment.spec.node_name.clone()]),
         attachments_by_volume: attachments.index(|attachment| vec![attached(attachment).name]),
+        volume_queue: queue.clone(),
         node_queue: WorkQueue::new(),
         events: Recorder::new(context, "attachdetach-controller", None),
         force_detach: tuning.force_detach,
+        unneeded_since: Mutex::default(),
         writes: Freshness::default(),
     });
     wake(&queue, informers, &controller);
@@ -99,55 +104,82 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
-    wiring::enqueue_on_change(queue, &informers.persistent_volumes);
+    let keys = queue.clone();
+    let by_handle = controller.volumes_by_handle.clone();
+    informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
+        keys.add(ObjectKey::of(&**change.latest()));
+        // A deleted PV may have been reconciled for others with its handle.
+        if let Some((driver, handle)) = source(change.latest()).filter(|_| change.new.is_none()) {
+            by_handle
+                .get(&attachments::volume(driver, handle))
+                .iter()
+                .for_each(|alias| keys.add(ObjectKey::of(&**alias)));
+        }
+    });
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         bound_to(change.latest()).into_iter().for_each(|volume| keys.add(volume));
     });
-    let (keys, claims) = (queue.clone(), informers.persistent_volume_claims.clone());
+    let keys = queue.clone();
+    let claims = informers.persistent_volume_claims.clone();
+    let enqueue_volumes_of = move |pod: &PartialPod| {
+        for volume in needed_claims(pod).iter().filter_map(|claim| bound_to(&*claims.get(claim)?)) {
+            keys.add(volume);
+        }
+    };
+    let enqueue = enqueue_volumes_of.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        let needs = |pod: &Arc<PartialPod>| needs(pod);
+        let needs = |pod: &Arc<PartialPod>| (status::node_name(pod).to_owned(), needed_claims(pod));
         if change.old.map(needs) != change.new.map(needs) {
-            let concerned = [change.old, change.new].into_iter().flatten().flat_map(needs);
-            concerned.filter_map(|claim| bound_to(&*claims.get(&claim)?)).for_each(|volume| keys.add(volume));
+            [change.old, change.new].into_iter().flatten().for_each(|pod| enqueue(pod));
         }
     });
+    let pods_by_node = informers.pods_by_node.clone();
+    informers.nodes.on_change(move |change: Change<'_, Node>| {
+        if change.old.is_none() {
+            let pods = pods_by_node.get(change.latest().metadata.name.as_deref().unwrap_or_default());
+            pods.iter().for_each(|pod| enqueue_volumes_of(pod));
+        }
+    });
+    let keys = queue.clone();
+    let volumes = informers.persistent_volumes.clone();
+    informers.csi_drivers.on_change(move |_| {
+        for volume in volumes.list().iter().filter(|volume| source(volume).is_some()) {
+            keys.add(ObjectKey::of(&**volume));
+        }
+    });
+    wake_by_attachments(queue, informers, controller);
+}
+
+/// Queues the volume and the node of an attachment when it changes, or what its node reports.
+fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, controller: &Arc<Controller>) {
+    let keys = queue.clone();
     // The informer keeps its handlers, so this one must not keep the controller, which has the informer.
-    let (keys, weak) = (queue.clone(), Arc::downgrade(controller));
+    let weak = Arc::downgrade(controller);
     informers.volume_attachments.on_change(move |change: Change<'_, VolumeAttachment>| {
-        keys.add(attached(change.latest()));
+        let attachment = change.latest();
         if let Some(controller) = weak.upgrade() {
-            controller.node_queue.add(ObjectKey::new("", &change.latest().spec.node_name));
+            if change.new.is_none() {
+                controller.unneeded_since().remove(attachment.metadata.name.as_deref().unwrap_or_default());
+            }
+            controller.node_queue.add(ObjectKey::new("", &attachment.spec.node_name));
             controller.report_outcome(&change);
         }
+        keys.add(attached(attachment));
     });
-    let (keys, nodes, by_node) =
-        (queue.clone(), controller.node_queue.clone(), controller.attachments_by_node.clone());
+    let keys = queue.clone();
+    let node_keys = controller.node_queue.clone();
+    let by_node = controller.attachments_by_node.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let reported_by = |node: &Arc<Node>| {
-            (attachments::in_use(node).to_vec(), listed(node).to_vec(), force_detach_at(node, true))
+            (attachments::in_use(node).to_vec(), listed(node).to_vec(), NodeHealth::of(node))
         };
         if change.old.map(reported_by) != change.new.map(reported_by) {
             let key = ObjectKey::of(&**change.latest());
             by_node.get(&key.name).iter().for_each(|attachment| keys.add(attached(attachment)));
-            nodes.add(key);
+            node_keys.add(key);
         }
     });
-    let (keys, volumes) = (queue.clone(), informers.persistent_volumes.clone());
-    informers.csi_drivers.on_change(move |_| {
-        volumes.list().iter().filter(|volume| source(volume).is_some()).for_each(|volume| {
-            keys.add(ObjectKey::of(&**volume));
-        });
-    });
-}
-
-/// The PVCs that a pod needs on its node.
-fn needs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
-    if status::node_name(pod).is_empty() || status::is_terminal(pod) {
-        return BTreeSet::new();
-    }
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
 
 fn bound_to(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
@@ -164,16 +196,19 @@ fn source(volume: &PersistentVolume) -> Option<(&str, &str)> {
     Some((&source.driver, &source.volume_handle))
 }
 
-/// When an unhealthy node's `volumesInUse` stops blocking detachment.
-fn force_detach_at(node: &Node, on_timeout: bool) -> Option<Timestamp> {
-    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    if taints.into_iter().any(|taint| taint.key == OUT_OF_SERVICE) {
-        return Some(Timestamp::UNIX_EPOCH);
+fn new_attachment(name: String, driver: &str, volume: &PersistentVolume, node: String) -> VolumeAttachment {
+    VolumeAttachment {
+        metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
+        spec: VolumeAttachmentSpec {
+            attacher: driver.to_owned(),
+            node_name: node,
+            source: VolumeAttachmentSource {
+                persistent_volume_name: volume.metadata.name.clone(),
+                ..VolumeAttachmentSource::default()
+            },
+        },
+        status: None,
     }
-    let conditions = node.status.as_ref().filter(|_| on_timeout)?.conditions.as_ref()?;
-    let ready =
-        conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status != "True")?;
-    ready.last_transition_time.as_ref().map(|since| since.0 + FORCE_DETACH_TIMEOUT)
 }
 
 impl Controller {
@@ -183,29 +218,38 @@ impl Controller {
         }
         let Some(volume) = self.volumes.get(key) else { return self.detach_orphans(key).await };
         let Some((driver, handle)) = source(&volume) else { return Ok(Next::Done) };
-        let mut there = self.attachments_by_volume.get(&key.name);
-        there.retain(|one| one.spec.attacher == driver);
+        // PVs with one handle are one disk, and share its attachments. The first of them is reconciled for all.
+        let unique_name = attachments::volume(driver, handle);
+        let aliases = self.volumes_by_handle.get(&unique_name);
+        if let Some(first) = aliases.first().map(|first| ObjectKey::of(&**first)).filter(|first| first != key)
+        {
+            self.volume_queue.add(first);
+            return Ok(Next::Done);
+        }
+        let alias_names = aliases.iter().filter_map(|alias| alias.metadata.name.as_deref());
+        let mut existing: Vec<_> =
+            alias_names.flat_map(|name| self.attachments_by_volume.get(name)).collect();
+        existing.retain(|one| one.spec.attacher == driver);
         // An unreadable node may have the volume mounted, and an unreadable CSIDriver may want no attachments.
-        if there.iter().any(|one| self.nodes.is_unreadable(&ObjectKey::new("", &one.spec.node_name)))
+        if existing.iter().any(|one| self.nodes.is_unreadable(&ObjectKey::new("", &one.spec.node_name)))
             || self.drivers.is_unreadable(&ObjectKey::new("", driver))
         {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
-        let pods = if self.requires_attachment(driver) { self.users(key, &volume) } else { Vec::new() };
-        let nodes: BTreeSet<String> = pods.iter().map(|pod| status::node_name(&**pod).to_owned()).collect();
-        let unique_name = attachments::volume(driver, handle);
-        let (held, mut next) = self.held(&there, &unique_name, &nodes);
+        let pods = if self.requires_attachment(driver) { self.users(&unique_name) } else { Vec::new() };
+        let nodes = self.needing_nodes(&pods, &existing);
+        let (held, mut next) = self.held(&existing, &unique_name, &nodes);
         let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-        let by_many = modes.into_iter().any(|mode| mode.ends_with("Many"));
-        let wanted = attachments::wanted(&nodes, &there, &held, by_many);
-        if !by_many && !there.is_empty() {
+        let allows_multi_attach = modes.into_iter().any(|mode| mode.ends_with("Many"));
+        let wanted = attachments::wanted(&nodes, &existing, &held, allows_multi_attach);
+        if !allows_multi_attach && !existing.is_empty() {
             self.report_multi_attach(
                 key,
                 &pods,
-                &there.iter().map(|one| one.spec.node_name.as_str()).collect(),
+                &existing.iter().map(|one| one.spec.node_name.as_str()).collect(),
             );
         }
-        for attachment in there
+        for attachment in existing
             .iter()
             .filter(|one| wanted.delete.iter().any(|name| Some(name) == one.metadata.name.as_ref()))
         {
@@ -213,34 +257,39 @@ impl Controller {
         }
         for node in wanted.create {
             let name = attachments::name(driver, handle, &node);
-            next = next.or_sooner(self.attach(key, driver, name, node).await?);
+            // The attacher takes its parameters from the PV, so it gets one that the node's pods use.
+            let is_used_there = |alias: &&Arc<PersistentVolume>| {
+                self.users_of_volume(alias).iter().any(|pod| status::node_name(pod) == node)
+            };
+            let used = aliases.iter().find(is_used_there).unwrap_or(&volume);
+            next = next.or_sooner(self.attach(key, new_attachment(name, driver, used, node)).await?);
         }
         Ok(next)
     }
 
-    async fn attach(
+    /// The nodes on which these pods need the volume. Starts the force-detach timeout of the other attachments.
+    fn needing_nodes(
         &self,
-        volume: &ObjectKey,
-        driver: &str,
-        name: String,
-        node: String,
-    ) -> kube::Result<Next> {
-        let attachment = VolumeAttachment {
-            metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
-            spec: VolumeAttachmentSpec {
-                attacher: driver.to_owned(),
-                node_name: node,
-                source: VolumeAttachmentSource {
-                    persistent_volume_name: Some(volume.name.clone()),
-                    ..VolumeAttachmentSource::default()
-                },
-            },
-            status: None,
-        };
+        pods: &[Arc<PartialPod>],
+        existing: &[Arc<VolumeAttachment>],
+    ) -> BTreeSet<String> {
+        let mut nodes: BTreeSet<String> = pods.iter().map(|pod| status::node_name(pod).to_owned()).collect();
+        // Nothing is attached to a node that does not exist: a volume for one node would be withheld from all others.
+        nodes.retain(|node| {
+            self.nodes.get(&ObjectKey::new("", node)).is_some()
+                || existing.iter().any(|one| one.spec.node_name == *node)
+        });
+        for attachment in existing {
+            self.track_need(attachment, &nodes);
+        }
+        nodes
+    }
+
+    async fn attach(&self, volume: &ObjectKey, attachment: VolumeAttachment) -> kube::Result<Next> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &attachment).await {
             Ok(made) => self.writes.note(volume.clone(), made.metadata.resource_version.as_deref()),
-            // If it names another PV, its deletion does not queue this one.
+            // If it names a deleted PV with the same handle, its deletion does not queue this one.
             Err(error) if is_already_exists(&error) => return Ok(Next::After(ORPHAN_RECHECK)),
             Err(error) => return Err(error),
         }
@@ -250,7 +299,7 @@ impl Controller {
     /// Deletes a VolumeAttachment, unless its node has begun to use the volume since it was cached.
     async fn detach(&self, attachment: &VolumeAttachment, volume: &String) -> kube::Result<Next> {
         let node = Api::<Node>::all(self.client.clone()).get_opt(&attachment.spec.node_name).await?;
-        if node.is_some_and(|node| is_listed(&node, volume) || self.is_mounted(&node, volume)) {
+        if node.is_some_and(|node| is_listed(&node, volume) || self.is_mounted(&node, attachment, volume)) {
             return Ok(Next::After(STALE_NODE_RECHECK));
         }
         self.delete_attachment(attachment).await?;
@@ -274,46 +323,79 @@ impl Controller {
             .is_none_or(|driver| driver.spec.attach_required != Some(false))
     }
 
+    /// The pods that need a CSI volume, through any PV with its handle.
+    fn users(&self, unique_name: &str) -> Vec<Arc<PartialPod>> {
+        self.volumes_by_handle
+            .get(unique_name)
+            .iter()
+            .flat_map(|volume| self.users_of_volume(volume))
+            .collect()
+    }
+
     /// The pods that need the PVC that a PV is bound to.
-    fn users(&self, key: &ObjectKey, volume: &PersistentVolume) -> Vec<Arc<PartialPod>> {
-        let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-        let claim = ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
-        if self.claims.get(&claim).and_then(|claim| bound_to(&claim)).as_ref() != Some(key) {
+    fn users_of_volume(&self, volume: &PersistentVolume) -> Vec<Arc<PartialPod>> {
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+        let key = ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+        let Some(claim) = self.claims.get(&key).filter(|claim| plan::are_bound(claim, volume)) else {
             return Vec::new();
-        }
-        let mut pods = self.pods_by_claim.get(&claim.to_string());
-        pods.retain(|pod| needs(pod).contains(&claim));
+        };
+        let mut pods = self.pods_by_claim.get(&key.to_string());
+        pods.retain(|pod| plan::needs_claim(pod, &claim));
         pods
     }
 
-    /// Whether a node reports a volume in use, and is healthy enough to be waited for.
-    fn is_mounted(&self, node: &Node, volume: &String) -> bool {
+    fn unneeded_since(&self) -> MutexGuard<'_, BTreeMap<String, Timestamp>> {
+        self.unneeded_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts or cancels an attachment's force-detach timeout.
+    fn track_need(&self, attachment: &VolumeAttachment, needing_nodes: &BTreeSet<String>) {
+        let name = attachment.metadata.name.clone().unwrap_or_default();
+        if needing_nodes.contains(&attachment.spec.node_name) {
+            self.unneeded_since().remove(&name);
+        } else {
+            self.unneeded_since().entry(name).or_insert_with(|| self.clock.now());
+        }
+    }
+
+    /// When the node's `volumesInUse` stops blocking the deletion of an attachment.
+    fn force_detach_at(&self, node: &Node, attachment: &VolumeAttachment) -> Option<Timestamp> {
+        let name = attachment.metadata.name.as_deref().unwrap_or_default();
+        let unneeded_since = self.unneeded_since().get(name).copied();
+        NodeHealth::of(node).force_detach_at(unneeded_since.filter(|_| self.force_detach))
+    }
+
+    /// Whether a node reports an attachment's volume in use, and is still waited for.
+    fn is_mounted(&self, node: &Node, attachment: &VolumeAttachment, volume: &String) -> bool {
         attachments::in_use(node).contains(volume)
-            && force_detach_at(node, self.force_detach).is_none_or(|end| end > self.clock.now())
+            && self.force_detach_at(node, attachment).is_none_or(|deadline| deadline > self.clock.now())
     }
 
     /// The nodes from which a volume must not be detached yet, and when the first of them may be force-detached. Queues the
     /// nodes whose `volumesAttached` is out of date.
     fn held(
         &self,
-        there: &[Arc<VolumeAttachment>],
+        existing: &[Arc<VolumeAttachment>],
         volume: &String,
-        needed: &BTreeSet<String>,
+        needing_nodes: &BTreeSet<String>,
     ) -> (BTreeSet<String>, Next) {
-        let (mut held, mut next, now) = (BTreeSet::new(), Next::Done, self.clock.now());
-        for attachment in there {
+        let mut held = BTreeSet::new();
+        let mut next = Next::Done;
+        let now = self.clock.now();
+        for attachment in existing {
             let key = ObjectKey::new("", &attachment.spec.node_name);
             let Some(node) = self.nodes.get(&key) else { continue };
-            let (mounted, listed) = (self.is_mounted(&node, volume), is_listed(&node, volume));
+            let mounted = self.is_mounted(&node, attachment, volume);
+            let listed = is_listed(&node, volume);
             if mounted || listed {
                 held.insert(key.name.clone());
             }
-            if listed != (is_usable(attachment) && (mounted || needed.contains(&key.name))) {
+            if listed != (is_usable(attachment) && (mounted || needing_nodes.contains(&key.name))) {
                 self.node_queue.add(key);
             }
-            let end = force_detach_at(&node, self.force_detach).filter(|_| mounted);
-            let left = end.and_then(|end| Duration::try_from(end.duration_since(now)).ok());
-            next = left.map_or(next, |left| next.or_sooner(Next::After(left)));
+            if mounted && let Some(deadline) = self.force_detach_at(&node, attachment) {
+                next = next.or_sooner(Next::After(deadline.duration_since(now).unsigned_abs()));
+            }
         }
         (held, next)
     }

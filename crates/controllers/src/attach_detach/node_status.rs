@@ -10,9 +10,10 @@ use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
 use pod_rules::attachments;
+use pod_rules::status::node_name;
 use serde_json::json;
 
-use super::{Controller, attached, bound_to, needs, source};
+use super::{Controller, attached, source};
 use crate::api_errors::is_not_found;
 
 pub(super) fn listed(node: &Node) -> &[AttachedVolume] {
@@ -59,22 +60,20 @@ impl Controller {
 
     /// The attached volumes that a node's pods need, or that it has still mounted.
     fn attached_to(&self, node: &Node, name: &str) -> BTreeSet<String> {
-        let mut attachments = self.attachments_by_node.get(name);
-        attachments.retain(|attachment| is_usable(attachment));
-        if attachments.is_empty() {
-            return BTreeSet::new();
-        }
-        let claims = self.pods_by_node.get(name).into_iter().flat_map(|pod| needs(&pod));
-        let needed: BTreeSet<_> = claims.filter_map(|claim| bound_to(&*self.claims.get(&claim)?)).collect();
         let volume_of = |attachment: &VolumeAttachment| {
-            let key = attached(attachment);
-            let volume = self.volumes.get(&key)?;
+            let volume = self.volumes.get(&attached(attachment))?;
             let (driver, handle) =
                 source(&volume).filter(|(driver, _)| *driver == attachment.spec.attacher)?;
-            let volume = attachments::volume(driver, handle);
-            let is_needed = needed.contains(&key) && self.requires_attachment(driver);
-            (is_needed || self.is_mounted(node, &volume)).then_some(volume)
+            let unique_name = attachments::volume(driver, handle);
+            let is_needed = self.requires_attachment(driver)
+                && self.users(&unique_name).iter().any(|pod| node_name(pod) == name);
+            (is_needed || self.is_mounted(node, attachment, &unique_name)).then_some(unique_name)
         };
-        attachments.iter().filter_map(|attachment| volume_of(attachment)).collect()
+        let attachments = self.attachments_by_node.get(name);
+        attachments
+            .iter()
+            .filter(|attachment| is_usable(attachment))
+            .filter_map(|attachment| volume_of(attachment))
+            .collect()
     }
 }

@@ -1,5 +1,7 @@
 //! Deletes the VolumeAttachments of a PersistentVolume that was deleted before it was detached.
 
+use std::collections::BTreeSet;
+
 use component::controller::Next;
 use component::informer::UNREADABLE_RECHECK;
 use component::{Api, ObjectKey};
@@ -37,6 +39,7 @@ impl Controller {
         }
         let mut next = Next::Done;
         for attachment in &orphans {
+            self.track_need(attachment, &BTreeSet::new());
             let name = attachment.spec.node_name.as_str();
             let node = Api::<Node>::all(self.client.clone()).get_opt(name).await?;
             if node.is_some_and(|node| self.holds(&node, attachment)) {
@@ -52,7 +55,7 @@ impl Controller {
     /// Whether a node has mounted an attachment's volume, or still lists it as attached.
     fn holds(&self, node: &Node, attachment: &VolumeAttachment) -> bool {
         let in_use = attachments::in_use(node);
-        in_use.iter().any(|volume| attaches(attachment, volume) && self.is_mounted(node, volume))
+        in_use.iter().any(|volume| attaches(attachment, volume) && self.is_mounted(node, attachment, volume))
             || listed(node).iter().any(|entry| attaches(attachment, &entry.name))
     }
 }

@@ -38,6 +38,8 @@ use plan::{ClaimContext, Step, Write};
 const WORKERS: usize = 1;
 /// How long a reconcile waits for the caches to show the last write.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a pod stays unscheduled before its PVCs report that they wait for it; upstream's resync period.
+const WAITING_POD_REPORT_DELAY: Duration = Duration::from_secs(15);
 
 /// The workqueue key of a controller for both PVCs and PVs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,24 +66,30 @@ struct Controller {
     classes: Informer<StorageClass>,
     /// The pods without a node, by their PVCs.
     waiting_pods: Index<PartialPod>,
-    /// The revisions of our last writes of claims and of volumes.
-    written: (AtomicU64, AtomicU64),
+    /// The revision of our last write of a PVC.
+    claim_written: AtomicU64,
+    /// The revision of our last write of a PV.
+    volume_written: AtomicU64,
     events: Recorder,
 }
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    wake(&queue, informers);
+    let offers = informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]);
+    wake(&queue, informers, &offers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
-        offers: informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]),
+        offers,
         classes: informers.storage_classes.clone(),
-        waiting_pods: informers.pods.index(awaited_claims),
-        written: Default::default(),
+        waiting_pods: informers
+            .pods
+            .index(|pod| awaited_claims(pod).iter().map(ToString::to_string).collect()),
+        claim_written: AtomicU64::default(),
+        volume_written: AtomicU64::default(),
         events: Recorder::new(context, "persistentvolume-controller", None),
     });
     let caches: [&dyn Cache; 4] = [
@@ -94,58 +102,82 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// The keys of the PVCs of a pod that has no node yet.
-fn awaited_claims(pod: &PartialPod) -> Vec<String> {
+fn awaited_claims(pod: &PartialPod) -> Vec<ObjectKey> {
     if !status::node_name(pod).is_empty() || status::is_terminal(pod) {
         return Vec::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim).to_string()).collect()
+    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
 
 /// The PVC in a PV's `claimRef`.
-fn held_by(held: &ObjectReference) -> ObjectKey {
-    ObjectKey::new(held.namespace.clone().unwrap_or_default(), held.name.clone().unwrap_or_default())
+fn claim_key(claim_ref: &ObjectReference) -> ObjectKey {
+    ObjectKey::new(
+        claim_ref.namespace.clone().unwrap_or_default(),
+        claim_ref.name.clone().unwrap_or_default(),
+    )
 }
 
-fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
-    let pending = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
-        let done = volumes::annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some();
-        if done { Vec::new() } else { vec![volumes::class_of_claim(claim).to_owned()] }
+fn wake(queue: &WorkQueue<Key>, informers: &Informers, offers: &Index<PersistentVolume>) {
+    let claims = &informers.persistent_volume_claims;
+    let pending_by_class = claims.index(|claim| {
+        let is_complete = volumes::annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some();
+        if is_complete { Vec::new() } else { vec![volumes::class_of_claim(claim).to_owned()] }
     });
-    let add_pending = |keys: &WorkQueue<Key>, pending: &Index<PersistentVolumeClaim>, class: &str| {
-        pending.get(class).iter().for_each(|claim| keys.add(Key::Claim(ObjectKey::of(&**claim))));
-    };
+    let claims_by_volume =
+        claims.index(|claim| Vec::from_iter(volumes::volume_name(claim).map(str::to_owned)));
     let keys = queue.clone();
-    informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
+    let offers = offers.clone();
+    claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         let claim = change.latest();
         keys.add(Key::Claim(ObjectKey::of(&**claim)));
-        if let Some(volume) = volumes::volume_name(claim) {
-            keys.add(Key::Volume(ObjectKey::new("", volume)));
+        // Also those that the claim does not name: it may be deleted, or bound to another, while one is provisioned for it.
+        let [reserved_for_claim, _] = volumes::offers_for(claim);
+        for volume in offers.get(&reserved_for_claim) {
+            keys.add(Key::Volume(ObjectKey::of(&*volume)));
         }
     });
-    let (keys, waiting) = (queue.clone(), pending.clone());
+    let keys = queue.clone();
+    let pending = pending_by_class.clone();
     informers.persistent_volumes.on_change(move |change: Change<'_, PersistentVolume>| {
         let volume = change.latest();
-        keys.add(Key::Volume(ObjectKey::of(&**volume)));
+        let key = ObjectKey::of(&**volume);
+        // First, so that a claim gets its volume back before that is offered to others when its `claimRef` is removed.
+        enqueue_claims(&keys, &claims_by_volume, &key.name);
+        keys.add(Key::Volume(key));
         match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
-            Some(held) => keys.add(Key::Claim(held_by(held))),
-            None => add_pending(&keys, &waiting, volumes::class_of_volume(volume)),
+            Some(claim_ref) => keys.add(Key::Claim(claim_key(claim_ref))),
+            None => enqueue_claims(&keys, &pending, volumes::class_of_volume(volume)),
         }
     });
     let keys = queue.clone();
     informers.storage_classes.on_change(move |change: Change<'_, StorageClass>| {
         // It may be the default, which claims without a class wait for.
         for class in ["", change.latest().metadata.name.as_deref().unwrap_or_default()] {
-            add_pending(&keys, &pending, class);
+            enqueue_claims(&keys, &pending_by_class, class);
         }
     });
+    let keys = queue.clone();
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        if change.old.is_none() {
+            for claim in awaited_claims(change.latest()) {
+                keys.add_after(Key::Claim(claim), WAITING_POD_REPORT_DELAY);
+            }
+        }
+    });
+}
+
+fn enqueue_claims(queue: &WorkQueue<Key>, claims: &Index<PersistentVolumeClaim>, value: &str) {
+    for claim in claims.get(value) {
+        queue.add(Key::Claim(ObjectKey::of(&*claim)));
+    }
 }
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> kube::Result<Next> {
         let shown = async {
-            self.claims.reached(self.written.0.load(Ordering::Relaxed)).await;
-            self.volumes.reached(self.written.1.load(Ordering::Relaxed)).await;
+            self.claims.reached(self.claim_written.load(Ordering::Relaxed)).await;
+            self.volumes.reached(self.volume_written.load(Ordering::Relaxed)).await;
         };
         if tokio::time::timeout(CACHE_TIMEOUT, shown).await.is_err() {
             return Ok(Next::After(CACHE_TIMEOUT));
@@ -205,12 +237,12 @@ impl Controller {
     }
 
     async fn volume_step(&self, volume: &PersistentVolume) -> kube::Result<Step> {
-        let held = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        let Some(held) = held.filter(|held| held.uid.is_some()) else {
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let Some(claim_ref) = claim_ref.filter(|_| plan::claim_uid(volume).is_some()) else {
             return Ok(plan::volume(volume, None));
         };
-        let key = held_by(held);
-        let is_it = |claim: &PersistentVolumeClaim| claim.metadata.uid == held.uid;
+        let key = claim_key(claim_ref);
+        let is_it = |claim: &PersistentVolumeClaim| claim.metadata.uid == claim_ref.uid;
         let cached = self.claims.get(&key).filter(|claim| is_it(claim));
         let claim = match cached {
             Some(claim) => Some(claim),
@@ -220,7 +252,11 @@ impl Controller {
                 api.get_opt(&key.name).await?.filter(is_it).map(Arc::new)
             }
         };
-        Ok(plan::volume(volume, claim.as_deref()))
+        let mut step = plan::volume(volume, claim.as_deref());
+        if let Some((claim, note)) = claim.zip(step.claim_note.take()) {
+            self.events.event(&reference(&*claim), note.kind, note.reason, note.text);
+        }
+        Ok(step)
     }
 
     /// Writes with a resourceVersion precondition; false if the object was deleted.
@@ -230,28 +266,36 @@ impl Controller {
             Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace)
         };
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
-        let (claims_seen, volumes_seen) = (&self.written.0, &self.written.1);
         match write {
-            Write::Claim(claim) => put(&claims(&claim), &*claim, false, claims_seen).await,
-            Write::ClaimStatus(claim) => put(&claims(&claim), &*claim, true, claims_seen).await,
-            Write::Volume(volume) => put(&volumes, &*volume, false, volumes_seen).await,
+            Write::Claim(claim) => put(&claims(&claim), &*claim, Part::Spec, &self.claim_written).await,
+            Write::ClaimStatus(claim) => {
+                put(&claims(&claim), &*claim, Part::Status, &self.claim_written).await
+            }
+            Write::Volume(volume) => put(&volumes, &*volume, Part::Spec, &self.volume_written).await,
             Write::VolumeStatus(mut volume) => {
                 let now = Some(Time(self.clock.now()));
                 volume.status.get_or_insert_default().last_phase_transition_time = now;
-                put(&volumes, &*volume, true, volumes_seen).await
+                put(&volumes, &*volume, Part::Status, &self.volume_written).await
             }
         }
     }
 }
 
-async fn put<K>(api: &Api<K>, object: &K, status: bool, seen: &AtomicU64) -> kube::Result<bool>
+/// The part of an object that a write changes.
+enum Part {
+    Spec,
+    Status,
+}
+
+async fn put<K>(api: &Api<K>, object: &K, part: Part, seen: &AtomicU64) -> kube::Result<bool>
 where
     K: Object + serde::Serialize,
 {
-    let (name, parameters) = (object.meta().name.as_deref().unwrap_or_default(), PostParams::default());
-    let written = match status {
-        true => api.replace_status(name, &parameters, object).await,
-        false => api.replace(name, &parameters, object).await,
+    let name = object.meta().name.as_deref().unwrap_or_default();
+    let parameters = PostParams::default();
+    let written = match part {
+        Part::Status => api.replace_status(name, &parameters, object).await,
+        Part::Spec => api.replace(name, &parameters, object).await,
     };
     match written {
         Ok(object) => {

@@ -4,14 +4,17 @@
 //! The PV's side of a binding is written first: of two PVCs that choose the same PV, the later one gets a conflict. A
 //! PVC is bound once its own side is written.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::quantity::Quantity;
 use component::events::EventType;
 use k8s_openapi::api::core::v1::{
     ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus,
     PersistentVolumeStatus,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::volumes::{self, annotation};
 
@@ -19,6 +22,14 @@ const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 /// The beta provisioner annotation, which some provisioners still require.
 const OLD_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
+/// The beta annotation for a PVC's StorageClass.
+const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// PV annotation: the CSI driver that has taken it over from an in-tree plugin.
+const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
+/// PV annotation: its size before an expansion that the file system has not followed yet.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+/// The prefix of in-tree provisioners, which no external provisioner serves.
+const IN_TREE_PREFIX: &str = "kubernetes.io/";
 
 /// A whole-object write with a resourceVersion precondition.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,15 +52,17 @@ pub(super) struct Event {
 pub(super) struct Step {
     pub write: Option<Write>,
     pub note: Option<Event>,
+    /// For a PV's step: an event about its PVC.
+    pub claim_note: Option<Event>,
 }
 
 impl Step {
     fn write(write: Write) -> Self {
-        Self { write: Some(write), note: None }
+        Self { write: Some(write), ..Self::default() }
     }
 
     fn report(kind: EventType, reason: &'static str, text: impl Into<String>) -> Self {
-        Self { write: None, note: Some(Event { kind, reason, text: text.into() }) }
+        Self { note: Some(Event { kind, reason, text: text.into() }), ..Self::default() }
     }
 }
 
@@ -83,13 +96,15 @@ pub(super) fn claim(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -
     if annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some() {
         return bound(claim, related.named);
     }
-    if claim.metadata.deletion_timestamp.is_some() {
-        return Step::default();
-    }
-    match volumes::volume_name(claim) {
+    let mut step = match volumes::volume_name(claim) {
         Some(name) => requested(claim, name, related.named),
         None => unbound(claim, related),
+    };
+    // Removing the annotation is how users make a lost claim wait for a volume again.
+    if step.write.is_none() && phase_of(claim) != "Pending" {
+        step.write = Some(without_volume(claim, "Pending"));
     }
+    step
 }
 
 /// A claim that was bound stays with its volume, or has lost it.
@@ -102,7 +117,8 @@ fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> St
         let why = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
         return lost(claim, "ClaimLost", why);
     };
-    if is_unclaimed(volume) || volumes::is_promised(volume, claim) {
+    // A completed binding is by UID: a `claimRef` without one reserves the volume for a future claim of that name.
+    if is_unclaimed(volume) || claim_uid(volume) == claim.metadata.uid.as_deref() {
         return bind(claim, volume);
     }
     let why = "Two claims are bound to the same volume, this one is bound incorrectly";
@@ -113,17 +129,19 @@ fn lost(claim: &PersistentVolumeClaim, reason: &'static str, why: &str) -> Step 
     if phase_of(claim) == "Lost" {
         return Step::default();
     }
+    Step { write: Some(without_volume(claim, "Lost")), ..Step::report(EventType::Warning, reason, why) }
+}
+
+/// Sets a phase in which the claim has no volume, and clears what its status had from one.
+fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> Write {
     let status = PersistentVolumeClaimStatus {
-        phase: Some("Lost".to_owned()),
+        phase: Some(phase.to_owned()),
         access_modes: None,
         capacity: None,
+        current_volume_attributes_class_name: None,
         ..claim.status.clone().unwrap_or_default()
     };
-    let changed = PersistentVolumeClaim { status: Some(status), ..claim.clone() };
-    Step {
-        write: Some(Write::ClaimStatus(Box::new(changed))),
-        ..Step::report(EventType::Warning, reason, why)
-    }
+    Write::ClaimStatus(Box::new(PersistentVolumeClaim { status: Some(status), ..claim.clone() }))
 }
 
 /// A claim whose user chose the volume.
@@ -137,7 +155,11 @@ fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&Persiste
         let why = format!("volume {name:?} already bound to a different claim.");
         return Step::report(EventType::Warning, "FailedBinding", why);
     }
-    match volumes::mismatch(claim, volume) {
+    let mismatch = match volume.metadata.deletion_timestamp {
+        Some(_) => Some(format!("the volume is marked for deletion {name:?}")),
+        None => volumes::mismatch(claim, volume).map(str::to_owned),
+    };
+    match mismatch {
         Some(why) => {
             let why = format!("Cannot bind to requested volume {name:?}: {why}");
             Step::report(EventType::Warning, "VolumeMismatch", why)
@@ -146,14 +168,31 @@ fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&Persiste
     }
 }
 
+/// The volume with the fewest access modes that fits, and of those the smallest. This keeps shared volumes for the claims
+/// that need them.
+fn best_volume<'a>(
+    claim: &PersistentVolumeClaim,
+    candidates: &'a [Arc<PersistentVolume>],
+    waits_for_consumer: bool,
+) -> Option<&'a Arc<PersistentVolume>> {
+    let mut by_mode_count: BTreeMap<usize, Vec<&Arc<PersistentVolume>>> = BTreeMap::new();
+    for volume in candidates.iter().filter(|volume| volumes::has_access_modes(claim, volume)) {
+        let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
+        by_mode_count.entry(modes.map_or(0, Vec::len)).or_default().push(volume);
+    }
+    by_mode_count.into_values().find_map(|group| volumes::best_match(claim, group, None, waits_for_consumer))
+}
+
 fn unbound(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
     let waits = related.class.is_some_and(volumes::waits_for_consumer);
-    if let Some(volume) = volumes::best_match(claim, related.candidates, None, waits) {
+    if let Some(volume) = best_volume(claim, related.candidates, waits) {
         return bind(claim, volume);
     }
     let class = volumes::class_of_claim(claim);
-    let names_none = claim.spec.as_ref().is_none_or(|spec| spec.storage_class_name.is_none());
-    if let Some(default) = related.default_class.filter(|_| class.is_empty() && names_none) {
+    // An empty name, in the field or the annotation, opts out of the default.
+    let has_class = claim.spec.as_ref().is_some_and(|spec| spec.storage_class_name.is_some())
+        || annotation(&claim.metadata, OLD_CLASS).is_some();
+    if let Some(default) = related.default_class.filter(|_| !has_class) {
         let mut changed = claim.clone();
         changed.spec.get_or_insert_default().storage_class_name = Some(default.to_owned());
         return Step::write(Write::Claim(Box::new(changed)));
@@ -186,7 +225,7 @@ fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageCl
     let failed = |why: String| Step::report(EventType::Warning, "ProvisioningFailed", why);
     let Some(class) = class else { return failed(format!("storageclass.storage.k8s.io {name:?} not found")) };
     let provisioner = class.provisioner.as_str();
-    if provisioner == volumes::NO_PROVISIONER {
+    if provisioner.starts_with(IN_TREE_PREFIX) {
         return failed(format!("no volume plugin matched name: {provisioner}"));
     }
     let why = format!(
@@ -205,8 +244,7 @@ fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageCl
 
 /// Binds both sides, the volume's first.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
-    let held = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    if held.and_then(|held| held.uid.as_deref()).unwrap_or_default().is_empty() {
+    if claim_uid(volume).is_none() {
         return Step::write(Write::Volume(Box::new(volumes::promise(volume, claim))));
     }
     if phase_of_volume(volume) != "Bound" {
@@ -222,29 +260,43 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
         annotate(&mut changed.metadata, volumes::BIND_COMPLETED, "yes");
         return Step::write(Write::Claim(Box::new(changed)));
     }
-    if phase_of(claim) == "Bound" {
+    let status = bound_status(claim, volume);
+    if claim.status.as_ref() == Some(&status) {
         return Step::default();
     }
-    let spec = volume.spec.clone().unwrap_or_default();
-    let status = PersistentVolumeClaimStatus {
-        phase: Some("Bound".to_owned()),
-        access_modes: spec.access_modes,
-        capacity: spec.capacity,
-        current_volume_attributes_class_name: spec.volume_attributes_class_name,
-        ..claim.status.clone().unwrap_or_default()
-    };
     let changed = PersistentVolumeClaim { status: Some(status), ..claim.clone() };
     Step::write(Write::ClaimStatus(Box::new(changed)))
 }
 
+/// The status of a bound claim. Its access modes follow the volume. Its capacity and attributes class are only set at first:
+/// afterwards they belong to the resizer.
+fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> PersistentVolumeClaimStatus {
+    let spec = volume.spec.clone().unwrap_or_default();
+    let mut status = claim.status.clone().unwrap_or_default();
+    status.access_modes = spec.access_modes;
+    if phase_of(claim) != "Bound" {
+        status.capacity = spec.capacity;
+        // The former size makes the kubelet finish the expansion.
+        let former_size = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);
+        if let Some(size) = former_size.filter(|size| Quantity::parse(size).is_ok()) {
+            status.capacity = Some([("storage".to_owned(), resource::Quantity(size.to_owned()))].into());
+        }
+    }
+    if !matches!(phase_of(claim), "Bound" | "Lost") {
+        status.current_volume_attributes_class_name = spec.volume_attributes_class_name;
+    }
+    status.phase = Some("Bound".to_owned());
+    status
+}
+
 /// The next step for a PV. `claim` is the PVC in its `claimRef`, if that still exists with the same UID.
 pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
-    let held = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    if held.and_then(|held| held.uid.as_deref()).unwrap_or_default().is_empty() {
+    if claim_uid(volume).is_none() {
         return phase(volume, "Available");
     }
     let Some(claim) = claim else { return released(volume) };
     match volumes::volume_name(claim) {
+        None if !volumes::has_volume_mode(claim, volume) => volume_mode_mismatch(claim, volume),
         // The PVC's own reconcile completes the binding.
         None => Step::default(),
         Some(name) if Some(name) == volume.metadata.name.as_deref() => phase(volume, "Bound"),
@@ -255,6 +307,20 @@ pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeC
             released(volume)
         }
         Some(_) => Step::write(Write::Volume(Box::new(unbound_volume(volume)))),
+    }
+}
+
+fn volume_mode_mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
+    let claim_name = claim.metadata.name.as_deref().unwrap_or_default();
+    let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
+    let event = |subject: String| {
+        let text = format!("Cannot bind {subject} due to incompatible volumeMode.");
+        Some(Event { kind: EventType::Warning, reason: "VolumeMismatch", text })
+    };
+    Step {
+        write: None,
+        note: event(format!("PersistentVolume to requested PersistentVolumeClaim {claim_name:?}")),
+        claim_note: event(format!("PersistentVolume {volume_name:?} to requested PersistentVolumeClaim")),
     }
 }
 
@@ -277,11 +343,14 @@ fn released(volume: &PersistentVolume) -> Step {
     if now != "Released" && now != "Failed" {
         return Step::write(in_phase(volume, "Released", None));
     }
-    let made_by = annotation(&volume.metadata, volumes::PROVISIONED_BY);
+    let is_annotated = |key| annotation(&volume.metadata, key).is_some_and(|value| !value.is_empty());
+    // A CSI driver's provisioner also deletes volumes that were created by hand, but only while they are Released.
+    let has_deleter =
+        is_annotated(volumes::PROVISIONED_BY) || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let (reason, why) = match policy(volume) {
-        _ if now == "Failed" => return Step::default(),
-        "Delete" if made_by.is_none() => {
+        _ if now == "Failed" || is_annotated(MIGRATED_TO) => return Step::default(),
+        "Delete" if !has_deleter => {
             let what = "no deletable volume plugin matched";
             ("VolumeFailedDelete", format!("error getting deleter volume plugin for volume {name:?}: {what}"))
         }
@@ -305,6 +374,11 @@ fn phase(volume: &PersistentVolume, phase: &str) -> Step {
 fn in_phase(volume: &PersistentVolume, phase: &str, message: Option<String>) -> Write {
     let status = PersistentVolumeStatus { phase: Some(phase.to_owned()), message, ..Default::default() };
     Write::VolumeStatus(Box::new(PersistentVolume { status: Some(status), ..volume.clone() }))
+}
+
+/// The UID in a PV's `claimRef`. A PV that is only reserved by name has none.
+pub(super) fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
+    volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
 fn is_unclaimed(volume: &PersistentVolume) -> bool {

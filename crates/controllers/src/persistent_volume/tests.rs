@@ -68,6 +68,9 @@ fn a_claim_that_no_volume_fits() {
     let reported = json!({"metadata": {"annotations": {provisioner: "x/y", old: "x/y"}}});
     let none = json!({"spec": {"storageClassName": null}});
     let empty = json!({"spec": {"storageClassName": ""}});
+    let mut empty_by_annotation =
+        json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": ""}}});
+    merge(&mut empty_by_annotation, &none);
     let table = [
         // Claim, class, default class, pods that wait, what happens.
         (&json!({}), Some(class("x/y", "Immediate")), None, 0, ("claim", "ExternalProvisioning")),
@@ -87,7 +90,15 @@ fn a_claim_that_no_volume_fits() {
         (&none, None, Some("b"), 0, ("claim", "")),
         (&empty, None, Some("b"), 0, ("", "FailedBinding")),
         (&json!({"spec": {"volumeName": "later"}}), None, Some("b"), 0, ("", "")),
-        (&json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), None, None, 0, ("", "")),
+        (&json!({}), Some(class("kubernetes.io/rbd", "Immediate")), None, 0, ("", "ProvisioningFailed")),
+        (&empty_by_annotation, None, Some("b"), 0, ("", "FailedBinding")),
+        (
+            &json!({"spec": {"volumeName": "later"}, "status": {"phase": "Lost"}}),
+            None,
+            None,
+            0,
+            ("claim status", ""),
+        ),
     ];
     for (over, class, default_class, pods, want) in table {
         let waiting = vec!["p".to_owned(); pods];
@@ -110,6 +121,9 @@ fn a_claim_that_names_a_volume() {
                            "status": {"phase": "Bound"}});
     let reference_lost = bound.clone();
     merge(&mut bound, &named);
+    let terminating = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+    let mut terminating_claim = terminating.clone();
+    merge(&mut terminating_claim, &named);
     let table = [
         (&named, None, ("", "")),
         (&named, Some(json!({})), ("volume", "")),
@@ -118,6 +132,10 @@ fn a_claim_that_names_a_volume() {
         (&named, Some(held("other", "")), ("", "FailedBinding")),
         (&named, Some(json!({"spec": {"capacity": {"storage": "1Mi"}}})), ("", "VolumeMismatch")),
         (&named, Some(json!({"spec": {"storageClassName": "b"}})), ("", "VolumeMismatch")),
+        (&named, Some(json!({"spec": {"volumeAttributesClassName": "b"}})), ("", "VolumeMismatch")),
+        (&named, Some(terminating.clone()), ("", "VolumeMismatch")),
+        (&terminating_claim, Some(held("c", "1")), ("volume status", "")),
+        (&bound, Some(held("c", "")), ("claim status", "ClaimMisbound")),
         (&bound, None, ("claim status", "ClaimLost")),
         (&reference_lost, None, ("claim status", "ClaimLost")),
         (&bound, Some(held("c", "2")), ("claim status", "ClaimMisbound")),
@@ -136,6 +154,8 @@ fn a_volume_follows_its_claim() {
     let made = json!({"metadata": {"annotations": {"pv.kubernetes.io/provisioned-by": "x/y"}}});
     let by_us = json!({"metadata": {"annotations": {"pv.kubernetes.io/bound-by-controller": "yes"}}});
     let phase = |phase: &str| json!({"status": {"phase": phase}});
+    let csi = json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
+    let migrated = json!({"metadata": {"annotations": {"pv.kubernetes.io/migrated-to": "d"}}});
     let recycles = json!({"spec": {"persistentVolumeReclaimPolicy": "Recycle"}});
     let named = |name: &str| Some(json!({"spec": {"volumeName": name}}));
     let table = [
@@ -147,6 +167,9 @@ fn a_volume_follows_its_claim() {
         (vec![phase("Released")], None, ("", "")),
         (vec![phase("Released"), deletes.clone()], None, ("volume status", "VolumeFailedDelete")),
         (vec![phase("Released"), deletes.clone(), made.clone()], None, ("", "")),
+        (vec![phase("Released"), deletes.clone(), csi], None, ("", "")),
+        (vec![phase("Released"), deletes.clone(), migrated], None, ("", "")),
+        (vec![phase("Bound")], Some(json!({"spec": {"volumeMode": "Block"}})), ("", "VolumeMismatch")),
         (vec![phase("Released"), recycles], None, ("volume status", "VolumeFailedRecycle")),
         (vec![phase("Failed"), deletes.clone()], None, ("", "")),
         (vec![phase("Bound"), by_us], named("other"), ("volume", "")),
@@ -203,4 +226,57 @@ fn the_newest_default_class() {
     ];
     assert_eq!(plan::default_class(&classes), Some("b"));
     assert_eq!(plan::default_class(&classes[3..]), None);
+}
+
+#[test]
+fn a_claim_takes_the_volume_with_the_fewest_access_modes() {
+    let offer = |name: &str, size: &str, modes: &[&str]| {
+        let spec = json!({"capacity": {"storage": size}, "accessModes": modes});
+        Arc::new(volume(&json!({"metadata": {"name": name}, "spec": spec})))
+    };
+    let reserved =
+        json!({"spec": {"accessModes": ["ReadOnlyMany"], "claimRef": {"namespace": "n", "name": "c"}}});
+    let candidates = [
+        Arc::new(volume(&reserved)),
+        offer("shared", "5Gi", &["ReadWriteOnce", "ReadWriteMany"]),
+        offer("large", "20Gi", &["ReadWriteOnce"]),
+        offer("single", "10Gi", &["ReadWriteOnce"]),
+    ];
+    for (offered, expected) in [(4, Some("single")), (2, Some("shared")), (1, None)] {
+        let related = ClaimContext { candidates: &candidates[..offered], ..ClaimContext::default() };
+        let chosen = match plan::claim(&claim(&json!({})), &related).write {
+            Some(Write::Volume(volume)) => volume.metadata.name,
+            _ => None,
+        };
+        assert_eq!(chosen.as_deref(), expected);
+    }
+}
+
+#[test]
+fn the_status_of_a_bound_claim() {
+    let volume = volume(&json!({
+        "metadata": {"annotations": {"volume.alpha.kubernetes.io/pre-resize-capacity": "1Gi"}},
+        "spec": {"claimRef": {"namespace": "n", "name": "c", "uid": "1"}, "volumeAttributesClassName": "gold"},
+        "status": {"phase": "Bound"},
+    }));
+    let bound = |size: &str| json!({"phase": "Bound", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": size}});
+    let mut first = bound("1Gi");
+    first["currentVolumeAttributesClassName"] = "gold".into();
+    let mut other_modes = bound("7Gi");
+    other_modes["accessModes"] = json!(["ReadWriteMany"]);
+    for (before, expected) in [
+        (json!({"phase": "Pending"}), first),
+        (json!({"phase": "Lost"}), bound("1Gi")),
+        (other_modes, bound("7Gi")),
+        (bound("7Gi"), Value::Null),
+    ] {
+        let metadata = json!({"annotations": {"pv.kubernetes.io/bind-completed": "yes"}});
+        let claim = claim(&json!({"metadata": metadata, "spec": {"volumeName": "v"}, "status": before}));
+        let related = ClaimContext { named: Some(&volume), ..ClaimContext::default() };
+        let written = match plan::claim(&claim, &related).write {
+            Some(Write::ClaimStatus(claim)) => json!(claim.status),
+            _ => Value::Null,
+        };
+        assert_eq!(written, expected, "{before}");
+    }
 }

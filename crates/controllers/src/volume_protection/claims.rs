@@ -35,7 +35,9 @@ pub fn start(context: &Context, informers: &Informers) {
     informers.pods.on_change(move |change| {
         let Some(old) = change.old else { return };
         let same = change.new.is_some_and(|new| {
-            new.metadata.uid == old.metadata.uid && protected_pvcs(new) == protected_pvcs(old)
+            new.metadata.uid == old.metadata.uid
+                && plan::is_shut_down(new) == plan::is_shut_down(old)
+                && protected_pvcs(new) == protected_pvcs(old)
         });
         if !same {
             protected_pvcs(old).into_iter().for_each(|claim| keys.add(claim));

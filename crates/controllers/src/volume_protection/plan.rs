@@ -16,12 +16,19 @@ pub const VOLUME: &str = "kubernetes.io/pv-protection";
 
 /// Whether a scheduled pod uses a PVC. One with the name of an ephemeral volume's PVC may have another owner.
 pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
-    let (meta, name) = (&pod.metadata, claim.metadata.name.as_ref());
-    let has_node = meta.namespace == claim.metadata.namespace && !node_name(pod).is_empty();
-    let is_it = |used: volumes::PvcUse| {
-        Some(&used.claim) == name && (!used.ephemeral || volumes::made_for(pod, claim).is_ok())
-    };
-    has_node && volumes::uses(pod).into_iter().any(is_it)
+    if pod.metadata.namespace != claim.metadata.namespace || node_name(pod).is_empty() {
+        return false;
+    }
+    // In foreground deletion a pod waits for the PVCs that it owns, so they must not wait for the pod to be gone.
+    let needs_own_claim = || !is_shut_down(pod) && volumes::made_for(pod, claim).is_ok();
+    volumes::uses(pod).iter().any(|used| {
+        Some(&used.claim) == claim.metadata.name.as_ref() && (!used.ephemeral || needs_own_claim())
+    })
+}
+
+/// Whether only finalizers keep a pod: its kubelet is done with it, or it was force-deleted.
+pub fn is_shut_down(pod: &PartialPod) -> bool {
+    pod.metadata.deletion_timestamp.is_some() && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// Whether a claim is bound to a volume, as the volume's status has it.

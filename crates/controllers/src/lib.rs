@@ -56,6 +56,7 @@ mod scale;
 mod selection;
 mod services;
 mod slices;
+mod subsets;
 mod tuning;
 mod wiring;
 

@@ -18,6 +18,8 @@ use crate::{Informers, controller_ref, wiring};
 
 /// The label on the endpoints of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// The annotation of Endpoints that are a leader election's lock, and belong to no Service.
+pub(crate) const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 fn selects(service: &Service, pod: &PartialPod) -> bool {
@@ -155,13 +157,14 @@ pub(crate) fn reference(pod: &PartialPod) -> ObjectReference {
 
 /// A node's zone label.
 pub(crate) fn zone(node: &Node) -> Option<&str> {
-    node.metadata.labels.as_ref()?.get(ZONE_LABEL).map(String::as_str)
+    node.metadata.labels.as_ref()?.get(ZONE_LABEL).map(String::as_str).filter(|zone| !zone.is_empty())
 }
 
 /// Queues a Service when it changes, or when its pods change in a way that affects endpoints.
 pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     wiring::enqueue_on_change(queue, &informers.services);
-    let (keys, services) = (queue.clone(), informers.services_by_selector.clone());
+    let keys = queue.clone();
+    let services = informers.services_by_selector.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         // A pod without an address is in no endpoints.
         let [old, new] = [change.old, change.new].map(|pod| pod.filter(|pod| !addresses(pod).is_empty()));
@@ -178,8 +181,11 @@ pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
 
 /// Queues the Services of a node's pods when the node is added, deleted or changes its zone.
 pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
-    let (keys, services, pods) = (queue.clone(), informers.services.clone(), informers.pods.clone());
-    let (by_node, by_selector) = (informers.pods_by_node.clone(), informers.services_by_selector.clone());
+    let keys = queue.clone();
+    let services = informers.services.clone();
+    let pods = informers.pods.clone();
+    let by_node = informers.pods_by_node.clone();
+    let by_selector = informers.services_by_selector.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let known = |node: Option<&Arc<Node>>| node.map(|node| zone(node).map(str::to_owned));
         // No Service is reconciled before pods and Services have synced.

@@ -29,16 +29,12 @@ pub const ROOTS: &[(&str, &str, &str, &str)] = &[
     ("storage.k8s.io", "CSIDriver", "spec", "CSIDriverSpec"),
 ];
 
-/// Service annotations whose value `Auto` has no effect.
-pub const TOPOLOGY_ANNOTATIONS: [&str; 2] =
-    ["service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints"];
-
 /// The warnings for a client that creates or updates this object.
 pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
     let Some((.., root, type_name)) = ROOTS.iter().find(|root| root.1 == kind && root.0 == group) else {
         return Vec::new();
     };
-    let mut warnings = if kind == "Service" { service_warnings(object) } else { Vec::new() };
+    let mut warnings = Vec::new();
     let spec = root.split('.').fold(object, |value, field| &value[field]);
     walk(&API, type_name, &FieldPath::Root(root), spec, &mut |path, value, finding| {
         let is_empty = value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty);
@@ -51,12 +47,4 @@ pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
         }
     });
     warnings
-}
-
-fn service_warnings(service: &Value) -> Vec<String> {
-    let annotation = |name: &str| service["metadata"]["annotations"][name].as_str().unwrap_or_default();
-    let automatic = TOPOLOGY_ANNOTATIONS.iter().filter(|name| annotation(name).eq_ignore_ascii_case("auto"));
-    let describe =
-        |name| format!("metadata.annotations[{name}]: not supported by Skiff: use spec.trafficDistribution");
-    automatic.map(describe).collect()
 }

@@ -5,9 +5,11 @@
 //!
 //! It ignores Services without a selector. The garbage collector deletes the slices of a deleted Service.
 
+mod hint_state;
 mod plan;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod trigger_time;
 
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::slices::ManagedSlices;
 use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 use crate::{Informers, api_errors, services, slices};
+use hint_state::HintState;
 use plan::MANAGER;
 
 const WORKERS: usize = 4;
@@ -37,6 +40,7 @@ struct Controller {
     pods: ByLabel<PartialPod>,
     slices: ManagedSlices,
     nodes: Informer<Node>,
+    hints: HintState,
     capacity: usize,
     updates: Batching,
     queue: WorkQueue<ObjectKey>,
@@ -54,6 +58,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         pods: informers.pods_by_label.clone(),
         slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
         nodes: informers.nodes.clone(),
+        hints: HintState::new(&queue, informers),
         capacity: tuning.endpoints_per_slice,
         updates: Batching::new(MAX_ENDPOINT_DELAY),
         queue: queue.clone(),
@@ -75,10 +80,11 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(service) = self.services.get(key) else {
             self.slices.forget(key);
+            self.hints.forget(key);
             self.updates.forget(key);
             return Ok(Next::Done);
         };
-        if services::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
+        if services::selector(&service).is_none() {
             self.updates.forget(key);
             return Ok(Next::Done);
         }
@@ -91,11 +97,10 @@ impl Controller {
             return Ok(Next::After(wait));
         }
         let pods = services::pods_of(&service, &candidates);
-        let zone_of = |node: &str| {
-            let node = self.nodes.get(&ObjectKey::new("", node))?;
-            Some(services::zone(&node).map(str::to_owned))
-        };
-        let mut plan = plan::plan(&service, &pods, &slices, &zone_of, self.capacity);
+        let zone_shares = self.hints.zone_shares_for(&service);
+        let get_node = |name: &str| self.nodes.get(&ObjectKey::new("", name));
+        let nodes = plan::Nodes { get: &get_node, zone_shares: zone_shares.as_deref() };
+        let (mut plan, hint_outcomes) = plan::plan(&service, &pods, &slices, &nodes, self.capacity);
         trigger_time::annotate(&mut plan, &service, &pods, &slices);
         match self.slices.apply(key, plan).await {
             Err(error) if api_errors::namespace_terminates(&error) => Ok(Next::Done),
@@ -108,7 +113,10 @@ impl Controller {
                 }
                 Err(error)
             }
-            Ok(()) => Ok(Next::Done),
+            Ok(()) => {
+                self.hints.report(&self.events, &service, &hint_outcomes);
+                Ok(Next::Done)
+            }
         }
     }
 }

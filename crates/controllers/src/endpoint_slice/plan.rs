@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointSlice, ForNode, ForZone,
 };
@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
+use super::topology::{self, NoHints, ZoneShares};
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
 use crate::{controller_ref, services};
 
@@ -21,29 +22,74 @@ pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// Endpoints by the name and uid of their pods.
 type Endpoints = BTreeMap<(String, String), Endpoint>;
 
-/// Plans the Service's slices. `zone_of` returns `None` for an unknown node and `Some(None)` for one without a zone.
-pub(crate) fn plan(
-    service: &Service,
+/// What the planner knows about the nodes.
+pub(super) struct Nodes<'a> {
+    pub get: &'a (dyn Fn(&str) -> Option<Arc<Node>> + Sync),
+    /// Only for a Service with topology aware routing.
+    pub zone_shares: Option<&'a ZoneShares>,
+}
+
+/// The result of topology aware routing for one address family.
+#[derive(Debug, PartialEq)]
+pub(super) struct HintOutcome<'a> {
+    pub family: &'a str,
+    pub result: Result<(), NoHints>,
+}
+
+/// Plans the Service's slices, each with at most `capacity` endpoints.
+pub(super) fn plan<'a>(
+    service: &'a Service,
     pods: &[Arc<PartialPod>],
     slices: &[Arc<EndpointSlice>],
-    zone_of: &dyn Fn(&str) -> Option<Option<String>>,
+    nodes: &Nodes<'_>,
     capacity: usize,
-) -> Plan {
+) -> (Plan, Vec<HintOutcome<'a>>) {
     let families = services::families(service);
+    let is_terminating = service.metadata.deletion_timestamp.is_some();
     let mut plan = Plan::default();
-    let (mine, foreign) = slices.iter().cloned().partition::<Vec<_>, _>(|slice| {
-        slice.metadata.deletion_timestamp.is_none() && families.contains(&slice.address_type.as_str())
-    });
-    plan.delete = foreign.into_iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()).collect();
+    let mut usable = Vec::new();
+    for slice in slices.iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()) {
+        let mut owners = slice.metadata.owner_references.iter().flatten();
+        let is_owned = owners.any(|owner| Some(&owner.uid) == service.metadata.uid.as_ref());
+        // A slice of an earlier Service of this name is not adopted: the garbage collector may be about to delete it. One that
+        // a terminating Service no longer owns has been orphaned, and stays.
+        if is_owned && families.contains(&slice.address_type.as_str()) {
+            usable.push(slice.clone());
+        } else if is_owned || !is_terminating {
+            plan.delete.push(slice.clone());
+        }
+    }
+    let mut outcomes = Vec::new();
     for family in families {
-        let groups = desired(service, pods, family, zone_of);
-        let own = mine.iter().filter(|slice| slice.address_type == family).cloned().collect();
-        let mut part = Family { service, family, capacity }.plan(groups, own);
-        plan.create.append(&mut part.create);
+        let existing: Vec<_> = usable.iter().filter(|slice| slice.address_type == family).cloned().collect();
+        let mut groups = desired(service, pods, family, nodes);
+        if nodes.zone_shares.is_some() {
+            keep_hints(&mut groups, &existing);
+        }
+        let mut part = Family { service, family, capacity }.plan(groups, &existing);
+        if let Some(shares) = nodes.zone_shares {
+            outcomes
+                .push(HintOutcome { family, result: topology::update_hints(&mut part, &existing, shares) });
+        }
+        // A terminating Service still gets traffic, so its slices are kept current. New ones would keep a foreground deletion
+        // from ever finishing.
+        if !is_terminating {
+            plan.create.append(&mut part.create);
+        }
         plan.update.append(&mut part.update);
         plan.delete.append(&mut part.delete);
     }
-    plan
+    (plan, outcomes)
+}
+
+/// Gives the desired endpoints the hints that they have now, so that hints alone do not make a slice look changed.
+fn keep_hints(groups: &mut BTreeMap<Ports, Endpoints>, existing: &[Arc<EndpointSlice>]) {
+    for endpoint in existing.iter().flat_map(|slice| slice.endpoints.iter().flatten()) {
+        let identity = identity(endpoint);
+        for desired in groups.values_mut().filter_map(|endpoints| endpoints.get_mut(&identity)) {
+            desired.hints.clone_from(&endpoint.hints);
+        }
+    }
 }
 
 /// The endpoints of one address family, grouped by their ports: pods may disagree on the number behind a name.
@@ -51,19 +97,16 @@ fn desired(
     service: &Service,
     pods: &[Arc<PartialPod>],
     family: &str,
-    zone_of: &dyn Fn(&str) -> Option<Option<String>>,
+    nodes: &Nodes<'_>,
 ) -> BTreeMap<Ports, Endpoints> {
     let mut groups: BTreeMap<Ports, Endpoints> = BTreeMap::new();
     for pod in pods {
-        let node = status::node_name(pod);
-        let zone = match node {
-            "" => None,
-            // Its node is unknown, so it may be unreachable.
-            node => match zone_of(node) {
-                Some(zone) => zone,
-                None => continue,
-            },
-        };
+        let node = (nodes.get)(status::node_name(pod));
+        // A pod whose node is gone is unreachable, unless the Service does not care about that.
+        if node.is_none() && !services::publishes_not_ready(service) {
+            continue;
+        }
+        let zone = node.as_deref().and_then(services::zone).map(str::to_owned);
         if let Some(endpoint) = endpoint(service, pod, family, zone) {
             groups.entry(ports_of(service, pod)).or_default().insert(identity(&endpoint), endpoint);
         }
@@ -84,7 +127,8 @@ fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<Stri
     let of_family =
         services::addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
     let addresses: Vec<String> = of_family.map(str::to_owned).collect();
-    let (serving, terminating) = (status::is_ready(pod), status::is_deleting(pod));
+    let serving = status::is_ready(pod);
+    let terminating = status::is_deleting(pod);
     let ready = services::publishes_not_ready(service) || (serving && !terminating);
     (!addresses.is_empty()).then(|| Endpoint {
         addresses,
@@ -109,7 +153,7 @@ fn hints(service: &Service, node: &str, zone: Option<&str>) -> Option<EndpointHi
         "PreferSameZone" | "PreferClose" => false,
         _ => return None,
     };
-    let for_zones = zone.filter(|zone| !zone.is_empty()).map(|zone| vec![ForZone { name: zone.to_owned() }]);
+    let for_zones = zone.map(|zone| vec![ForZone { name: zone.to_owned() }]);
     let for_nodes = (same_node && !node.is_empty()).then(|| vec![ForNode { name: node.to_owned() }]);
     (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
@@ -151,12 +195,13 @@ impl Draft {
 }
 
 impl Family<'_> {
-    fn plan(&self, groups: BTreeMap<Ports, Endpoints>, slices: Vec<Arc<EndpointSlice>>) -> Plan {
+    fn plan(&self, groups: BTreeMap<Ports, Endpoints>, slices: &[Arc<EndpointSlice>]) -> Plan {
         let mut by_ports: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
         for slice in slices {
-            by_ports.entry(comparable(slice.ports.as_ref())).or_default().push(slice);
+            by_ports.entry(comparable(slice.ports.as_ref())).or_default().push(slice.clone());
         }
-        let (mut keep, mut missing) = (Vec::new(), Vec::new());
+        let mut keep = Vec::new();
+        let mut missing = Vec::new();
         let mut spare = Vec::new();
         for (ports, wanted) in groups {
             let existing = by_ports.remove(&ports).unwrap_or_default();
@@ -211,8 +256,8 @@ impl Family<'_> {
         labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
         metadata.labels = Some(labels);
         metadata.owner_references = Some(vec![controller_ref::owner_reference(self.service)]);
-        let (endpoints, ports) = ((!endpoints.is_empty()).then_some(endpoints), written(ports));
-        EndpointSlice { address_type: self.family.to_owned(), endpoints, metadata, ports }
+        let endpoints = (!endpoints.is_empty()).then_some(endpoints);
+        EndpointSlice { address_type: self.family.to_owned(), endpoints, metadata, ports: written(ports) }
     }
 }
 

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use api_machinery::entropy::Entropy;
 use api_machinery::patch::merge;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan;
+use super::topology::{self, NoHints, ZoneShares};
 use crate::slices::Plan;
 
 const CAPACITY: usize = 100;
@@ -44,23 +45,49 @@ fn many(range: std::ops::Range<u8>) -> Vec<Arc<PartialPod>> {
     range.map(|number| pod(&format!("p{number:03}"), &format!("10.42.0.{number}"), json!({}))).collect()
 }
 
+fn node(name: &str, zone: Option<&str>, cpu: &str) -> Arc<Node> {
+    let labels = zone.map(|zone| json!({"topology.kubernetes.io/zone": zone}));
+    let status = json!({"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": "True"}]});
+    let node = json!({"metadata": {"name": name, "labels": labels}, "status": status});
+    Arc::new(serde_json::from_value(node).expect("a Node"))
+}
+
 /// A model of the API, to which plans are applied.
 #[derive(Default)]
 struct Store {
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     made: u32,
+    /// Further nodes, which make up the zones for topology aware routing.
+    nodes: Vec<Arc<Node>>,
 }
 
 impl Store {
     fn plan(&self, service: &Service, pods: &[Arc<PartialPod>]) -> Plan {
+        self.plan_with_hints(service, pods).0
+    }
+
+    fn plan_with_hints(&self, service: &Service, pods: &[Arc<PartialPod>]) -> (Plan, Option<NoHints>) {
         let slices: Vec<_> = self.slices.values().cloned().collect();
-        let zone_of = |node: &str| match node {
-            "n1" => Some(Some("east".to_owned())),
-            "n2" => Some(None),
-            _ => None,
+        let get_node = |name: &str| match name {
+            "n1" => Some(node("n1", Some("east"), "1")),
+            "n2" => Some(node("n2", None, "1")),
+            _ => self.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)).cloned(),
         };
+        let shares = topology::is_enabled(service).then(|| ZoneShares::of(&self.nodes));
+        let nodes = plan::Nodes { get: &get_node, zone_shares: shares.as_ref() };
         let pods = crate::services::pods_of(service, pods);
-        plan::plan(service, &pods, &slices, &zone_of, CAPACITY)
+        let (plan, outcomes) = plan::plan(service, &pods, &slices, &nodes, CAPACITY);
+        (plan, outcomes.first().and_then(|outcome| outcome.result.err()))
+    }
+
+    /// How many endpoints are hinted for each zone, in the order of their names.
+    fn hint_counts(&self) -> Vec<usize> {
+        let endpoints = self.slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for zone in endpoints.filter_map(|endpoint| endpoint.hints.as_ref()?.for_zones.as_ref()).flatten() {
+            *counts.entry(&zone.name).or_default() += 1;
+        }
+        counts.into_values().collect()
     }
 
     /// Applies a plan, and returns how many slices were created, updated and deleted.
@@ -158,6 +185,7 @@ fn which_pods_are_endpoints() {
         ("ended", json!({"status": {"phase": "Succeeded"}}), false),
         ("on a node without a zone", json!({"spec": {"nodeName": "n2"}}), true),
         ("on a node that is unknown", json!({"spec": {"nodeName": "n3"}}), false),
+        ("without a node", json!({"spec": {"nodeName": null}}), false),
         ("of another family", json!({"status": {"podIP": "fd00::1", "podIPs": [{"ip": "fd00::1"}]}}), false),
     ];
     for (why, changes, expected) in table {
@@ -301,5 +329,126 @@ fn hints_follow_traffic_distribution() {
         let slice = store.only();
         let hints: Value = (0..3).map(|index| slice["endpoints"][index]["hints"].clone()).collect();
         assert_eq!(hints, expected, "{distribution:?}");
+    }
+}
+
+#[test]
+fn publishing_unready_addresses_includes_pods_of_unknown_nodes() {
+    let mut store = Store::default();
+    let service = service(json!({"spec": {"publishNotReadyAddresses": true}}));
+    store.follow(&service, &[pod("a", "10.42.0.1", json!({"spec": {"nodeName": "n3"}}))]);
+    assert_eq!(store.names(), ["a"]);
+}
+
+#[test]
+fn a_terminating_service_keeps_its_slices_current_but_gets_no_new_ones() {
+    let terminating = service(json!({"metadata": {"deletionTimestamp": "2026-03-01T12:00:00Z"}}));
+    let mut store = Store::default();
+    assert_eq!(store.follow(&terminating, &many(0..1)), (0, 0, 0));
+    store.follow(&service(json!({})), &many(0..1));
+    assert_eq!(store.follow(&terminating, &many(1..2)), (0, 1, 0));
+    assert_eq!(store.names(), ["p001"]);
+    for slice in store.slices.values_mut() {
+        Arc::make_mut(slice).metadata.owner_references = None;
+    }
+    assert_eq!(store.follow(&terminating, &many(2..3)), (0, 0, 0), "an orphaned slice is left alone");
+}
+
+#[test]
+fn slices_of_an_earlier_service_are_replaced() {
+    let mut store = Store::default();
+    store.follow(&service(json!({})), &many(0..1));
+    assert_eq!(store.follow(&service(json!({"metadata": {"uid": "other"}})), &many(0..1)), (1, 0, 1));
+}
+
+const ZONES: [&str; 3] = ["a", "b", "c"];
+
+fn automatic_service() -> Service {
+    service(json!({"metadata": {"annotations": {"service.kubernetes.io/topology-mode": "Auto"}}}))
+}
+
+/// A node in each zone, named after it, with this much CPU.
+fn zoned_nodes(cpus: &[&str]) -> Vec<Arc<Node>> {
+    ZONES.iter().zip(cpus).map(|(zone, cpu)| node(zone, Some(zone), cpu)).collect()
+}
+
+/// This many pods in each zone.
+fn zoned_pods(counts: &[usize]) -> Vec<Arc<PartialPod>> {
+    let mut pods = Vec::new();
+    for (index, (zone, count)) in ZONES.iter().zip(counts).enumerate() {
+        for number in 0..*count {
+            let address = format!("10.42.{index}.{number}");
+            pods.push(pod(&format!("{zone}{number:03}"), &address, json!({"spec": {"nodeName": zone}})));
+        }
+    }
+    pods
+}
+
+#[test]
+fn automatic_hints_share_endpoints_by_cpu() {
+    // CPU and pods by zone; the hints by zone, or why there are none.
+    let table = [
+        (vec!["1", "1"], vec![1, 1], Ok(vec![1, 1])),
+        (vec!["1", "1"], vec![4, 0], Ok(vec![2, 2])),
+        (vec!["3", "1"], vec![4, 4], Ok(vec![6, 2])),
+        (vec!["1", "1", "1"], vec![4, 3, 3], Ok(vec![4, 3, 3])),
+        (vec!["1", "1", "1"], vec![240, 0, 0], Ok(vec![80, 80, 80])),
+        (vec!["1", "1"], vec![2, 1], Err(NoHints::Overload { endpoints: 3, zones: 2 })),
+        (vec!["1", "1", "1"], vec![1, 1], Err(NoHints::TooFewEndpoints { endpoints: 2, zones: 3 })),
+        (vec!["1"], vec![4], Err(NoHints::InsufficientNodeInfo)),
+        (vec!["1", "1", "0"], vec![2, 2], Err(NoHints::InsufficientNodeInfo)),
+    ];
+    for (cpus, counts, expected) in table {
+        let mut store = Store { nodes: zoned_nodes(&cpus), ..Store::default() };
+        let pods = zoned_pods(&counts);
+        store.follow(&automatic_service(), &pods);
+        assert_eq!(
+            store.plan_with_hints(&automatic_service(), &pods).1,
+            expected.clone().err(),
+            "{cpus:?} {counts:?}"
+        );
+        assert_eq!(store.hint_counts(), expected.unwrap_or_default(), "{cpus:?} {counts:?}");
+    }
+}
+
+#[test]
+fn automatic_hints_follow_nodes_and_pods_with_few_writes() {
+    let service = automatic_service();
+    let mut store = Store { nodes: zoned_nodes(&["1", "1"]), ..Store::default() };
+    store.follow(&service, &zoned_pods(&[75, 75]));
+    let mut pods = zoned_pods(&[75, 76]);
+    assert_eq!(store.follow(&service, &pods), (0, 1, 0), "the other slice keeps its hints");
+
+    let mut control_plane = Node::clone(&node("server", None, "8"));
+    control_plane.metadata.labels =
+        Some([("node-role.kubernetes.io/control-plane".to_owned(), String::new())].into());
+    store.nodes.extend([Arc::new(control_plane), Arc::new(Node::default())]);
+    assert_eq!(
+        store.follow(&service, &pods),
+        (0, 0, 0),
+        "nodes of the control plane and unready ones do not count"
+    );
+
+    pods.push(pod("zoneless", "10.42.9.1", json!({"spec": {"nodeName": "n2"}})));
+    assert_eq!(store.plan_with_hints(&service, &pods).1, Some(NoHints::EndpointWithoutZone));
+    store.follow(&service, &pods);
+    assert_eq!(store.hint_counts(), [0; 0]);
+}
+
+#[test]
+fn the_deprecated_annotation_wins_and_both_override_traffic_distribution() {
+    for (deprecated, mode, expected) in [
+        (None, Some("auto"), vec![2, 2]),
+        (Some("Auto"), None, vec![2, 2]),
+        (Some("Disabled"), Some("Auto"), vec![4]),
+        (None, Some("AUTO"), vec![4]),
+    ] {
+        let annotations = json!({"service.kubernetes.io/topology-aware-hints": deprecated, "service.kubernetes.io/topology-mode": mode});
+        let service = service(
+            json!({"metadata": {"annotations": annotations}, "spec": {"trafficDistribution": "PreferClose"}}),
+        );
+        let mut store = Store { nodes: zoned_nodes(&["1", "1"]), ..Store::default() };
+        store.follow(&service, &zoned_pods(&[4]));
+        assert_eq!(store.hint_counts(), expected, "{annotations}");
     }
 }

@@ -1,6 +1,7 @@
 //! Plans the EndpointSlices that mirror an Endpoints object: one per address family and set of ports. Pure.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
@@ -8,14 +9,12 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
-use crate::{controller_ref, services};
+use crate::{controller_ref, services, subsets};
 
 /// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// The label that opts out of mirroring.
 const SKIP_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// The annotation of Endpoints that are used for leader election.
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotations that are about the Endpoints object itself.
 const NOT_COPIED: [&str; 2] =
     ["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
@@ -25,12 +24,12 @@ type Group = (&'static str, Ports);
 pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> bool {
     let meta = &endpoints.metadata;
     let skipped = meta.labels.iter().flatten().any(|(key, value)| key == SKIP_LABEL && value == "true");
-    let leads = meta.annotations.iter().flatten().any(|(key, _)| key == LEADER);
+    let leads = meta.annotations.iter().flatten().any(|(key, _)| key == services::LEADER_ANNOTATION);
     let unselective = service.is_some_and(|service| {
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         selector.is_none_or(BTreeMap::is_empty)
     });
-    unselective && !skipped && !leads && meta.deletion_timestamp.is_none()
+    unselective && !skipped && !leads
 }
 
 /// The plan that deletes all slices.
@@ -63,6 +62,8 @@ pub(crate) fn plan(endpoints: &Endpoints, slices: &[Arc<EndpointSlice>], most: u
         let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.0));
         let slice = slice(endpoints, before.as_deref(), &group, wanted);
         match before {
+            // In foreground deletion the garbage collector would never be done with the slices.
+            None if endpoints.metadata.deletion_timestamp.is_some() => {}
             None => plan.create.push(slice),
             Some(before) if !same(&before, &slice) => plan.update.push(slice),
             Some(_) => {}
@@ -73,25 +74,16 @@ pub(crate) fn plan(endpoints: &Endpoints, slices: &[Arc<EndpointSlice>], most: u
 }
 
 fn wanted(endpoints: &Endpoints, most: usize) -> (BTreeMap<Group, Vec<Endpoint>>, usize) {
-    let (mut groups, mut skipped) = (BTreeMap::<Group, Vec<Endpoint>>::new(), 0);
-    for subset in endpoints.subsets.iter().flatten() {
-        let all = addresses(subset);
-        skipped += all.len().saturating_sub(most);
-        for (address, ready) in all.into_iter().take(most) {
-            let group = groups.entry((services::family_of(&address.ip), ports(subset))).or_default();
-            let endpoint = endpoint(address, ready);
-            if !group.contains(&endpoint) {
-                group.push(endpoint);
-            }
+    let mut groups: BTreeMap<Group, Vec<Endpoint>> = BTreeMap::new();
+    let mut skipped = 0;
+    for subset in subsets::repack(endpoints.subsets.as_deref().unwrap_or_default()) {
+        skipped += subsets::addresses_of(&subset).count().saturating_sub(most);
+        for (address, ready) in subsets::addresses_of(&subset).take(most) {
+            let group = groups.entry((services::family_of(&address.ip), ports(&subset))).or_default();
+            group.push(endpoint(address, ready));
         }
     }
     (groups, skipped)
-}
-
-/// The ready ones first.
-fn addresses(subset: &EndpointSubset) -> Vec<(&EndpointAddress, bool)> {
-    let ready = subset.addresses.iter().flatten().map(|address| (address, true));
-    ready.chain(subset.not_ready_addresses.iter().flatten().map(|address| (address, false))).collect()
 }
 
 fn ports(subset: &EndpointSubset) -> Ports {
@@ -110,7 +102,10 @@ fn ports(subset: &EndpointSubset) -> Ports {
 
 fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![address.ip.clone()],
+        // Endpoints accept any spelling of an IPv6 address; consumers of slices expect the canonical one.
+        addresses: vec![
+            address.ip.parse::<IpAddr>().map_or_else(|_| address.ip.clone(), |ip| ip.to_string()),
+        ],
         conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
         hostname: address.hostname.clone().filter(|hostname| !hostname.is_empty()),
         node_name: address.node_name.clone(),

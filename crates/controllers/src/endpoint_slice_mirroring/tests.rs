@@ -83,6 +83,8 @@ fn slices_mirror_endpoints() {
             vec!["IPv4 80 192.0.2.1 192.0.2.2"],
             2,
         ),
+        (vec![subset(&["192.0.2.1"], &["192.0.2.1"], 80)], vec!["IPv4 80 !192.0.2.1"], 0),
+        (vec![subset(&["2001:DB8:0::1"], &[], 80)], vec!["IPv6 80 2001:db8::1"], 0),
         (vec![], vec![], 0),
     ];
     for (subsets, expected, left_out) in table {
@@ -127,4 +129,17 @@ fn writes_are_minimal_and_slices_are_reused() {
     let (plan, _) = plan::plan(&endpoints(&json!({"subsets": null})), &slices, 1000);
     assert_eq!(plan.delete.len(), 2);
     assert_eq!(plan::none(&slices).delete.len(), 2);
+}
+
+#[test]
+fn terminating_endpoints_keep_their_slices_current_but_get_no_new_ones() {
+    let slices = stored(plan::plan(&endpoints(&json!({})), &[], 1000).0);
+    let terminating = endpoints(&json!({
+        "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"},
+        "subsets": [subset(&["192.0.2.2", "2001:db8::1"], &[], 80)],
+    }));
+    assert!(plan::is_mirrored(&terminating, Some(&Service::default())));
+    let (plan, _) = plan::plan(&terminating, &slices, 1000);
+    assert_eq!(plan.update.iter().map(reported).collect::<Vec<_>>(), ["db-0 IPv4 80 192.0.2.2"]);
+    assert!(plan.create.is_empty() && plan.delete.is_empty());
 }

@@ -10,6 +10,7 @@ mod plan;
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -43,15 +44,7 @@ struct Controller {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
     services::wake(&queue, informers);
-    let keys = queue.clone();
-    informers.endpoints.on_change(move |change: Change<'_, Endpoints>| {
-        let endpoints = change.latest();
-        let labels = endpoints.metadata.labels.as_ref();
-        if labels.and_then(|labels| labels.get(plan::MANAGER_LABEL)).is_some_and(|name| name == plan::MANAGER)
-        {
-            keys.add(ObjectKey::of(&**endpoints));
-        }
-    });
+    wake_by_endpoints(&queue, &informers.endpoints);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         services: informers.services.clone(),
@@ -64,6 +57,26 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 3] = [&informers.services, &informers.pods, &informers.endpoints];
     wiring::run(context, ("endpoints", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
+}
+
+/// Queues the Endpoints that this controller manages when they change, and all others once: the Service of any of them may
+/// have been deleted while no controller ran. Those created later may come before their Service.
+fn wake_by_endpoints(queue: &WorkQueue<ObjectKey>, informer: &Informer<Endpoints>) {
+    let keys = queue.clone();
+    let cache = informer.clone();
+    let is_registered = Arc::new(AtomicBool::new(false));
+    let has_replayed = is_registered.clone();
+    informer.on_change(move |change: Change<'_, Endpoints>| {
+        let metadata = &change.latest().metadata;
+        let manager = metadata.labels.as_ref().and_then(|labels| labels.get(plan::MANAGER_LABEL));
+        let is_initial = !has_replayed.load(Ordering::Relaxed) || !cache.has_synced();
+        let is_lock =
+            metadata.annotations.as_ref().is_some_and(|all| all.contains_key(services::LEADER_ANNOTATION));
+        if manager.is_some_and(|manager| manager == plan::MANAGER) || (is_initial && !is_lock) {
+            keys.add(ObjectKey::of(&**change.latest()));
+        }
+    });
+    is_registered.store(true, Ordering::Relaxed);
 }
 
 fn ready_addresses(endpoints: &Endpoints) -> Vec<&str> {
@@ -82,7 +95,7 @@ impl Controller {
             self.updates.forget(key);
             return self.remove(&api, key).await;
         };
-        if services::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
+        if services::selector(&service).is_none() {
             self.updates.forget(key);
             return Ok(Next::Done);
         }
@@ -98,9 +111,9 @@ impl Controller {
         }
         let pods = services::pods_of(&service, &candidates);
         let Some(wanted) = plan::plan(&service, &pods, before.as_deref()) else { return Ok(Next::Done) };
-        let (written, reason) = match before {
-            Some(_) => (api.put(&key.name, &wanted).await, "FailedToUpdateEndpoint"),
-            None => (api.post_encoded(encoded(&wanted)).await, "FailedToCreateEndpoint"),
+        let written = match before {
+            Some(_) => api.put(&key.name, &wanted).await,
+            None => api.post_encoded(encoded(&wanted)).await,
         };
         match written {
             Ok(written) => self.writes.note(key, &written),
@@ -108,8 +121,16 @@ impl Controller {
             Err(error) => {
                 if !api_errors::is_conflict(&error) {
                     let why = api_errors::message(&error);
-                    let note = format!("Failed to write endpoint {key}: {why}");
-                    self.events.event(&reference(&*service), EventType::Warning, reason, note);
+                    let (reason, note) = match before {
+                        Some(_) => {
+                            ("FailedToUpdateEndpoint", format!("Failed to update endpoint {key}: {why}"))
+                        }
+                        None => (
+                            "FailedToCreateEndpoint",
+                            format!("Failed to create endpoint for service {key}: {why}"),
+                        ),
+                    };
+                    self.events.event(&reference(&wanted), EventType::Warning, reason, note);
                 }
                 return Err(error);
             }

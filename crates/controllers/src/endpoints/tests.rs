@@ -152,3 +152,27 @@ fn too_many_addresses_are_truncated_and_marked() {
     let fewer = plan::plan(&service, &pods[..10], Some(&full)).expect("a change");
     assert_eq!(annotation(&fewer), None);
 }
+
+#[test]
+fn ports_with_the_same_addresses_share_a_subset() {
+    let ports = json!([{"name": "all", "port": 81}, {"name": "some", "port": 80, "targetPort": "web"}]);
+    let without_port = json!({"spec": {"containers": [{"name": "c"}]}});
+    let pods = [pod("a", "10.42.0.1", json!({})), pod("b", "10.42.0.2", without_port)];
+    let made = made(&service(json!({"spec": {"ports": ports}})), &pods);
+    assert_eq!(shown(&made), json!([[["10.42.0.1", "10.42.0.2"], [], [81]], [["10.42.0.1"], [], [9090]]]));
+}
+
+#[test]
+fn truncation_keeps_a_share_of_each_subset() {
+    let other =
+        json!({"spec": {"containers": [{"name": "c", "ports": [{"name": "web", "containerPort": 7070}]}]}});
+    let numbered = |n: usize| {
+        let changes = if n < 1500 { other.clone() } else { json!({}) };
+        pod(&format!("p{n}"), &format!("10.42.{}.{}", n / 250, n % 250), changes)
+    };
+    let pods: Vec<_> = (0..2000).map(numbered).collect();
+    let made = made(&service(json!({"spec": {"ports": [{"port": 80, "targetPort": "web"}]}})), &pods);
+    let sizes: Vec<_> =
+        made.subsets.iter().flatten().map(|subset| subset.addresses.as_ref().map(Vec::len)).collect();
+    assert_eq!(sizes, [Some(750), Some(250)]);
+}

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use field_support::api::TOPOLOGY_ANNOTATIONS;
 use field_support::table::{API, CONFIG, FieldTable, Support};
 
 const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p field-support";
@@ -34,7 +33,6 @@ fn field_rows(table: &FieldTable) -> String {
 fn page() -> String {
     include_str!("../differences.template.md")
         .replace("{update}", UPDATE)
-        .replace("{annotations}", &TOPOLOGY_ANNOTATIONS.join("` and `"))
         .replace("{api}", &field_rows(&API))
         .replace("{config}", &field_rows(&CONFIG))
 }

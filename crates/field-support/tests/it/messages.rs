@@ -33,10 +33,7 @@ fn other_kinds_warn() {
     assert_eq!(warned_paths("storage.k8s.io", "CSIDriver", &driver), ["spec.seLinuxMount"]);
     let annotations = json!({"service.kubernetes.io/topology-mode": "Auto"});
     let service = json!({"metadata": {"annotations": annotations}, "spec": {"ipFamilies": ["IPv4"]}});
-    assert_eq!(
-        warned_paths("", "Service", &service),
-        ["metadata.annotations[service.kubernetes.io/topology-mode]"]
-    );
+    assert_eq!(warned_paths("", "Service", &service), [""; 0]);
 }
 
 #[test]

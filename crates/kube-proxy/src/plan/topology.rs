@@ -1,4 +1,4 @@
-//! Narrows a port's ready backends by their EndpointSlice hints, which implement `trafficDistribution`.
+//! Narrows a port's ready backends by their EndpointSlice hints, which implement `trafficDistribution` and topology aware routing.
 
 use std::collections::BTreeSet;
 

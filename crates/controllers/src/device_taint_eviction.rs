@@ -41,7 +41,9 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let (own, pods, claims) = (context.clone(), informers.pods.clone(), informers.resource_claims.clone());
+    let own = context.clone();
+    let pods = informers.pods.clone();
+    let claims = informers.resource_claims.clone();
     context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
         if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
             run(&own, pods, claims);
@@ -165,6 +167,7 @@ impl Controller {
         let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
             "type": "DisruptionTarget", "status": "True", "reason": "DeletionByDeviceTaintManager",
             "message": "Device Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(now),
+            "observedGeneration": pod.metadata.generation,
         }]}});
         api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await?;
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };

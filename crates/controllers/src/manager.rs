@@ -99,12 +99,7 @@ pub async fn run(context: Context, config: Config) {
     }
     start_tuned(&context, &informers, &config);
     start_for_all_kinds(&context, &informers, &config);
-    if let (Some(allocations), Some(context)) = (&config.node_ranges, on("node-ipam-controller")) {
-        node_ipam::start(&context, &informers, allocations.clone());
-    }
-    if let Some(context) = on("node-lifecycle-controller") {
-        node_lifecycle::start(&context, &informers, &config.node_lifecycle);
-    }
+    start_for_nodes(&context, &informers, &config);
     if config.local_path {
         local_path::start(&context, &informers);
     }
@@ -123,6 +118,27 @@ pub async fn run(context: Context, config: Config) {
         bootstrap_tokens::cluster_info::start(&context, &informers, kubeconfig);
     }
     context.shutdown.cancelled().await;
+}
+
+/// Starts the controllers of nodes.
+fn start_for_nodes(context: &Context, informers: &Informers, config: &Config) {
+    if let (Some(allocations), Some(context)) =
+        (&config.node_ranges, config.of(context, "node-ipam-controller"))
+    {
+        node_ipam::start(&context, informers, allocations.clone());
+    }
+    if let Some(context) = config.of(context, "node-lifecycle-controller") {
+        node_lifecycle::start(&context, informers, &config.node_lifecycle);
+    }
+    if config.node_lifecycle.evicts {
+        // It comes with the node lifecycle controller unless it is disabled by name, and also runs without it.
+        if let Some(context) = config
+            .of(context, "node-lifecycle-controller")
+            .or_else(|| config.of(context, "taint-eviction-controller"))
+        {
+            node_lifecycle::start_taint_eviction(&context, informers);
+        }
+    }
 }
 
 /// Starts the controllers that read [`Tuning`].

@@ -1,6 +1,6 @@
 //! Which controllers run (`--controllers`), by upstream's names.
 
-/// Runs as a part of the node lifecycle controller, unless it is disabled by name.
+/// Also runs whenever the node lifecycle controller does, unless it is disabled by name.
 const TAINT_EVICTION: &str = "taint-eviction-controller";
 
 /// Upstream's other controllers and their aliases, which can only be disabled.
@@ -55,7 +55,7 @@ const KNOWN: [(&str, &str); 40] = [
 ];
 
 /// The service accounts that controllers act as where that is not their own name, as upstream's cluster roles have them.
-const ACCOUNTS: [(&str, &str); 23] = [
+const ACCOUNTS: [(&str, &str); 24] = [
     ("bootstrap-signer-controller", "bootstrap-signer"),
     ("certificatesigningrequest-approving-controller", "certificate-controller"),
     ("certificatesigningrequest-cleaner-controller", "certificate-controller"),
@@ -78,6 +78,7 @@ const ACCOUNTS: [(&str, &str); 23] = [
     ("root-ca-certificate-publisher-controller", "root-ca-cert-publisher"),
     ("service-cidr-controller", "service-cidrs-controller"),
     ("serviceaccount-controller", "service-account-controller"),
+    (TAINT_EVICTION, "node-controller"),
     ("token-cleaner-controller", "token-cleaner"),
 ];
 

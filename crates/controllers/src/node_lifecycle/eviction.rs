@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -14,15 +13,19 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use pod_rules::partial::PartialPod;
-use pod_rules::status::{is_deleting, node_name};
+use pod_rules::status::{condition, is_deleting, node_name};
+use pod_rules::taints::toleration_deadline;
 use serde_json::json;
 
 use super::plan;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::Informers;
 
-/// A pending eviction: the pod's UID, and when it was first seen.
-type Pending = (Option<String>, Timestamp);
+/// An eviction that is scheduled.
+struct Pending {
+    pod_uid: Option<String>,
+    at: Timestamp,
+}
 
 /// Evicts pods.
 #[derive(Clone)]
@@ -52,52 +55,58 @@ impl Evictor {
 
     /// Evicts a pod if it is due, or requeues it for its deadline.
     pub async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let pod = self.pods.get(key).filter(|pod| !is_deleting(pod) && !node_name(pod).is_empty());
-        let Some(pod) = pod else {
+        // A pod that was deleted for another reason still gets the condition: a Job's failure policy may depend on it.
+        let is_evicted = |pod: &PartialPod| {
+            is_deleting(pod)
+                && condition(pod, "DisruptionTarget").is_some_and(|condition| condition.status == "True")
+        };
+        let Some(pod) = self.pods.get(key).filter(|pod| !is_evicted(pod) && !node_name(pod).is_empty())
+        else {
             self.pending().remove(key);
             return Ok(Next::Done);
         };
-        let taints = self.nodes.get(&ObjectKey::new("", node_name(&pod))).map(|node| plan::evicting(&node));
+        let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
+        let taints = node.as_deref().map(plan::taints).unwrap_or_default();
         let now = self.context.clock.now();
-        let first_seen = self.first_seen(key, &pod).unwrap_or(now);
-        let Some(deadline) = plan::eviction(&pod, &taints.unwrap_or_default(), first_seen) else {
+        let Some(deadline) = plan::eviction_time(&pod, taints, self.scheduled_time(key, &pod), now) else {
             self.cancel(key, &pod);
             return Ok(Next::Done);
         };
-        self.pending().insert(key.clone(), (pod.metadata.uid.clone(), first_seen));
-        let left = Duration::try_from(deadline.duration_since(now)).unwrap_or(Duration::ZERO);
-        if !left.is_zero() {
-            return Ok(Next::After(left));
+        self.pending().insert(key.clone(), Pending { pod_uid: pod.metadata.uid.clone(), at: deadline });
+        if deadline > now {
+            return Ok(Next::After(deadline.duration_since(now).unsigned_abs()));
         }
-        self.evict(key, &pod, first_seen).await
+        self.evict(key, &pod).await
     }
 
-    fn first_seen(&self, key: &ObjectKey, pod: &PartialPod) -> Option<Timestamp> {
-        let pending = self.pending();
-        pending.get(key).filter(|(uid, _)| *uid == pod.metadata.uid).map(|(_, seen)| *seen)
+    fn scheduled_time(&self, key: &ObjectKey, pod: &PartialPod) -> Option<Timestamp> {
+        self.pending()
+            .get(key)
+            .filter(|pending| pending.pod_uid == pod.metadata.uid)
+            .map(|pending| pending.at)
     }
 
     fn cancel(&self, key: &ObjectKey, pod: &PartialPod) {
         let pending = self.pending().remove(key);
-        if pending.is_some_and(|(uid, _)| uid == pod.metadata.uid) {
+        if pending.is_some_and(|pending| pending.pod_uid == pod.metadata.uid) {
             let note = format!("Cancelling deletion of Pod {key}");
             self.recorder.event(&reference(pod), EventType::Normal, "TaintManagerEviction", note);
         }
     }
 
     /// Sets `DisruptionTarget` and deletes the pod. The node is read live first, in case the taint was just removed.
-    async fn evict(&self, key: &ObjectKey, pod: &PartialPod, first_seen: Timestamp) -> kube::Result<Next> {
+    async fn evict(&self, key: &ObjectKey, pod: &PartialPod) -> kube::Result<Next> {
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         let live = nodes.get_opt(node_name(pod)).await?;
-        let taints = live.as_ref().map(plan::evicting).unwrap_or_default();
-        let now = self.context.clock.now();
-        if plan::eviction(pod, &taints, first_seen).is_none_or(|deadline| deadline > now) {
+        if toleration_deadline(pod, live.as_ref().map(plan::taints).unwrap_or_default()).is_none() {
             return Ok(Next::Done);
         }
+        let now = self.context.clock.now();
         let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
             "type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
             "message": "Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(now),
+            "observedGeneration": pod.metadata.generation,
         }]}});
         match api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await {
             Ok(_) => {}

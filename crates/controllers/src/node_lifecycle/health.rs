@@ -11,7 +11,7 @@ use std::time::Duration;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::freshness::Freshness;
-use component::informer::{Index, Informer};
+use component::informer::{Change, Index, Informer};
 use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use instrumentation::{CONTROLLER_MANAGER, Counter, CounterSeries};
@@ -25,12 +25,14 @@ use tokio::time::Instant;
 
 use super::plan::{self, Health, Permission};
 use super::policy::Policy;
-use super::zones::{MISSED_AFTER, Mode, Zones};
+use super::zones::{MISSED_AFTER, Mode, Zones, zone_key};
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::{Informers, NODE_LEASES};
 
 /// The retry interval while the API server is unreachable.
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after a write from an outdated view of a pod.
+const CONFLICT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 static EVICTIONS: Counter<1> = Counter::new(
     &CONTROLLER_MANAGER,
@@ -39,15 +41,9 @@ static EVICTIONS: Counter<1> = Counter::new(
     &["zone"],
 );
 
-/// The evictions in a node's zone. Upstream separates the region and the zone with a NUL between colons.
+/// The evictions in a node's zone.
 fn evictions(node: &Node) -> CounterSeries {
-    let label = |name: &str| {
-        node.metadata.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str)
-    };
-    match (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone")) {
-        ("", "") => EVICTIONS.with([""]),
-        (region, zone) => EVICTIONS.with([&format!("{region}:\0:{zone}")]),
-    }
+    EVICTIONS.with([&zone_key(node)])
 }
 
 /// The last observed heartbeat of a node.
@@ -125,7 +121,9 @@ impl Monitor {
     /// Records a node's status.
     pub fn see_node(&self, name: &str, node: Option<&Node>) {
         match node {
-            None => drop(self.seen().remove(name)),
+            None => {
+                self.seen().remove(name);
+            }
             Some(node) => {
                 evictions(node).add(0);
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
@@ -143,6 +141,26 @@ impl Monitor {
             }
         }
         self.see_zone(name, node);
+    }
+
+    /// Records upstream's events for a node that joins or leaves.
+    pub fn report_membership(&self, change: &Change<'_, Node>) {
+        let node = change.latest();
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let (reason, what) = match (change.old, change.new) {
+            // Not for the nodes that exist at the start, which may be thousands.
+            (None, _) if self.nodes.has_synced() => {
+                ("RegisteredNode", format!("Registered Node {name} in Controller"))
+            }
+            (_, None) => ("RemovingNode", format!("Removing Node {name} from Controller")),
+            _ => return,
+        };
+        self.recorder.event(
+            &reference(&**node),
+            EventType::Normal,
+            reason,
+            format!("Node {name} event: {what}"),
+        );
     }
 
     /// Eviction from a node depends on all other nodes: when a zone's mode changes, all are requeued.
@@ -214,9 +232,8 @@ impl Monitor {
                 format!("Node {name} status is now: NodeNotReady"),
             );
         }
-        next = next.or_sooner(self.taint(&api, name, &current).await?);
-        self.mark_pods(name, &current).await?;
-        Ok(next)
+        next = next.or_sooner(self.update_taints_and_labels(&api, name, &current).await?);
+        Ok(next.or_sooner(self.mark_pods_not_ready(name, &current).await?))
     }
 
     /// Reads the Lease live, because the cache may be stale or renewals impossible. Returns whether the API server
@@ -252,7 +269,7 @@ impl Monitor {
         Ok(responded)
     }
 
-    async fn taint(&self, api: &Api<Node>, name: &str, node: &Node) -> kube::Result<Next> {
+    async fn update_taints_and_labels(&self, api: &Api<Node>, name: &str, node: &Node) -> kube::Result<Next> {
         let mut next = Next::Done;
         let permission = {
             let mut zones = self.zones();
@@ -268,15 +285,19 @@ impl Monitor {
                 },
             }
         };
-        let Some(taints) = plan::wanted_taints(node, permission, self.context.clock.now()) else {
+        let taints = plan::wanted_taints(node, permission, self.context.clock.now());
+        let labels = plan::outdated_beta_labels(node);
+        if taints.is_none() && labels.is_empty() {
             return Ok(next);
-        };
-        // Without any, a node has no list either.
-        let taints = Some(taints).filter(|taints| !taints.is_empty());
-        let body = json!({
-            "metadata": {"resourceVersion": node.metadata.resource_version},
-            "spec": {"taints": taints},
-        });
+        }
+        let mut body = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
+        if let Some(taints) = taints {
+            // Without any, a node has no list either.
+            body["spec"] = json!({"taints": Some(taints).filter(|taints| !taints.is_empty())});
+        }
+        if !labels.is_empty() {
+            body["metadata"]["labels"] = json!(labels);
+        }
         match api.patch(name, &PatchParams::default(), &Patch::Merge(body)).await {
             Ok(patched) => {
                 evictions(node).add((plan::begins_eviction(node) && !plan::begins_eviction(&patched)).into());
@@ -288,10 +309,11 @@ impl Monitor {
         }
     }
 
-    /// Marks the pods of a NotReady node as not ready, so that they get no traffic.
-    async fn mark_pods(&self, name: &str, node: &Node) -> kube::Result<()> {
-        if plan::is_ready(node) {
-            return Ok(());
+    /// Marks the pods of an unreachable node as not ready, so that they get no traffic.
+    async fn mark_pods_not_ready(&self, name: &str, node: &Node) -> kube::Result<Next> {
+        let mut result = Ok(Next::Done);
+        if plan::unreachable_condition(node).is_none() {
+            return result;
         }
         let keys = self.by_node.get(name).into_iter().map(|pod| ObjectKey::of(&*pod));
         // Each pod is read from the cache just before its write.
@@ -309,11 +331,14 @@ impl Monitor {
                     let object = reference(&*pod);
                     self.recorder.event(&object, EventType::Warning, "NodeNotReady", "Node is not ready");
                 }
-                // The conflicting change requeues the node.
-                Err(error) if is_not_found(&error) || is_conflict(&error) => {}
-                Err(error) => return Err(error),
+                Err(error) if is_not_found(&error) => {}
+                Err(error) if is_conflict(&error) => {
+                    result = result.and(Ok(Next::After(CONFLICT_RETRY_INTERVAL)))
+                }
+                // One pod that cannot be written must not keep the others in their Services.
+                Err(error) => result = Err(error),
             }
         }
-        Ok(())
+        result
     }
 }

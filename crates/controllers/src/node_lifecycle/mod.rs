@@ -34,82 +34,86 @@ pub use policy::Policy;
 /// The number of concurrent reconciles per workqueue.
 const WORKERS: usize = 4;
 
-/// Starts the controller.
+/// Starts the node lifecycle controller.
 pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
-    let nodes: WorkQueue<String> = WorkQueue::new();
-    let pods: WorkQueue<ObjectKey> = WorkQueue::new();
-    let monitor = Monitor::new(context, informers, &nodes, policy);
-    let evictor = Evictor::new(context, informers);
-    follow_nodes(informers, &monitor, &nodes, &pods);
-    follow_leases(informers, &monitor, &nodes);
-    follow_pods(informers, &nodes, &pods);
-
+    let queue: WorkQueue<String> = WorkQueue::new();
+    let monitor = Monitor::new(context, informers, &queue, policy);
+    wake_monitor(informers, &monitor, &queue);
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
-    wiring::run(context, ("node-lifecycle", nodes, WORKERS), &caches, monitor, wiring::call!(reconcile));
-    if policy.evicts {
-        wiring::run(context, ("taint-eviction", pods, WORKERS), &caches, evictor, wiring::call!(reconcile));
-    } else {
-        let discard =
-            |(), _| std::future::ready(Ok::<_, std::convert::Infallible>(component::controller::Next::Done));
-        wiring::run(context, ("taint-eviction", pods, 1), &caches, (), discard);
-    }
+    wiring::run(context, ("node-lifecycle", queue, WORKERS), &caches, monitor, wiring::call!(reconcile));
 }
 
-fn follow_nodes(
-    informers: &Informers,
-    monitor: &Monitor,
-    nodes: &WorkQueue<String>,
-    pods: &WorkQueue<ObjectKey>,
-) {
-    let (monitor, by_node) = (monitor.clone(), informers.pods_by_node.clone());
-    let (nodes, pods) = (nodes.clone(), pods.clone());
+/// Starts the taint eviction controller.
+pub fn start_taint_eviction(context: &Context, informers: &Informers) {
+    let queue: WorkQueue<ObjectKey> = WorkQueue::new();
+    wake_evictor(informers, &queue);
+    let evictor = Evictor::new(context, informers);
+    let caches: [&dyn Cache; 2] = [&informers.nodes, &informers.pods];
+    wiring::run(context, ("taint-eviction", queue, WORKERS), &caches, evictor, wiring::call!(reconcile));
+}
+
+fn wake_monitor(informers: &Informers, monitor: &Monitor, queue: &WorkQueue<String>) {
+    let keys = queue.clone();
+    let observer = monitor.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let name = ObjectKey::of(&**change.latest()).name;
-        monitor.see_node(&name, change.new.map(|node| &**node));
-        let evicting = |node: Option<&Arc<Node>>| node.map(|node| plan::evicting(node)).unwrap_or_default();
-        if evicting(change.old) != evicting(change.new) {
-            for pod in by_node.get(&name) {
-                pods.add(ObjectKey::of(&*pod));
-            }
-        }
-        nodes.add(name);
+        observer.see_node(&name, change.new.map(|node| &**node));
+        observer.report_membership(&change);
+        keys.add(name);
     });
-}
-
-fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &WorkQueue<String>) {
-    let (monitor, nodes) = (monitor.clone(), nodes.clone());
+    let keys = queue.clone();
+    let observer = monitor.clone();
     informers.node_leases.on_change(move |change| {
         let name = ObjectKey::of(&**change.latest()).name;
         // A renewal only moves the node's deadline, which is noticed when it is reached. The first Lease queues the
         // node.
-        monitor.see_lease(&name, change.new.map(|lease| &**lease));
+        observer.see_lease(&name, change.new.map(|lease| &**lease));
         if change.old.is_none() {
-            nodes.add(name);
+            keys.add(name);
+        }
+    });
+    let keys = queue.clone();
+    let nodes = informers.nodes.clone();
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        // The pod may be Ready on an unreachable node.
+        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready))
+            && nodes
+                .get(&ObjectKey::new("", node_name(pod)))
+                .is_some_and(|node| plan::is_stale_ready(pod, &node))
+        {
+            keys.add(node_name(pod).to_owned());
         }
     });
 }
 
-fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueue<ObjectKey>) {
-    let (nodes, pods, known) = (nodes.clone(), pods.clone(), informers.nodes.clone());
+fn wake_evictor(informers: &Informers, queue: &WorkQueue<ObjectKey>) {
+    let keys = queue.clone();
+    let pods_by_node = informers.pods_by_node.clone();
+    informers.nodes.on_change(move |change: Change<'_, Node>| {
+        let evicting = |node: Option<&Arc<Node>>| node.map(|node| plan::evicting(node)).unwrap_or_default();
+        if evicting(change.old) != evicting(change.new) {
+            for pod in pods_by_node.get(&ObjectKey::of(&**change.latest()).name) {
+                keys.add(ObjectKey::of(&*pod));
+            }
+        }
+    });
+    let keys = queue.clone();
+    let nodes = informers.nodes.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
-        fn concerns(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
+        fn eviction_inputs(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
             let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
             Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
         }
-        // A later change of the node queues it and, if its taints change, its pods.
-        let node = |pod: &Arc<PartialPod>| known.get(&ObjectKey::new("", node_name(pod)));
-        let is_tainted =
-            |pod: &Arc<PartialPod>| node(pod).is_some_and(|node| !plan::evicting(&node).is_empty());
-        if change.old.and_then(concerns) != change.new.and_then(concerns)
+        // A later change of the node's taints queues its pods.
+        let is_tainted = |pod: &Arc<PartialPod>| {
+            nodes
+                .get(&ObjectKey::new("", node_name(pod)))
+                .is_some_and(|node| !plan::evicting(&node).is_empty())
+        };
+        if change.old.and_then(eviction_inputs) != change.new.and_then(eviction_inputs)
             && [change.old, change.new].into_iter().flatten().any(is_tainted)
         {
-            pods.add(ObjectKey::of(&**change.latest()));
-        }
-        // The pod may be Ready on a NotReady node.
-        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready))
-            && node(pod).is_some_and(|node| !plan::is_ready(&node))
-        {
-            nodes.add(node_name(pod).to_owned());
+            keys.add(ObjectKey::of(&**change.latest()));
         }
     });
 }

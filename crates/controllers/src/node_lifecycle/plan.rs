@@ -1,5 +1,6 @@
 //! Derives a node's conditions and taints, and its pods' eviction deadlines. Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -179,13 +180,26 @@ fn scheduling_keys(node: &Node) -> Vec<&'static str> {
     keys
 }
 
-/// Whether a pod is still Ready on a NotReady node. One that became ready after the node's transition has a live
-/// kubelet, which would undo the change.
+/// The deprecated OS and architecture labels that a node lacks or has wrong. Old manifests still select by them.
+pub fn outdated_beta_labels(node: &Node) -> BTreeMap<&'static str, &str> {
+    let label = |name: &str| node.metadata.labels.as_ref()?.get(name).map(String::as_str);
+    let pairs =
+        [("kubernetes.io/arch", "beta.kubernetes.io/arch"), ("kubernetes.io/os", "beta.kubernetes.io/os")];
+    let outdated = pairs.into_iter().filter(|(stable, beta)| label(stable) != label(beta));
+    outdated.filter_map(|(stable, beta)| Some((beta, label(stable)?))).collect()
+}
+
+/// The `Ready` condition of a node that has stopped reporting. A kubelet that reports `False` still speaks for its pods, and
+/// they may well be serving, as while the container runtime restarts.
+pub fn unreachable_condition(node: &Node) -> Option<&NodeCondition> {
+    condition(node, "Ready").filter(|condition| condition.status == "Unknown")
+}
+
+/// Whether a pod is still Ready on an unreachable node. That includes a terminating pod, which would otherwise stay a serving
+/// endpoint. One that became ready after the node's transition has a live kubelet, which would undo the change.
 pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
-    let Some(trouble) = condition(node, "Ready").filter(|condition| condition.status != "True") else {
-        return false;
-    };
-    if !pod_is_ready(pod) || pod.metadata.deletion_timestamp.is_some() {
+    let Some(trouble) = unreachable_condition(node) else { return false };
+    if !pod_is_ready(pod) {
         return false;
     }
     let pod_since = pod_condition(pod, "Ready").and_then(|condition| condition.last_transition_time.as_ref());
@@ -195,18 +209,26 @@ pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
     }
 }
 
-/// When these taints evict a pod; `None` if never. `first_seen` stands in for the `timeAdded` that users' taints lack.
-/// This controller's taints have it, so it survives a restart.
-pub fn eviction(pod: &PartialPod, taints: &[Taint], first_seen: Timestamp) -> Option<Timestamp> {
-    let scheduled =
+/// When these taints evict a pod; `None` if never. A toleration runs from the taint's `timeAdded`, so that it survives a
+/// restart, or else from now. As upstream, an eviction that is `scheduled` keeps its time through further taints and edited
+/// tolerations, unless a taint is not tolerated at all.
+pub fn eviction_time(
+    pod: &PartialPod,
+    taints: &[Taint],
+    scheduled: Option<Timestamp>,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    if toleration_deadline(pod, taints)? == 0 {
+        return Some(now);
+    }
+    let bound =
         pod_condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());
-    let arrived =
-        scheduled.or(pod.metadata.creation_timestamp.as_ref()).map_or(Timestamp::MIN, |time| time.0);
+    let arrived = bound.or(pod.metadata.creation_timestamp.as_ref()).map_or(Timestamp::MIN, |time| time.0);
     let deadline = |taint: &Taint| {
         let allowed = toleration_deadline(pod, std::slice::from_ref(taint))?;
-        let added = taint.time_added.as_ref().map_or(first_seen, |time| time.0.max(arrived));
+        let added = taint.time_added.as_ref().map_or(now, |time| time.0.max(arrived));
         let allowed = SignedDuration::from_secs(i64::try_from(allowed).unwrap_or(i64::MAX));
         Some(added.checked_add(allowed).unwrap_or(Timestamp::MAX))
     };
-    taints.iter().filter(|taint| taint.effect == NO_EXECUTE).filter_map(deadline).min()
+    scheduled.or_else(|| taints.iter().filter_map(deadline).min())
 }

@@ -170,15 +170,16 @@ fn a_worsening_condition_keeps_its_start_time() {
 #[test]
 fn pods_of_an_unhealthy_node_are_not_ready_unless_they_became_ready_since() {
     let pod = |ready: &str, since: i64| -> PartialPod {
-        parsed(json!({"status": {"conditions": [
+        parsed(json!({"metadata": {"deletionTimestamp": at(9).to_string()}, "status": {"conditions": [
             {"type": "Ready", "status": ready, "lastTransitionTime": at(since).to_string()}]}}))
     };
     // Node (its conditions changed at minute 10), pod ready, since when.
     let cases = [
         ("Ready=True", "True", 5, false),
         ("Ready=Unknown", "True", 5, true),
-        ("Ready=False", "True", 10, true),
-        ("Ready=False", "True", 11, false),
+        ("Ready=Unknown", "True", 10, true),
+        ("Ready=Unknown", "True", 11, false),
+        ("Ready=False", "True", 5, false),
         ("Ready=Unknown", "False", 5, false),
         ("", "True", 5, false),
     ];
@@ -208,7 +209,7 @@ fn pods_are_evicted_when_their_toleration_expires() {
         (vec![five.clone()], vec![added("unreachable", None)], 1, Some(25)),
         // The pod was bound after the taint was added.
         (vec![five.clone()], vec![added("unreachable", Some(10))], 12, Some(17)),
-        (vec![five.clone()], vec![added("unreachable", Some(10)), added("a/b", Some(11))], 1, Some(11)),
+        (vec![five.clone()], vec![added("unreachable", Some(10)), added("a/b", Some(11))], 1, Some(20)),
         (vec![ever.clone()], vec![added("a/b", Some(11))], 1, None),
         (vec![five, ever], vec![added("unreachable", Some(10)), added("a/b", Some(11))], 1, Some(15)),
         (vec![], vec![taint("unreachable", "NoSchedule")], 1, None),
@@ -217,7 +218,11 @@ fn pods_are_evicted_when_their_toleration_expires() {
         let pod: PartialPod =
             parsed(json!({"spec": {"tolerations": tolerations, "containers": []}, "status": {"conditions": [
             {"type": "PodScheduled", "status": "True", "lastTransitionTime": at(arrived).to_string()}]}}));
-        assert_eq!(plan::eviction(&pod, &taints, at(20)), expected.map(at), "{taints:?} {tolerations:?}");
+        assert_eq!(
+            plan::eviction_time(&pod, &taints, None, at(20)),
+            expected.map(at),
+            "{taints:?} {tolerations:?}"
+        );
     }
 }
 
@@ -341,4 +346,68 @@ fn evictions_follow_the_configured_rate() {
     let reported = node("Ready=True");
     let health = plan::health(&reported, Duration::from_secs(60), &patient, at(20));
     assert_eq!(health, Health::Alive(Duration::from_secs(10)));
+}
+
+#[test]
+fn a_scheduled_eviction_keeps_its_time_unless_a_taint_is_not_tolerated() {
+    let toleration =
+        json!({"key": "a/b", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60});
+    let pod: PartialPod = parsed(json!({"spec": {"tolerations": [toleration]}}));
+    let time = |keys: &[&str]| {
+        let taints: Vec<Taint> = keys.iter().map(|key| taint(key, "NoExecute")).collect();
+        plan::eviction_time(&pod, &taints, Some(at(30)), at(20))
+    };
+    assert_eq!(time(&["a/b"]), Some(at(30)));
+    assert_eq!(time(&["a/b", "c/d"]), Some(at(20)));
+    assert_eq!(time(&[]), None);
+}
+
+fn labelled(state: &str, labels: Value) -> Node {
+    let mut node = node(state);
+    node.metadata.labels = parsed(labels);
+    node
+}
+
+#[test]
+fn excluded_nodes_do_not_count_towards_the_health_of_a_zone() {
+    let excluded = |zone: &str, state: &str| {
+        labelled(
+            state,
+            json!({"topology.kubernetes.io/zone": zone, "node.kubernetes.io/exclude-disruption": ""}),
+        )
+    };
+    // The other nodes, an excluded one, and the mode of its zone.
+    for (others, node, expected) in [
+        ("a:0+2", excluded("a", "Ready=True"), Mode::Lifted),
+        ("a:1+2", excluded("a", "Ready=Unknown"), Mode::Normal),
+        ("a:2+3", excluded("a", "Ready=True"), Mode::Halted),
+        ("a:0+2", excluded("b", "Ready=Unknown"), Mode::Normal),
+    ] {
+        let mut zones = zones(others);
+        zones.see("excluded", Some(&node), Instant::now());
+        assert_eq!(zones.mode("excluded"), expected, "{others}");
+    }
+}
+
+#[test]
+fn the_deprecated_zone_label_counts() {
+    let mut zones = zones("a:2+3");
+    let node = labelled("Ready=Unknown", json!({"failure-domain.beta.kubernetes.io/zone": "a"}));
+    zones.see("old", Some(&node), Instant::now());
+    assert_eq!(zones.mode("old"), Mode::Halted);
+}
+
+#[test]
+fn beta_labels_follow_the_stable_ones() {
+    for (labels, expected) in [
+        (json!({"kubernetes.io/os": "linux"}), json!({"beta.kubernetes.io/os": "linux"})),
+        (
+            json!({"kubernetes.io/arch": "arm64", "beta.kubernetes.io/arch": "x"}),
+            json!({"beta.kubernetes.io/arch": "arm64"}),
+        ),
+        (json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "linux"}), json!({})),
+        (json!({"beta.kubernetes.io/os": "linux"}), json!({})),
+    ] {
+        assert_eq!(json!(plan::outdated_beta_labels(&labelled("", labels))), expected);
+    }
 }

@@ -14,6 +14,9 @@ use tokio::time::Instant;
 use super::plan::is_ready;
 use super::policy::{Policy, interval};
 
+/// The label of a node that does not count towards its zone's health, such as a server that stays up when all workers are cut
+/// off. Its own pods are still evicted.
+const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
 /// A kubelet's Lease renewal interval.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// A node without a heartbeat for this long has missed renewals.
@@ -33,29 +36,50 @@ pub enum Mode {
 }
 
 impl Mode {
-    fn empties(self) -> bool {
+    fn evicts(self) -> bool {
         matches!(self, Mode::Normal | Mode::Slow)
     }
+}
+
+/// The part of a node that matters to its zone.
+#[derive(Clone, Debug, PartialEq)]
+struct Member {
+    zone: String,
+    is_ready: bool,
+    /// False for a node with the label [`EXCLUDE_DISRUPTION`].
+    is_counted: bool,
+}
+
+/// The nodes of one zone.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    members: usize,
+    /// The members that count towards the zone's health.
+    counted: usize,
+    /// The counted members that are not ready.
+    failed: usize,
 }
 
 /// The zones of all nodes.
 #[derive(Debug, Default)]
 pub struct Zones {
     policy: Policy,
-    /// The zone of each node, and whether it is ready.
-    nodes: BTreeMap<String, (String, bool)>,
-    /// How many nodes each zone has, and how many of them are not ready.
-    counts: BTreeMap<String, (usize, usize)>,
+    nodes: BTreeMap<String, Member>,
+    counts: BTreeMap<String, Counts>,
     modes: BTreeMap<String, Mode>,
     /// When the next eviction may start in each zone.
     next: BTreeMap<String, Instant>,
 }
 
-fn zone(node: &Node) -> String {
-    let label = |name: &str| {
-        node.metadata.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str)
+/// A node's region and zone, as upstream's metrics spell them. The deprecated labels take precedence.
+pub fn zone_key(node: &Node) -> String {
+    let label = |names: [&str; 2]| {
+        let labels = node.metadata.labels.as_ref();
+        names.iter().find_map(|name| labels?.get(*name)).map_or("", String::as_str)
     };
-    format!("{}/{}", label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
+    let region = label(["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"]);
+    let zone = label(["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"]);
+    if region.is_empty() && zone.is_empty() { String::new() } else { format!("{region}:\0:{zone}") }
 }
 
 impl Zones {
@@ -67,67 +91,76 @@ impl Zones {
     /// Records a node's state, and returns whether any zone's mode changed. When a returning node ends a halt, the
     /// others may be about to return.
     pub fn see(&mut self, name: &str, node: Option<&Node>, now: Instant) -> bool {
-        let known = node.map(|node| (zone(node), is_ready(node)));
-        if known.as_ref() == self.nodes.get(name) {
+        let member = node.map(|node| Member {
+            zone: zone_key(node),
+            is_ready: is_ready(node),
+            is_counted: !node
+                .metadata
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels.contains_key(EXCLUDE_DISRUPTION)),
+        });
+        if member.as_ref() == self.nodes.get(name) {
             return false;
         }
-        let before = self.set(name, known);
+        let before = self.replace_member(name, member);
         let modes = self.evaluate(&BTreeSet::new());
         let changed = modes != self.modes;
         self.next.retain(|zone, _| modes.contains_key(zone));
-        if before.is_some_and(|(_, ready)| !ready) && node.is_some_and(is_ready) {
-            let halted = |zone: &String| self.modes.get(zone).is_some_and(|mode| !mode.empties());
-            let resumed = modes.iter().filter(|(zone, mode)| mode.empties() && halted(zone));
+        if before.is_some_and(|before| !before.is_ready) && node.is_some_and(is_ready) {
+            let halted = |zone: &String| self.modes.get(zone).is_some_and(|mode| !mode.evicts());
+            let resumed = modes.iter().filter(|(zone, mode)| mode.evicts() && halted(zone));
             self.next.extend(resumed.map(|(zone, _)| (zone.clone(), now + self.policy.grace)));
         }
         self.modes = modes;
         changed
     }
 
-    /// Records a node's zone and readiness, and returns the previous values.
-    fn set(&mut self, name: &str, known: Option<(String, bool)>) -> Option<(String, bool)> {
-        if let Some((zone, ready)) = &known {
-            let (all, failed) = self.counts.entry(zone.clone()).or_default();
-            *all += 1;
-            *failed += usize::from(!ready);
-        }
-        let before = match known {
-            Some(known) => self.nodes.insert(name.to_owned(), known),
-            None => self.nodes.remove(name),
-        };
-        if let Some((zone, ready)) = &before
-            && let Some((all, failed)) = self.counts.get_mut(zone)
+    /// Records or removes a node, and returns its previous state.
+    fn replace_member(&mut self, name: &str, member: Option<Member>) -> Option<Member> {
+        let before = self.nodes.remove(name);
+        if let Some(before) = &before
+            && let Some(counts) = self.counts.get_mut(&before.zone)
         {
-            *all -= 1;
-            *failed -= usize::from(!ready);
+            counts.members -= 1;
+            counts.counted -= usize::from(before.is_counted);
+            counts.failed -= usize::from(before.is_counted && !before.is_ready);
         }
-        self.counts.retain(|_, (all, _)| *all > 0);
+        if let Some(member) = member {
+            let counts = self.counts.entry(member.zone.clone()).or_default();
+            counts.members += 1;
+            counts.counted += usize::from(member.is_counted);
+            counts.failed += usize::from(member.is_counted && !member.is_ready);
+            self.nodes.insert(name.to_owned(), member);
+        }
+        self.counts.retain(|_, counts| counts.members > 0);
         before
     }
 
     fn evaluate(&self, silent: &BTreeSet<String>) -> BTreeMap<String, Mode> {
-        let mut counts = self.counts.clone();
-        for (zone, ready) in silent.iter().filter_map(|name| self.nodes.get(name)) {
-            if let Some((_, failed)) = counts.get_mut(zone) {
-                *failed += usize::from(*ready);
+        let mut zones = self.counts.clone();
+        for member in silent.iter().filter_map(|name| self.nodes.get(name)) {
+            if let Some(counts) = zones.get_mut(&member.zone) {
+                counts.failed += usize::from(member.is_counted && member.is_ready);
             }
         }
-        let lifted = counts.values().all(|(all, failed)| all == failed);
-        let mode = |(all, failed): (usize, usize)| match () {
-            () if lifted => Mode::Lifted,
+        let all_failed = zones.values().all(|counts| counts.counted == counts.failed);
+        let mode = |Counts { counted, failed, .. }| match () {
+            () if counted == 0 => Mode::Normal,
+            () if all_failed => Mode::Lifted,
             // A whole zone failed while others are healthy: evict at the normal rate.
-            () if all == failed => Mode::Normal,
-            () if failed > 2 && failed as f64 >= all as f64 * self.policy.unhealthy_zone => {
-                if all > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
+            () if counted == failed => Mode::Normal,
+            () if failed > 2 && failed as f64 / counted as f64 >= self.policy.unhealthy_zone => {
+                if counted > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
             }
             () => Mode::Normal,
         };
-        counts.into_iter().map(|(zone, count)| (zone, mode(count))).collect()
+        zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect()
     }
 
     /// The mode of a node's zone.
     pub fn mode(&self, name: &str) -> Mode {
-        let zone = self.nodes.get(name).map(|(zone, _)| zone.as_str()).unwrap_or_default();
+        let zone = self.nodes.get(name).map(|member| member.zone.as_str()).unwrap_or_default();
         self.modes.get(zone).copied().unwrap_or(Mode::Normal)
     }
 
@@ -139,7 +172,7 @@ impl Zones {
         silent: &BTreeSet<String>,
         now: Instant,
     ) -> Result<(), Option<Duration>> {
-        let zone = self.nodes.get(name).map(|(zone, _)| zone.clone()).unwrap_or_default();
+        let zone = self.nodes.get(name).map(|member| member.zone.clone()).unwrap_or_default();
         let mode = self.evaluate(silent).get(&zone).copied().unwrap_or(Mode::Normal);
         let interval = match mode {
             Mode::Normal => interval(self.policy.eviction_rate),

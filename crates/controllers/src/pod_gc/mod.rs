@@ -77,9 +77,11 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         missing: Arc::default(),
     };
     let queue: WorkQueue<Key> = WorkQueue::new();
-    let (follower, keys) = (collector.clone(), queue.clone());
+    let follower = collector.clone();
+    let keys = queue.clone();
     informers.pods.on_change(move |change| follower.pod_changed(&change, &keys));
-    let (follower, keys) = (collector.clone(), queue.clone());
+    let follower = collector.clone();
+    let keys = queue.clone();
     informers.nodes.on_change(move |change| follower.node_changed(&change, &keys));
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.nodes];
     wiring::run(
@@ -93,8 +95,8 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
 
 impl Collector {
     fn pod_changed(&self, change: &Change<'_, PartialPod>, queue: &WorkQueue<Key>) {
-        let (before, after) =
-            (change.old.and_then(|pod| plan::ended(pod)), change.new.and_then(|pod| plan::ended(pod)));
+        let before = change.old.and_then(|pod| plan::ended(pod));
+        let after = change.new.and_then(|pod| plan::ended(pod));
         if before != after {
             let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(before) = before {
@@ -106,7 +108,8 @@ impl Collector {
             }
         }
         let Some(pod) = change.new else { return };
-        let concerns = |pod: &Arc<PartialPod>| (is_deleting(pod), node_name(pod).to_owned());
+        let concerns =
+            |pod: &Arc<PartialPod>| (pod.metadata.uid.clone(), is_deleting(pod), node_name(pod).to_owned());
         if change.old.map(concerns) == Some(concerns(pod)) {
             return;
         }
@@ -146,13 +149,15 @@ impl Collector {
             let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
             plan::too_many(&ended, self.threshold)
         };
+        // A pod whose deletion is refused must not keep the others.
+        let mut result = Ok(Next::Done);
         for key in too_many {
             // The cache will show the deletion of a pod that is already gone.
             if let Some(pod) = self.pods.get(&key).filter(|pod| plan::ended(pod).is_some()) {
-                self.remove(&key, &pod, None).await?;
+                result = self.remove(&key, &pod, None).await.and(result);
             }
         }
-        Ok(Next::Done)
+        result
     }
 
     /// Deletes the pods of a node that no longer exists.
@@ -175,12 +180,14 @@ impl Collector {
         if nodes.get_opt(name).await?.is_some() {
             return Ok(Next::Done);
         }
+        let mut result = Ok(());
         for key in pods.iter().map(|pod| ObjectKey::of(&**pod)) {
             // Read again: each deletion takes time.
             if let Some(pod) = self.pods.get(&key).filter(|pod| node_name(pod) == name) {
-                self.remove(&key, &pod, Some("PodGC: node no longer exists")).await?;
+                result = self.remove(&key, &pod, Some("PodGC: node no longer exists")).await.and(result);
             }
         }
+        result?;
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
         Ok(Next::Done)
     }
@@ -216,12 +223,13 @@ impl Collector {
         if !is_terminal(pod) {
             let mut body = json!({
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
-                "status": {"phase": "Failed"},
+                "status": {"phase": "Failed", "observedGeneration": pod.metadata.generation},
             });
             if let Some(message) = disrupted {
                 body["status"]["conditions"] = json!([{
                     "type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
                     "message": message, "lastTransitionTime": Time(self.context.clock.now()),
+                    "observedGeneration": pod.metadata.generation,
                 }]);
             }
             let patched = api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await;
@@ -231,7 +239,8 @@ impl Collector {
                 Err(error) => return Err(error),
             }
         }
-        let parameters = DeleteParams::background().grace_period(0).preconditions(preconditions);
+        // Without a propagation policy, which would override that of an orphan or foreground deletion under way.
+        let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
         match api.delete(&key.name, &parameters).await {
             Ok(_) => Ok(()),
             Err(error) if is_not_found(&error) => Ok(()),

@@ -5,4 +5,5 @@ mod api;
 mod machines;
 mod node_ranges;
 mod resource_claims;
+mod taint_eviction;
 mod workloads;

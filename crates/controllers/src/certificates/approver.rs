@@ -32,6 +32,8 @@ use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 2;
+/// How often a requester is reviewed again who lacked the permission: its role binding may be created after the CSR.
+const REVIEW_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15);
 
 #[derive(Clone)]
 struct Approver {
@@ -225,7 +227,7 @@ impl Approver {
                         break;
                     }
                 }
-                let Some(message) = message else { return Ok(Next::Done) };
+                let Some(message) = message else { return Ok(Next::After(REVIEW_RETRY_INTERVAL)) };
                 message
             }
         };

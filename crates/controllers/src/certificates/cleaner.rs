@@ -1,4 +1,4 @@
-//! The CSR cleaner: deletes decided CSRs after an hour, pending ones after a day, those with an expired certificate at
+//! The CSR cleaner: deletes issued, denied and failed CSRs after an hour, others after a day, those with an expired certificate at
 //! once, and PodCertificateRequests after 15 minutes. Triggered by changes and by each request's deadline.
 
 use component::api::Object;
@@ -68,9 +68,13 @@ pub(super) fn deadline(request: &CertificateSigningRequest) -> Timestamp {
         let time = condition.last_update_time.as_ref().or(condition.last_transition_time.as_ref());
         time.map_or(created, |time| time.0)
     };
-    let decided =
-        ["Denied", "Failed", "Approved"].iter().find_map(|kind| condition(request, kind)).map(since);
-    let Some(decided) = decided else { return created + PENDING_TTL };
+    let decision = ["Denied", "Failed", "Approved"].iter().find_map(|kind| condition(request, kind));
+    let Some(decision) = decision else { return created + PENDING_TTL };
+    let decided = since(decision);
+    // An external signer may take its time.
+    if decision.type_ == "Approved" && !is_issued(request) {
+        return decided + PENDING_TTL;
+    }
     let expires = request.status.as_ref().and_then(|status| status.certificate.as_ref()).and_then(|pem| {
         let block = pem::parse(&pem.0).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
@@ -85,7 +89,9 @@ pub(super) fn deadline(request: &CertificateSigningRequest) -> Timestamp {
 impl<K: Object<DynamicType = ()>> Cleaner<K> {
     fn start(self, name: &'static str) {
         let queue: WorkQueue<ObjectKey> = WorkQueue::new();
-        let (keys, requests, context) = (queue.clone(), self.requests.clone(), self.context.clone());
+        let keys = queue.clone();
+        let requests = self.requests.clone();
+        let context = self.context.clone();
         requests.on_change(move |change| {
             if change.new.is_some() {
                 keys.add(ObjectKey::of(&**change.latest()));

@@ -16,6 +16,29 @@ pub const NODES: &str = "system:nodes";
 /// The prefix of node user names.
 pub const NODE_USER: &str = "system:node:";
 
+const KEY_ENCIPHERMENT: &str = "key encipherment";
+
+/// Why a signer refuses a request, with upstream's messages for the `Failed` condition.
+#[derive(Debug, thiserror::Error)]
+pub enum RuleViolation {
+    #[error("subject organization is not {NODES}")]
+    Organization,
+    #[error("subject common name does not begin with {NODE_USER}")]
+    CommonName,
+    #[error("{0} subjectAltNames are not allowed")]
+    AlternativeNames(&'static str),
+    #[error("DNS or IP subjectAltName is required")]
+    NoAlternativeName,
+    #[error("usages did not match [{}]", .0.join(" "))]
+    KubeletUsages([&'static str; 3]),
+    #[error("invalid usage for client certificate: {0}")]
+    ClientUsage(String),
+    #[error("missing required usage for client certificate: client auth")]
+    NoClientAuth,
+    #[error("signer {0} is not supported")]
+    UnknownSigner(String),
+}
+
 /// The contents of a request whose signature was checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParsedCsr {
@@ -114,53 +137,61 @@ impl ParsedCsr {
         self.common_name.strip_prefix(NODE_USER).filter(|name| !name.is_empty())
     }
 
-    fn node_subject(&self) -> Result<(), String> {
+    fn check_node_subject(&self) -> Result<(), RuleViolation> {
         if self.organizations != [NODES] {
-            return Err(format!("organization must be exactly {NODES}"));
+            return Err(RuleViolation::Organization);
         }
         match self.node() {
             Some(_) => Ok(()),
-            None => Err(format!("subject common name must begin with {NODE_USER}")),
+            None => Err(RuleViolation::CommonName),
         }
     }
 
     /// Validates the request against a signer's rules and these usages.
-    pub fn fits(&self, signer: &str, usages: &[String]) -> Result<(), String> {
-        let usages: BTreeSet<&str> = usages.iter().map(String::as_str).collect();
-        let exactly = |last: &'static str| {
-            let few = BTreeSet::from(["digital signature", last]);
-            let many = BTreeSet::from(["digital signature", "key encipherment", last]);
-            usages == few || usages == many
-        };
+    pub fn fits(&self, signer: &str, usages: &[String]) -> Result<(), RuleViolation> {
         match signer {
             KUBELET_CLIENT => {
-                self.node_subject()?;
-                if !self.dns_names.is_empty() || !self.addresses.is_empty() || self.has_other_names {
-                    return Err("subject alternative names are not allowed".to_owned());
+                self.check_node_subject()?;
+                if !self.dns_names.is_empty() {
+                    return Err(RuleViolation::AlternativeNames("DNS"));
                 }
-                if exactly("client auth") { Ok(()) } else { Err("usages did not match".to_owned()) }
+                if !self.addresses.is_empty() {
+                    return Err(RuleViolation::AlternativeNames("IP"));
+                }
+                if self.has_other_names {
+                    return Err(RuleViolation::AlternativeNames("Email and URI"));
+                }
+                check_kubelet_usages(usages, ["client auth", "digital signature", KEY_ENCIPHERMENT])
             }
             KUBELET_SERVING => {
-                self.node_subject()?;
-                if self.has_other_names {
-                    return Err(
-                        "only DNS names and IP addresses are allowed as subject alternative names".to_owned()
-                    );
-                }
+                self.check_node_subject()?;
                 if self.dns_names.is_empty() && self.addresses.is_empty() {
-                    return Err("at least one DNS name or IP address is required".to_owned());
+                    return Err(RuleViolation::NoAlternativeName);
                 }
-                if exactly("server auth") { Ok(()) } else { Err("usages did not match".to_owned()) }
+                if self.has_other_names {
+                    return Err(RuleViolation::AlternativeNames("Email and URI"));
+                }
+                check_kubelet_usages(usages, ["digital signature", KEY_ENCIPHERMENT, "server auth"])
             }
             API_CLIENT => {
-                let allowed = ["client auth", "digital signature", "key encipherment"];
-                let good =
-                    usages.contains("client auth") && usages.iter().all(|usage| allowed.contains(usage));
-                if good { Ok(()) } else { Err("usages did not match".to_owned()) }
+                let allowed = ["client auth", "digital signature", KEY_ENCIPHERMENT];
+                if let Some(usage) = usages.iter().find(|usage| !allowed.contains(&usage.as_str())) {
+                    return Err(RuleViolation::ClientUsage(usage.clone()));
+                }
+                if !usages.iter().any(|usage| usage == "client auth") {
+                    return Err(RuleViolation::NoClientAuth);
+                }
+                Ok(())
             }
-            _ => Err(format!("signer {signer} is not supported")),
+            _ => Err(RuleViolation::UnknownSigner(signer.to_owned())),
         }
     }
+}
+
+/// A kubelet's usages must be exactly these. Key encipherment is optional, since only RSA keys have it.
+fn check_kubelet_usages(usages: &[String], expected: [&'static str; 3]) -> Result<(), RuleViolation> {
+    let usages: BTreeSet<&str> = usages.iter().map(String::as_str).chain([KEY_ENCIPHERMENT]).collect();
+    if usages == BTreeSet::from(expected) { Ok(()) } else { Err(RuleViolation::KubeletUsages(expected)) }
 }
 
 /// The usages of a request.

@@ -238,7 +238,10 @@ impl Signer {
         };
         let usages = request::usages(&found);
         let csr = request::parse(&found.spec.request.0);
-        let csr = csr.and_then(|csr| csr.fits(&found.spec.signer_name, &usages).map(|()| csr));
+        let csr = csr.and_then(|csr| {
+            csr.fits(&found.spec.signer_name, &usages).map_err(|violation| violation.to_string())?;
+            Ok(csr)
+        });
         let changed = match csr {
             Err(why) => with_condition(&found, "Failed", "SignerValidationFailure", why),
             Ok(mut csr) => {

@@ -84,6 +84,18 @@ fn signer_rules() {
 }
 
 #[test]
+fn refusals_have_upstreams_messages() {
+    let request = csr("system:node:a", "system:nodes", &[]);
+    for (signer, expected) in [
+        (KUBELET_CLIENT, "usages did not match [client auth digital signature key encipherment]"),
+        (KUBELET_SERVING, "DNS or IP subjectAltName is required"),
+        (API_CLIENT, "invalid usage for client certificate: server auth"),
+    ] {
+        assert_eq!(request.fits(signer, &SERVER.map(str::to_owned)).unwrap_err().to_string(), expected);
+    }
+}
+
+#[test]
 fn a_csr_signed_by_another_key_is_invalid() {
     let text = pkcs10("system:node:a", "system:nodes", &[]);
     let mut bytes = pem::parse(&text).unwrap().into_contents();
@@ -231,7 +243,8 @@ fn stale_csrs_are_deleted() {
         request(KUBELET_CLIENT, &CLIENT, "u", json!({"conditions": [condition]}))
     };
     assert_eq!(hours(&request(KUBELET_CLIENT, &CLIENT, "u", json!({}))), 24);
-    for kind in ["Approved", "Denied", "Failed"] {
+    assert_eq!(hours(&decided("Approved")), 26, "it still waits for its signer");
+    for kind in ["Denied", "Failed"] {
         assert_eq!(hours(&decided(kind)), 3, "{kind}");
     }
     let (authority, _) = authority();

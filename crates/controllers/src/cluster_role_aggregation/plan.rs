@@ -3,7 +3,7 @@
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use pod_rules::labels;
 
-/// The desired rules, deduplicated and ordered by role name; `None` if the role is not aggregated or is up to date.
+/// The desired rules, deduplicated and ordered by selector and role name; `None` if the role is not aggregated or is up to date.
 pub(crate) fn rules(
     sum: &ClusterRole,
     roles: impl IntoIterator<Item = impl AsRef<ClusterRole>>,
@@ -12,12 +12,10 @@ pub(crate) fn rules(
     let mut parts: Vec<_> = roles.into_iter().collect();
     parts.sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
     let mut wanted: Vec<PolicyRule> = Vec::new();
-    for part in parts.iter().map(AsRef::as_ref).filter(|part| part.metadata.name != sum.metadata.name) {
-        let selected = |selector| labels::selects(Some(selector), part.metadata.labels.as_ref());
-        if !selectors.iter().any(selected) {
-            continue;
-        }
-        for rule in part.rules.iter().flatten().map(without_empty_lists) {
+    let others = || parts.iter().map(AsRef::as_ref).filter(|part| part.metadata.name != sum.metadata.name);
+    for selector in selectors {
+        let selected = others().filter(|part| labels::selects(Some(selector), part.metadata.labels.as_ref()));
+        for rule in selected.flat_map(|part| part.rules.iter().flatten()).map(without_empty_lists) {
             if !wanted.contains(&rule) {
                 wanted.push(rule);
             }

@@ -34,7 +34,7 @@ fn an_aggregated_role_has_the_rules_of_its_parts() {
     };
     for (parts, now, expected) in [
         (&["a"][..], &[][..], Some("watch get")),
-        (&["b", "a"], &[], Some("watch get list")),
+        (&["b", "a"], &[], Some("get list watch")),
         (&["b", "a"], &["list", "get", "watch"], None),
         (&["a"], &["watch", "get", "list"], Some("watch get")),
         (&["c"], &["get"], Some("")),

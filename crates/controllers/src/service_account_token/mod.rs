@@ -10,7 +10,8 @@ mod signer;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use component::controller::Next;
 use component::informer::Informer;
@@ -19,6 +20,7 @@ use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use serde_json::json;
 
 use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
@@ -35,27 +37,43 @@ struct Issuer {
     accounts: Informer<ServiceAccount>,
     authority: Arc<str>,
     signer: Option<Arc<Signer>>,
+    /// Deleted Secrets that their account may still list.
+    deleted: Arc<Mutex<BTreeMap<ObjectKey, Arc<Secret>>>>,
 }
 
 /// Starts the issuer; tokens come with this certificate authority in PEM, and are from `signer` if there is one.
 pub fn start(context: &Context, informers: &Informers, authority: &str, signer: Option<Arc<Signer>>) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
-    let (secrets, accounts) = (&informers.account_tokens, &informers.service_accounts);
-    wiring::enqueue_on_change(&queue, secrets);
-    let (keys, all) = (queue.clone(), secrets.clone());
-    accounts.on_change(move |change| {
-        let account = ObjectKey::of(&**change.latest());
-        let of_account = |secret: &Arc<Secret>| plan::account(secret) == Some(account.name.as_str());
-        let secrets = all.in_namespace(&account.namespace).into_iter().filter(of_account);
-        secrets.for_each(|secret| keys.add(ObjectKey::of(&*secret)));
-    });
+    let secrets = &informers.account_tokens;
+    let accounts = &informers.service_accounts;
     let issuer = Issuer {
         client: context.client.clone(),
         secrets: secrets.clone(),
         accounts: accounts.clone(),
         authority: authority.into(),
         signer,
+        deleted: Arc::default(),
     };
+    let keys = queue.clone();
+    let deleted = issuer.deleted.clone();
+    secrets.on_change(move |change| {
+        let key = ObjectKey::of(&**change.latest());
+        if change.new.is_none() {
+            deleted
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(key.clone(), change.latest().clone());
+        }
+        keys.add(key);
+    });
+    let keys = queue.clone();
+    let tokens = secrets.clone();
+    accounts.on_change(move |change| {
+        let account = ObjectKey::of(&**change.latest());
+        let of_account = |secret: &Arc<Secret>| plan::account(secret) == Some(account.name.as_str());
+        let secrets = tokens.in_namespace(&account.namespace).into_iter().filter(of_account);
+        secrets.for_each(|secret| keys.add(ObjectKey::of(&*secret)));
+    });
     let caches: [&dyn Cache; 2] = [secrets, accounts];
     wiring::run(
         context,
@@ -67,14 +85,33 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
 }
 
 impl Issuer {
+    fn deleted(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Arc<Secret>>> {
+        self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes a deleted token from the `secrets` of its ServiceAccount.
+    async fn remove_reference(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(secret) = self.deleted().get(key).cloned() else { return Ok(Next::Done) };
+        let account_key = ObjectKey::new(&*key.namespace, plan::account(&secret).unwrap_or_default());
+        if let Some(account) = self.accounts.get(&account_key)
+            && let Some(remaining) = plan::references_without(&account, &secret)
+        {
+            let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &key.namespace);
+            let patch = json!({"metadata": {"resourceVersion": account.metadata.resource_version}, "secrets": remaining});
+            api.merge(&account_key.name, patch).await?;
+        }
+        self.deleted().remove(key);
+        Ok(Next::Done)
+    }
+
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
-        let Some(secret) = self.secrets.get(key) else { return Ok(Next::Done) };
+        let Some(secret) = self.secrets.get(key) else { return self.remove_reference(key).await };
         let Some(name) = plan::account(&secret) else { return Ok(Next::Done) };
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &key.namespace);
         let account = match self.accounts.get(&ObjectKey::new(&*key.namespace, name)) {
-            Some(account) => Some(account),
+            Some(account) if plan::belongs_to(&secret, &account) => Some(account),
             // The cache may be stale, and deleting the Secret cannot be undone.
-            None => accounts.get_opt(name).await?.map(Arc::new),
+            _ => accounts.get_opt(name).await?.map(Arc::new),
         };
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &key.namespace);
         let done = match plan::plan(&secret, account.as_deref(), &self.authority) {

@@ -2,7 +2,7 @@
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
-use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::{ObjectReference, Secret, ServiceAccount};
 
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
@@ -35,14 +35,31 @@ fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     Some(value.as_str()).filter(|value| !value.is_empty())
 }
 
+/// Whether a Secret is for this account, and not for an earlier one of its name.
+pub fn belongs_to(secret: &Secret, account: &ServiceAccount) -> bool {
+    annotation(secret, ACCOUNT_UID).is_none_or(|uid| Some(uid) == account.metadata.uid.as_deref())
+}
+
+/// An account's `secrets` without a deleted token; `None` if it does not list that token.
+pub fn references_without<'a>(
+    account: &'a ServiceAccount,
+    token: &Secret,
+) -> Option<Vec<&'a ObjectReference>> {
+    let references = account.secrets.as_ref().filter(|_| belongs_to(token, account))?;
+    let remaining: Vec<_> =
+        references.iter().filter(|reference| reference.name != token.metadata.name).collect();
+    (remaining.len() < references.len()).then_some(remaining)
+}
+
 /// Decides about a Secret.
 pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) -> Action {
     if secret.metadata.deletion_timestamp.is_some() {
         return Action::Nothing;
     }
-    let uid = account.and_then(|account| account.metadata.uid.as_deref());
-    let known = annotation(secret, ACCOUNT_UID);
-    let Some(uid) = uid.filter(|uid| known.is_none_or(|known| known == *uid)) else { return Action::Delete };
+    let account = account.filter(|account| belongs_to(secret, account));
+    let Some(uid) = account.and_then(|account| account.metadata.uid.as_deref()) else {
+        return Action::Delete;
+    };
     let mut filled = secret.clone();
     filled.metadata.annotations.get_or_insert_default().insert(ACCOUNT_UID.to_owned(), uid.to_owned());
     let data = filled.data.get_or_insert_default();

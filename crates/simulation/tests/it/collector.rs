@@ -309,3 +309,203 @@ fn custom_objects_migrate_into_the_version_that_is_stored_now() {
         .await;
     });
 }
+
+const WIDGETS_V1: &str = "/apis/example.com/v1/namespaces/default/widgets";
+const WIDGETS_V2: &str = "/apis/example.com/v2/namespaces/default/widgets";
+
+/// Creates an object in the namespace `default`, and returns a reference to it.
+async fn create_owner(cluster: &Cluster, path: &str, object: Value) -> Value {
+    create(cluster, path, object.clone()).await;
+    let name = object["metadata"]["name"].as_str().expect("a name");
+    let group = if path.starts_with("/apis/example.com/") { "example.com/" } else { "" };
+    let plural = path.rsplit('/').next().expect("a plural");
+    let item = cluster.store().get(&format!("/registry/{group}{plural}/default/{name}")).await;
+    let item = item.expect("read").expect("it is stored");
+    let created = api_machinery::encode::parse(&item.value, item.mod_revision).expect("JSON");
+    json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "name": name,
+        "uid": created["metadata"]["uid"]})
+}
+
+fn has_map(cluster: &Cluster, name: &str) -> bool {
+    stored(cluster, &format!("configmaps/default/{name}")).is_some()
+}
+
+/// Serves Widgets in `v2` only, and waits until `v1` is gone. The controllers have not discovered that yet.
+async fn stop_serving_v1(cluster: &Cluster) {
+    let mut versions = definition("v2")["spec"]["versions"].clone();
+    versions[0]["served"] = false.into();
+    patch(cluster, &format!("{DEFINITIONS}/{WIDGETS}"), json!({"spec": {"versions": versions}})).await;
+    for _ in 0..100 {
+        if cluster.request("GET", WIDGETS_V1, None, Vec::new()).await.is_err() {
+            return;
+        }
+    }
+    panic!("v1 is still served");
+}
+
+/// Defines Widgets with `v1` as their only version, and lets the controllers discover them.
+async fn define_v1(cluster: &mut Cluster) {
+    let mut crd = definition("v1");
+    crd["spec"]["versions"][1]["served"] = false.into();
+    create(cluster, DEFINITIONS, crd).await;
+    pass(cluster, 5).await;
+}
+
+#[test]
+fn a_crd_upgrade_neither_deletes_nor_leaks_dependents() {
+    simulated(async {
+        let mut cluster = Cluster::start(8).await.expect("a cluster");
+        define_v1(&mut cluster).await;
+        let doomed = create_owner(&cluster, WIDGETS_V1, widget("doomed")).await;
+        create(&cluster, MAPS, map("garbage", &[doomed])).await;
+        let parent = create_owner(&cluster, MAPS, map("parent", &[])).await;
+        let mut child = widget("child");
+        child["metadata"]["ownerReferences"] = json!([parent]);
+        create(&cluster, WIDGETS_V1, child).await;
+        pass(&mut cluster, 5).await;
+
+        stop_serving_v1(&cluster).await;
+        let new = json!({"apiVersion": "example.com/v2", "kind": "Widget", "metadata": {"name": "new"}});
+        let new = create_owner(&cluster, WIDGETS_V2, new).await;
+        create(&cluster, MAPS, map("owned", &[new])).await;
+        delete(&cluster, &format!("{WIDGETS_V2}/doomed")).await;
+        delete(&cluster, &format!("{MAPS}/parent?propagationPolicy=Orphan")).await;
+        pass(&mut cluster, 60).await;
+        assert!(has_map(&cluster, "owned"), "its owner exists");
+        assert!(!has_map(&cluster, "garbage"), "its owner was deleted between two informers");
+        assert!(!has_map(&cluster, "parent"));
+        let child = stored(&cluster, "example.com/widgets/default/child").expect("it was orphaned");
+        assert_eq!(child["metadata"]["ownerReferences"], Value::Null);
+    });
+}
+
+#[test]
+fn deleting_a_crd_deletes_the_dependents_of_its_objects() {
+    simulated(async {
+        let mut cluster = Cluster::start(9).await.expect("a cluster");
+        define_v1(&mut cluster).await;
+        let owner = create_owner(&cluster, WIDGETS_V1, widget("a")).await;
+        // An owner of an unknown kind keeps the dependent until the Widget's kind is long gone.
+        let unknown = json!({"apiVersion": "other.example/v1", "kind": "Other", "name": "o", "uid": "o"});
+        create(&cluster, MAPS, map("late", &[owner.clone(), unknown])).await;
+        create(&cluster, MAPS, map("prompt", std::slice::from_ref(&owner))).await;
+        pass(&mut cluster, 5).await;
+        delete(&cluster, &format!("{DEFINITIONS}/{WIDGETS}")).await;
+        pass(&mut cluster, 10).await;
+        assert!(has_map(&cluster, "late") && !has_map(&cluster, "prompt"));
+        patch(&cluster, &format!("{MAPS}/late"), json!({"metadata": {"ownerReferences": [owner]}})).await;
+        wait(&mut cluster, 10, "it is collected", |cluster| !has_map(cluster, "late")).await;
+    });
+}
+
+#[test]
+fn owner_references_resolve_as_upstream() {
+    simulated(async {
+        let mut cluster = Cluster::start(10).await.expect("a cluster");
+        let cases = [
+            ("lower-case", "v1", "configmap", false),
+            ("unwatched", "events.k8s.io/v1", "Event", false),
+            ("unserved-version", "v2", "ConfigMap", true),
+            ("unknown-kind", "v1", "Nothing", true),
+        ];
+        for (name, api_version, kind, _) in cases {
+            let missing = json!({"apiVersion": api_version, "kind": kind, "name": "missing", "uid": name});
+            create(&cluster, MAPS, map(name, &[missing])).await;
+        }
+        pass(&mut cluster, 30).await;
+        for (name, _, _, is_kept) in cases {
+            assert_eq!(has_map(&cluster, name), is_kept, "{name}");
+        }
+    });
+}
+
+fn quota_usage(cluster: &Cluster) -> Value {
+    stored(cluster, "resourcequotas/default/q").unwrap_or_default()["status"]["used"].clone()
+}
+
+async fn create_widget_quota(cluster: &Cluster) {
+    let hard = json!({"pods": "1", "count/widgets.example.com": "5"});
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": hard}});
+    create(cluster, "/api/v1/namespaces/default/resourcequotas", quota).await;
+}
+
+#[test]
+fn a_kind_that_cannot_be_listed_holds_up_no_other() {
+    simulated(async {
+        let mut cluster = Cluster::start(11).await.expect("a cluster");
+        define(&mut cluster).await;
+        create(&cluster, WIDGETS_V1, widget("a")).await;
+        let service = json!({"namespace": "default", "name": "missing"});
+        let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": {"service": service}});
+        let conversion = json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}});
+        patch(&cluster, &format!("{DEFINITIONS}/{WIDGETS}"), conversion).await;
+        pass(&mut cluster, 5).await;
+        assert!(cluster.request("GET", WIDGETS_V2, None, Vec::new()).await.is_err());
+        cluster.restart("controllers").await.expect("restarted");
+
+        create_widget_quota(&cluster).await;
+        create(&cluster, MAPS, map("garbage", &[owner("never", "1-2-3")])).await;
+        wait(&mut cluster, 10, "pods are counted", |cluster| quota_usage(cluster) == json!({"pods": "0"}))
+            .await;
+        wait(&mut cluster, 45, "garbage is collected", |cluster| !has_map(cluster, "garbage")).await;
+    });
+}
+
+#[test]
+fn a_quota_counts_a_kind_that_is_defined_later() {
+    simulated(async {
+        let mut cluster = Cluster::start(12).await.expect("a cluster");
+        create_widget_quota(&cluster).await;
+        pass(&mut cluster, 5).await;
+        define_v1(&mut cluster).await;
+        assert_eq!(quota_usage(&cluster), json!({"pods": "0", "count/widgets.example.com": "0"}));
+    });
+}
+
+#[test]
+fn the_pod_garbage_collector_keeps_the_propagation_policy() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    simulated(async {
+        let mut cluster = Cluster::start(13).await.expect("a cluster");
+        pass(&mut cluster, 2).await;
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
+            "spec": {"containers": [{"name": "c", "image": "x:1"}]}});
+        let mut reference = create_owner(&cluster, PODS, pod).await;
+        reference["blockOwnerDeletion"] = true.into();
+        let mut held = map("held", &[reference]);
+        held["metadata"]["finalizers"] = json!(["x.y/z"]);
+        create(&cluster, MAPS, held).await;
+        pass(&mut cluster, 2).await;
+        delete(&cluster, &format!("{PODS}/p?propagationPolicy=Foreground")).await;
+        pass(&mut cluster, 30).await;
+        let pod = stored(&cluster, "pods/default/p").expect("it waits for its dependent");
+        assert_eq!(pod["status"]["phase"], "Failed");
+        assert_eq!(pod["status"]["observedGeneration"], pod["metadata"]["generation"]);
+    });
+}
+
+#[test]
+fn a_deleted_token_leaves_the_secrets_of_its_account() {
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+    simulated(async {
+        let mut cluster = Cluster::start(14).await.expect("a cluster");
+        let account =
+            json!({"metadata": {"name": "robot"}, "secrets": [{"name": "token"}, {"name": "other"}]});
+        create(&cluster, "/api/v1/namespaces/default/serviceaccounts", account).await;
+        let metadata =
+            json!({"name": "token", "annotations": {"kubernetes.io/service-account.name": "robot"}});
+        create(
+            &cluster,
+            SECRETS,
+            json!({"metadata": metadata, "type": "kubernetes.io/service-account-token"}),
+        )
+        .await;
+        pass(&mut cluster, 5).await;
+        delete(&cluster, &format!("{SECRETS}/token")).await;
+        wait(&mut cluster, 10, "only the other is listed", |cluster| {
+            stored(cluster, "serviceaccounts/default/robot").expect("it stays")["secrets"]
+                == json!([{"name": "other"}])
+        })
+        .await;
+    });
+}

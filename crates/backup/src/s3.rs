@@ -15,7 +15,7 @@ use bytes::Bytes;
 use cloud::aws::credentials::CredentialChain;
 use cloud::aws::session::Session;
 use cloud::aws::sign::{self, Credentials, Scope};
-use cloud::aws::{AwsConfig, profile, xml};
+use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -268,7 +268,10 @@ impl Bucket {
         let date = sign::amz_date(Clock::system().now());
         let hash = sign::hexadecimal(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
         let token = credentials.session_token.as_deref().unwrap_or_default();
+        // A bucket with Object Lock refuses uploads without a checksum. Of those it takes, other servers know only MD5.
+        let md5 = if body.is_empty() { String::new() } else { checksum::content_md5(body) };
         let mut headers = vec![
+            ("content-md5", &*md5),
             ("host", &*self.host),
             ("range", range),
             ("x-amz-content-sha256", &hash),
@@ -372,5 +375,30 @@ fn credential_source(flags: &S3Flags, region: &str) -> Result<CredentialSource> 
             Ok(CredentialSource::Chain(Box::new(chain.context("--etcd-s3 without --etcd-s3-access-key")?)))
         }
         (_, None) => bail!("--etcd-s3-access-key and --etcd-s3-secret-key must be set together"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        s3: S3Flags,
+    }
+
+    #[test]
+    fn an_upload_has_a_signed_checksum() {
+        let arguments = "skiff --etcd-s3 --etcd-s3-endpoint http://127.0.0.1:1 --etcd-s3-bucket locked \
+                         --etcd-s3-access-key test --etcd-s3-secret-key test";
+        let flags = Command::parse_from(arguments.split_whitespace()).s3;
+        let bucket = Bucket::new(&flags).expect("valid flags").expect("a bucket");
+        let request = bucket.request(&Method::PUT, "/locked/a", "", &"abc".into()).expect("a request");
+        assert_eq!(request.headers()["content-md5"], "kAFQmDzST7DWlj99KOF/cg==");
+        let authorization = request.headers()["authorization"].to_str().expect("text");
+        assert!(authorization.contains("SignedHeaders=content-md5;host;"), "{authorization}");
     }
 }

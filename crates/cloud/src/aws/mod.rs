@@ -6,6 +6,7 @@
 
 mod annotations;
 mod attributes;
+pub mod checksum;
 pub mod client;
 mod credential_source;
 pub mod credentials;

@@ -6,7 +6,7 @@ use crate::provider::{LoadBalancerPort, LoadBalancerSpec, ProviderError, Provide
 
 pub(super) const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
 /// The annotations that take effect here, without [`PREFIX`].
-pub(super) const SUPPORTED: [&str; 23] = [
+pub(super) const SUPPORTED: [&str; 24] = [
     "access-log-enabled",
     "access-log-s3-bucket-name",
     "access-log-s3-bucket-prefix",
@@ -30,6 +30,7 @@ pub(super) const SUPPORTED: [&str; 23] = [
     "ssl-ports",
     "subnets",
     "target-group-attributes",
+    "target-node-labels",
 ];
 /// ELB's default for the HTTP health checks of network load balancers.
 pub(super) const DEFAULT_SUCCESS_CODES: &str = "200-399";

@@ -13,11 +13,29 @@ pub(super) const INTERNAL: &str = "internal";
 /// Unsupported annotations whose purpose is to restrict clients.
 const FIREWALL_ANNOTATIONS: [&str; 2] = ["security-groups", "security-group-prefix-lists"];
 
+/// The values of `type` that address the AWS Load Balancer Controller, whose load balancers are internal by default.
+const CONTROLLER_TYPES: [&str; 2] = ["external", "nlb-ip"];
+
 /// The ELB scheme. Any value of the `internal` annotation but `false` counts: old manifests set it to `0.0.0.0/0`.
 pub(super) fn scheme(spec: &LoadBalancerSpec) -> &'static str {
-    let differs =
-        |suffix, public| annotation(spec, suffix).is_some_and(|value| !value.eq_ignore_ascii_case(public));
-    if differs("internal", "false") || differs("scheme", PUBLIC) { INTERNAL } else { PUBLIC }
+    let internal = annotation(spec, "internal");
+    let scheme = annotation(spec, "scheme");
+    let is_internal = if internal.is_none() && scheme.is_none() {
+        is_private_by_default(spec)
+    } else {
+        internal.is_some_and(|value| value != "false")
+            || scheme.is_some_and(|value| !value.eq_ignore_ascii_case(PUBLIC))
+    };
+    if is_internal { INTERNAL } else { PUBLIC }
+}
+
+fn is_private_by_default(spec: &LoadBalancerSpec) -> bool {
+    annotation(spec, "type").is_some_and(is_controller_type)
+        || annotation(spec, "private-ipv4-addresses").is_some()
+}
+
+fn is_controller_type(value: &str) -> bool {
+    CONTROLLER_TYPES.iter().any(|known| known.eq_ignore_ascii_case(value))
 }
 
 fn ipv4_range(text: &str) -> Option<Range> {
@@ -26,14 +44,14 @@ fn ipv4_range(text: &str) -> Option<Range> {
 
 /// The ranges to admit, in canonical form. `None` admits every client; an empty set admits none.
 pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>> {
-    if spec.source_ranges.is_empty() {
-        return FIREWALL_ANNOTATIONS
-            .iter()
-            .any(|suffix| annotation(spec, suffix).is_some())
-            .then(BTreeSet::new);
+    let has_firewall = FIREWALL_ANNOTATIONS.iter().any(|suffix| annotation(spec, suffix).is_some());
+    let ranges = || spec.source_ranges.iter().filter_map(|text| ipv4_range(text));
+    // Charts list 0.0.0.0/0 by default, which must not undo the restriction of a security group.
+    let admits_all = spec.source_ranges.is_empty() || ranges().any(|range| range.prefix() == 0);
+    if admits_all && !has_firewall {
+        return None;
     }
-    let ranges = spec.source_ranges.iter().filter_map(|text| ipv4_range(text));
-    ranges.map(|range| (range.prefix() > 0).then(|| range.to_string())).collect()
+    Some(ranges().filter(|range| range.prefix() > 0).map(|range| range.to_string()).collect())
 }
 
 /// Describes the settings that are not applied as written.
@@ -43,6 +61,10 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
         let Some(value) = annotation(spec, suffix) else { continue };
         match (suffix, value) {
             ("internal", _) | ("type", "nlb") | ("nlb-target-type", "instance") | ("ip-address-type", "ipv4") => {}
+            ("type", _) if is_controller_type(value) => warnings.push(format!(
+                "{PREFIX}type {value} is served here, with instance targets: the load balancer is {}",
+                scheme(spec)
+            )),
             _ if SUPPORTED.contains(&suffix) => {}
             ("scheme", _) if value.eq_ignore_ascii_case(scheme(spec)) => {}
             ("scheme", _) => warnings.push(format!(

@@ -48,6 +48,16 @@ pub(super) fn is_internal(spec: &LoadBalancerSpec) -> bool {
     annotation(spec, INTERNAL).is_some_and(|value| !value.eq_ignore_ascii_case("false"))
 }
 
+/// The annotation that keeps a port off the load balancer.
+fn no_rule_annotation(port: u16) -> String {
+    format!("service.beta.kubernetes.io/port_{port}_no_lb_rule")
+}
+
+/// Whether a port is kept off the load balancer. Any value but `false` selects the more private choice.
+pub(super) fn is_port_omitted(spec: &LoadBalancerSpec, port: u16) -> bool {
+    annotation(spec, &no_rule_annotation(port)).is_some_and(|value| !value.eq_ignore_ascii_case("false"))
+}
+
 fn list(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
     annotation(spec, name)
         .iter()
@@ -109,6 +119,8 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
         (false, true) => &[DNS_LABEL],
         (false, false) => &[ADDRESS_NAME, ADDRESS_GROUP],
     });
+    let port_annotations: Vec<String> = spec.ports.iter().map(|port| no_rule_annotation(port.port)).collect();
+    supported.extend(port_annotations.iter().map(String::as_str));
     let prefixes = ["service.beta.kubernetes.io/azure-", "service.beta.kubernetes.io/port_"];
     let mut warnings = service::warnings(spec, &ranges(spec), &prefixes, &supported);
     if flag_annotation(spec, INTERNAL).is_err() {

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use super::Azure;
-use super::exposure::{self, Exposure, SUBNET, is_internal};
+use super::exposure::{self, Clients, Exposure, SUBNET, is_internal};
 use super::load_balancer_parts::{FRONTENDS, POOLS, Parts, Target, is_empty};
 use super::resource_manager::{Edit, has_failed};
 use super::security_rules::wanted_rules;
@@ -109,9 +109,21 @@ impl LoadBalancers for Azure {
 
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let prefix = resource_prefix(&self.cluster, &spec.service);
+        let mut published = spec.clone();
+        published.ports.retain(|port| !exposure::is_port_omitted(spec, port.port));
+        let omits_ports = published.ports.len() < spec.ports.len();
+        let spec = &published;
         // These come before validation, so that a Service that has become more private does not stay open.
         self.leave_load_balancer(&prefix, !is_internal(spec)).await?;
-        self.restrict_current_address(spec, &prefix).await?;
+        let clients = Clients::of(spec);
+        if clients.needs_security_group && self.layout.security_group.is_none() {
+            self.leave_load_balancer(&prefix, is_internal(spec)).await?;
+            let what = "the Service's annotations restrict its clients, which needs securityGroupName";
+            return Err(ProviderError::Permanent(what.to_owned()));
+        }
+        if clients.is_restricted || omits_ports {
+            self.restrict_current_address(spec, &prefix).await?;
+        }
         let exposure = Exposure::of(spec)?;
         let (frontend, public) = if exposure.is_internal {
             (self.internal_frontend(&prefix, &exposure)?, Value::Null)

@@ -64,15 +64,7 @@ impl Azure {
         spec: &LoadBalancerSpec,
         prefix: &str,
     ) -> ProviderResult<()> {
-        let clients = Clients::of(spec);
-        let group = match &self.layout.security_group {
-            Some(group) if clients.is_restricted => group,
-            None if clients.needs_security_group => {
-                let what = "the Service's annotations restrict its clients, which needs securityGroupName";
-                return Err(ProviderError::Permanent(what.to_owned()));
-            }
-            _ => return Ok(()),
-        };
+        let Some(group) = &self.layout.security_group else { return Ok(()) };
         let rules = self.list_all(&format!("{group}/securityRules")).await?;
         let Some(rule) = rules.iter().find(|rule| rule.text("/name").starts_with(prefix)) else {
             return Ok(());

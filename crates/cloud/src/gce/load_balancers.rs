@@ -57,6 +57,7 @@ impl<'a> Balancer<'a> {
                 self.remove_protocol(protocol).await?;
             }
         }
+        self.restrict_current_address(spec).await?;
         let exposure = Exposure::of(spec)?;
         let backends = gce.backends(spec).await?;
         let subnetworks: Vec<&str> = backends.keys().map(|(_, subnetwork)| subnetwork.as_str()).collect();
@@ -80,6 +81,15 @@ impl<'a> Balancer<'a> {
             gce.remove_found(unused).await?;
         }
         Ok(status)
+    }
+
+    /// Applies the source ranges to the address that the Service already has, so that they hold even if a later step fails.
+    async fn restrict_current_address(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
+        if spec.source_ranges.is_empty() {
+            return Ok(());
+        }
+        let Some(rule) = self.gce.get_own(&self.firewall("clients")).await? else { return Ok(()) };
+        self.ensure_firewalls(spec, rule.text("/destinationRanges/0")).await
     }
 
     async fn ensure_firewalls(&self, spec: &LoadBalancerSpec, address: &str) -> ProviderResult<()> {

@@ -96,9 +96,17 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     });
     let (keys, services) = (queue.clone(), informers.services.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let target = |node: &Arc<Node>| plan::target(node);
-        if change.old.and_then(target) != change.new.and_then(target) {
-            for service in services.list().iter().filter(|service| plan::wants(service)) {
+        let is_target_changed = change.old.and_then(plan::target) != change.new.and_then(plan::target);
+        let relabelled =
+            change.old.zip(change.new).filter(|(old, new)| old.metadata.labels != new.metadata.labels);
+        if !is_target_changed && relabelled.is_none() {
+            return;
+        }
+        for service in services.list().iter().filter(|service| plan::wants(service)) {
+            let is_selection_changed = relabelled.is_some_and(|(old, new)| {
+                plan::has_target_labels(service, old) != plan::has_target_labels(service, new)
+            });
+            if is_target_changed || is_selection_changed {
                 keys.add(ObjectKey::of(&**service));
             }
         }

@@ -14,6 +14,8 @@ use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, Prov
 pub(super) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// The label that excludes a node from load balancers.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// Limits a load balancer's targets to the nodes with these labels, as `KEY=VALUE` or `KEY`, separated by commas.
+const TARGET_LABELS: &str = "service.beta.kubernetes.io/aws-load-balancer-target-node-labels";
 /// The prefixes of the annotations that clouds define for load balancers.
 const ANNOTATION_PREFIXES: [&str; 3] =
     ["service.beta.kubernetes.io/", "networking.gke.io/", "cloud.google.com/"];
@@ -72,12 +74,29 @@ fn ingress(service: &Service) -> Vec<Ingress> {
 /// The node as a target of load balancers, if it is one. Readiness does not matter: health checks are the load balancer's, and
 /// a set of nodes that flaps would cut connections.
 pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
-    let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
+    // Any value but Go's spellings of false excludes the node.
+    let excluded = label(node, EXCLUDE_LABEL)
+        .is_some_and(|value| !matches!(value, "false" | "False" | "FALSE" | "f" | "F" | "0"));
     let leaves = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
     // An uninitialized node has no provider ID yet.
     let unknown = crate::node::plan::is_uninitialized(node);
     // Addresses are not what targets are found by, and change more often.
     (!excluded && !leaves && !unknown).then(|| NodeRef { addresses: Vec::new(), ..node_ref(node) })
+}
+
+fn label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    node.metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Whether a node has the labels that a Service requires of its targets.
+pub(super) fn has_target_labels(service: &Service, node: &Node) -> bool {
+    let required =
+        service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(TARGET_LABELS));
+    let entries = required.into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    entries.filter(|entry| !entry.is_empty()).all(|entry| {
+        let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
+        label(node, key.trim()).is_some_and(|own| value.is_empty() || own == value.trim())
+    })
 }
 
 /// The next step, given the last applied spec.
@@ -92,7 +111,8 @@ pub(super) fn plan(
     if !wants(service) {
         return Ok(Step::Delete);
     }
-    let spec = wanted(service, nodes.iter().filter_map(target).collect())?;
+    let targets = nodes.iter().filter(|node| has_target_labels(service, node)).filter_map(target);
+    let spec = wanted(service, targets.collect())?;
     let Some(applied) = applied.filter(|_| !ingress(service).is_empty() && has_finalizer(service)) else {
         return Ok(Step::Ensure(spec));
     };

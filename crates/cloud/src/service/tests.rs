@@ -111,3 +111,21 @@ fn the_status_is_written_when_it_differs() {
         Value::Null
     );
 }
+
+#[test]
+fn labels_select_the_targets() {
+    let exclude = "node.kubernetes.io/exclude-from-external-load-balancers";
+    for (required, labels, is_target) in [
+        ("", json!({exclude: "false"}), true),
+        ("", json!({exclude: ""}), false),
+        ("pool=edge, ingress", json!({"pool": "edge", "ingress": "any"}), true),
+        ("pool=edge, ingress", json!({"pool": "edge"}), false),
+        ("pool=edge", json!({"pool": "database"}), false),
+    ] {
+        let annotations =
+            json!({"service.beta.kubernetes.io/aws-load-balancer-target-node-labels": required});
+        let service = service(&json!({"metadata": {"annotations": annotations}}));
+        let targets = applied(&service, &[node(&json!({"metadata": {"labels": labels}}))]).nodes;
+        assert_eq!(!targets.is_empty(), is_target, "{required} {labels}");
+    }
+}

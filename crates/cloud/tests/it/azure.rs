@@ -229,6 +229,22 @@ async fn security_rules_admit_only_the_services_clients() {
         ensure(&*fake.configured(r#""securityGroupName": """#).await, &spec).await,
         "needs securityGroupName",
     );
+    assert_eq!(fake.each("loadBalancers", "/name"), json!([]), "what cannot be restricted is not served");
+}
+
+#[tokio::test]
+async fn a_port_without_a_rule_is_not_published() {
+    let Some(fake) = Fake::start("azure").await else { return };
+    let provider = fake.configured("").await;
+    let mut spec = service("web", &[]);
+    spec.ports = ports(&[("TCP", 80), ("UDP", 53)]);
+    ensure(&*provider, &spec).await.expect("created");
+    spec.annotations = pairs(&[("service.beta.kubernetes.io/port_53_no_lb_rule", "true")]);
+    ensure(&*provider, &spec).await.expect("narrowed");
+    assert_eq!(security_rules(&fake), ["501 Allow Tcp Internet"]);
+    let rules = fake.each("loadBalancers", "/properties/loadBalancingRules");
+    assert_eq!(rules[0].as_array().map(Vec::len), Some(1), "{rules}");
+    assert_eq!(provider.load_balancers().expect("load balancers").warnings(&spec), [""; 0]);
 }
 
 #[tokio::test]

@@ -67,6 +67,10 @@ async fn annotations_select_the_scheme_and_unsupported_ones_give_events() {
         (&[("scheme", "internal")], "internal", 0),
         (&[("scheme", "private")], "internal", 1),
         (&[("scheme", "internet-facing"), ("internal", "true")], "internal", 1),
+        (&[("internal", "False")], "internal", 0),
+        (&[("type", "external")], "internal", 1),
+        (&[("type", "nlb-ip")], "internal", 1),
+        (&[("type", "external"), ("scheme", "internet-facing")], "internet-facing", 1),
         (&[("internal", "false"), ("type", "nlb")], "internet-facing", 0),
     ] {
         let spec = web(annotations, &[]);
@@ -122,6 +126,7 @@ async fn source_ranges_are_enforced_and_fail_closed() {
         (web(&[], &["10.3.0.0/16", "office"]), &["10.3.0.0/16"]),
         (web(&[], &["::/0"]), &[]),
         (web(&[("security-groups", "sg-1")], &[]), &[]),
+        (web(&[("security-groups", "sg-1")], &["0.0.0.0/0"]), &[]),
         (web(&[], &[]), &["0.0.0.0/0"]),
     ] {
         aws.ensure(&spec).await.expect("ensured");

@@ -215,6 +215,18 @@ async fn a_load_balancer_becomes_internal_even_if_its_other_settings_are_invalid
 }
 
 #[tokio::test]
+async fn source_ranges_apply_even_if_other_settings_are_invalid() {
+    let Some(fake) = Fake::start("gce").await else { return };
+    let provider = fake.configured("").await;
+    let mut spec = service("web", &[fake.node(&*provider, json!([])).await]);
+    ensure(&*provider, &spec).await.expect("open");
+    spec.source_ranges = vec!["192.0.2.0/24".to_owned()];
+    spec.annotations = pairs(&[("cloud.google.com/network-tier", "Gold")]);
+    assert_fails(ensure(&*provider, &spec).await, "Premium or Standard");
+    assert_eq!(fake.each("firewalls", "/sourceRanges")[0], json!(["192.0.2.0/24"]));
+}
+
+#[tokio::test]
 async fn the_users_addresses_and_resources_of_the_same_name_are_kept() {
     let Some(fake) = Fake::start("gce").await else { return };
     let provider = fake.configured("").await;

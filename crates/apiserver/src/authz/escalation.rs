@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::rbac::GROUP;
 use super::rules::{Rule, go_list, missing};
 use super::{Authorizer, MASTERS};
+use crate::references::items;
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
 /// Checks a write of a role or binding; anything else passes.
@@ -28,7 +29,7 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
 }
 
 /// The garbage collector may take away owners and finalizers of what it could not grant.
-fn only_collector_fields_changed(new: &Value, old: Option<&Value>) -> bool {
+pub fn only_collector_fields_changed(new: &Value, old: Option<&Value>) -> bool {
     let strip = |object: &Value| {
         let mut object = object.clone();
         for field in ["ownerReferences", "finalizers", "managedFields"] {
@@ -44,15 +45,18 @@ async fn role(authorizer: &Authorizer, request: &AdmissionRequest<'_>, role: &Va
         return Ok(());
     }
     holds(authorizer, request, role, &Rule::of_role(role)).await?;
-    let aggregated = role.get("aggregationRule").filter(|rule| !rule.is_null());
-    let before = request.old.and_then(|old| old.get("aggregationRule"));
-    if aggregated.is_some() && aggregated != before {
+    // An aggregated role can collect any rule, and its labels can pass those on to other aggregated roles.
+    if has_aggregation_rule(role) || request.old.is_some_and(has_aggregation_rule) {
         let held = holds(authorizer, request, role, &Rule::everything()).await;
         return held.map_err(|_| {
             refuse(request, role, "must have cluster-admin privileges to use the aggregationRule".to_owned())
         });
     }
     Ok(())
+}
+
+fn has_aggregation_rule(role: &Value) -> bool {
+    items(&role["aggregationRule"], "clusterRoleSelectors").next().is_some()
 }
 
 async fn binding(
@@ -84,7 +88,7 @@ async fn may(
     let info = RequestInfo {
         verb: verb.to_owned(),
         api_group: GROUP.to_owned(),
-        api_version: "v1".to_owned(),
+        api_version: "*".to_owned(),
         resource: resource.to_owned(),
         namespace: request.info.namespace.clone(),
         name: name.to_owned(),

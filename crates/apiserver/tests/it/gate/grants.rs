@@ -101,6 +101,30 @@ async fn users_cannot_grant_more_than_they_hold() {
 }
 
 #[tokio::test]
+async fn an_aggregated_role_is_changed_only_with_all_permissions() {
+    let cluster = Cluster::new().await;
+    let roles = format!("{RBAC}/clusterroles");
+    let mut editor = object("ClusterRole", "editor");
+    editor["rules"] = json!([{"verbs": ["update"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"]}]);
+    cluster.must(&admin(), "POST", &roles, Some(&editor)).await;
+    cluster.grant("ann", "editor").await;
+    let mut aggregated = object("ClusterRole", "sum");
+    aggregated["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"part": "true"}}]});
+    let stored = cluster.must(&admin(), "POST", &roles, Some(&aggregated)).await;
+    let changed = |change: Value| api_machinery::patch::merge::apply(&stored, &change);
+    let path = format!("{roles}/sum");
+    for change in [json!({"aggregationRule": null}), json!({"metadata": {"labels": {"a": "b"}}})] {
+        let message = cluster.refused(&user("ann"), 403, "PUT", &path, Some(&changed(change))).await;
+        assert!(
+            message.ends_with("must have cluster-admin privileges to use the aggregationRule"),
+            "{message}"
+        );
+    }
+    let finalized = changed(json!({"metadata": {"finalizers": ["example.com/a"]}}));
+    cluster.must(&user("ann"), "PUT", &path, Some(&finalized)).await;
+}
+
+#[tokio::test]
 async fn reviews_respond_for_others_and_oneself() {
     let cluster = Cluster::new().await;
     cluster.grant("ann", "view").await;

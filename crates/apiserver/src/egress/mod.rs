@@ -159,6 +159,13 @@ impl Routes {
         }
     }
 
+    /// The host that a Service of type ExternalName stands for. `None` for any other Service.
+    async fn external_name(&self, namespace: &str, name: &str) -> Result<Option<String>, ApiError> {
+        let service = self.lookup.get("", "services", namespace, name).await?;
+        let service = service.filter(|service| text(service, "/spec/type") == "ExternalName");
+        Ok(service.map(|service| text(&service, "/spec/externalName").to_owned()))
+    }
+
     /// How many tunnels a node has open.
     pub fn tunnels(&self, node: &str) -> usize {
         self.tunnels.of(node).len()

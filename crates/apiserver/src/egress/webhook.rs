@@ -92,19 +92,29 @@ pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> Result<Stream, Str
     let name = ServerName::try_from(name.clone()).map_err(|error| format!("{name}: {error}"))?;
     let stream = match &endpoint.target {
         Target::Service { namespace, name, port } => {
-            let port = ServicePort::Number(*port);
-            let connected = routes.connect_service(namespace, name, port, Trust::All).await;
-            let unresolved = |error: ServiceError| match error {
-                ServiceError::Unresolved(error) if error.code() == 404 => {
-                    format!("service {} not found", go_quote(name))
+            let external_name = routes.external_name(namespace, name).await;
+            match external_name.map_err(|error| error.message().to_owned())? {
+                // The certificate must still be for the Service's name in the cluster.
+                Some(host) => dial_host(routes, &host, *port).await?,
+                None => {
+                    let port = ServicePort::Number(*port);
+                    let connected = routes.connect_service(namespace, name, port, Trust::All).await;
+                    connected.map_err(|error| describe_service_error(&error, name))?.0
                 }
-                other => other.to_string(),
-            };
-            connected.map_err(unresolved)?.0
+            }
         }
         Target::Url { host, port } => dial_host(routes, host, *port).await?,
     };
     exchange::secure(stream, config, name).await.map_err(|error| describe_tls_error(&error))
+}
+
+fn describe_service_error(error: &ServiceError, service: &str) -> String {
+    match error {
+        ServiceError::Unresolved(error) if error.code() == 404 => {
+            format!("service {} not found", go_quote(service))
+        }
+        other => other.to_string(),
+    }
 }
 
 /// Connects to the first reachable address of a host.

@@ -307,6 +307,21 @@ async fn availability_is_reported_step_by_step() {
 }
 
 #[tokio::test]
+async fn an_external_name_service_leads_to_its_host() {
+    let machine = Machine::start(local()).await;
+    let authority = Authority::new();
+    let (_toys, address) = Toys::start(&machine, &authority).await;
+    let alias =
+        json!({"metadata": {"name": "web"}, "spec": {"type": "ExternalName", "externalName": "localhost"}});
+    machine.cluster.must(&admin(), "POST", "/api/v1/namespaces/default/services", Some(&alias)).await;
+    let mut registration = registration(&authority);
+    registration["spec"]["service"]["port"] = address.port().into();
+    machine.cluster.must(&admin(), "POST", SERVICES, Some(&registration)).await;
+    assert_eq!(reason(&machine, NAME, "Passed").await.0, "True");
+    machine.stop().await;
+}
+
+#[tokio::test]
 async fn aggregated_requests_carry_their_user() {
     let (machine, toys, authority, _node) = served().await;
     available(&machine, &authority).await;

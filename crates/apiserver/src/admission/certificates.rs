@@ -11,8 +11,8 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
 use super::forbidden;
-use crate::authz::{Authorizer, MASTERS};
-use crate::references::text;
+use crate::authz::{Authorizer, MASTERS, escalation};
+use crate::references::{items, text};
 use crate::types::{AdmissionRequest, Operation, RequestInfo};
 
 const GROUP: &str = "certificates.k8s.io";
@@ -92,18 +92,15 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
     }
 }
 
-/// Whether a status change is a signer's: a certificate, or a `Failed` condition.
+/// Whether a status change is a signer's: any change of the certificate or the conditions.
 fn signs(new: &Value, old: Option<&Value>) -> bool {
-    let of = |object: &Value| {
-        let failed = object.pointer("/status/conditions").and_then(Value::as_array).map(|list| {
-            list.iter().filter(|condition| condition["type"] == "Failed").cloned().collect::<Vec<_>>()
-        });
-        (text(object, "/status/certificate").to_owned(), failed.unwrap_or_default())
-    };
-    old.is_none_or(|old| of(new) != of(old))
+    old.is_none_or(|old| {
+        text(new, "/status/certificate") != text(old, "/status/certificate")
+            || !items(&new["status"], "conditions").eq(items(&old["status"], "conditions"))
+    })
 }
 
-/// Writing a bundle for a signer needs the `attest` permission, unless nothing in it changes.
+/// Writing a bundle for a signer needs the `attest` permission. That includes its labels, by which pods select bundles.
 async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signer = text(object, "/spec/signerName");
@@ -111,7 +108,7 @@ async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Resu
         if text(old, "/spec/signerName") != signer {
             return Err(forbidden(request, "changing signerName is forbidden"));
         }
-        if old.get("spec") == object.get("spec") {
+        if escalation::only_collector_fields_changed(object, Some(old)) {
             return Ok(());
         }
     }
@@ -179,7 +176,32 @@ fn subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiErro
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing::{Objects, Write, resource};
     use super::*;
+    use api_machinery::resource::Scope;
+
+    #[tokio::test]
+    async fn conditions_and_the_labels_of_bundles_need_a_permission_on_the_signer() {
+        let authorizer = Authorizer::new(Objects::of(&[]));
+        let stored = json!({"metadata": {"name": "x"}, "spec": {"signerName": "example.com/a"}});
+        for (plural, subresource, change, is_allowed) in [
+            (
+                "certificatesigningrequests",
+                "status",
+                json!({"status": {"conditions": [{"type": "Seen"}]}}),
+                false,
+            ),
+            ("certificatesigningrequests", "status", json!({"status": {}}), true),
+            ("clustertrustbundles", "", json!({"metadata": {"labels": {"live": "true"}}}), false),
+            ("clustertrustbundles", "", json!({"metadata": {"finalizers": ["a"]}}), true),
+        ] {
+            let changed = api_machinery::patch::merge::apply(&stored, &change);
+            let kind = resource(GROUP, "Kind", plural, Scope::Cluster);
+            let write = Write::new(Operation::Update, kind, "", Some(changed), Some(stored.clone()));
+            let outcome = check(&authorizer, &write.to(subresource, "x").request()).await;
+            assert_eq!(outcome.is_ok(), is_allowed, "{change}");
+        }
+    }
 
     #[test]
     fn an_unchanged_condition_keeps_its_transition_time() {

@@ -1,5 +1,6 @@
 //! PersistentVolumeClaimResize: a PVC may grow only if it is bound and its StorageClass allows expansion.
 
+use api_machinery::meta;
 use api_machinery::quantity::Quantity;
 use api_machinery::status::ApiError;
 use serde_json::Value;
@@ -22,8 +23,8 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     if text(old, "/status/phase") != "Bound" {
         return Err(forbidden(request, "Only bound persistent volume claims can be expanded"));
     }
-    let class = text(new, "/spec/storageClassName");
-    let found = match class == text(old, "/spec/storageClassName") && !class.is_empty() {
+    let class = storage_class(new);
+    let found = match class == storage_class(old) && !class.is_empty() {
         true => lookup.get("storage.k8s.io", "storageclasses", "", class).await?,
         false => None,
     };
@@ -32,6 +33,12 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     }
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
     Err(forbidden(request, why))
+}
+
+/// The beta annotation takes precedence over the field.
+fn storage_class(claim: &Value) -> &str {
+    meta::annotation(claim, "volume.beta.kubernetes.io/storage-class")
+        .unwrap_or_else(|| text(claim, "/spec/storageClassName"))
 }
 
 #[cfg(test)]
@@ -73,5 +80,13 @@ mod tests {
             assert_eq!(message.is_empty(), want.is_empty(), "{class} {size} {phase}: {message}");
             assert!(message.contains(want), "{class} {size} {phase}: {message}");
         }
+        let annotated = |size| {
+            let mut claim = claim("", size, "Bound");
+            meta::set_annotation(&mut claim, "volume.beta.kubernetes.io/storage-class", "rubber");
+            Some(claim)
+        };
+        let kind = resource("", "PersistentVolumeClaim", "persistentvolumeclaims", Scope::Namespaced);
+        let mut write = Write::new(Operation::Update, kind, "a", annotated("2Gi"), annotated("1Gi"));
+        check(&*lookup, &write.request()).await.expect("the annotation names the class");
     }
 }

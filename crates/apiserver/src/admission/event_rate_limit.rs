@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::{Mutex, PoisonError};
 
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
@@ -75,7 +75,7 @@ pub fn check(limits: &[EventLimit], now: Timestamp, request: &AdmissionRequest<'
     let is_event =
         request.resource.plural == "events" && matches!(&*request.resource.group, "" | "events.k8s.io");
     let Some(event) = request.object.as_deref().filter(|_| is_write && is_event) else { return Ok(()) };
-    let mut outcome = Ok(());
+    let mut reached = Vec::new();
     for limit in limits {
         let key = match limit.kind {
             LimitType::Server => String::new(),
@@ -84,20 +84,45 @@ pub fn check(limits: &[EventLimit], now: Timestamp, request: &AdmissionRequest<'
             LimitType::SourceAndObject => SOURCE_AND_OBJECT.map(|pointer| text(event, pointer)).concat(),
         };
         if !limit.take(&key, now) {
-            let message = format!("limit reached on type {:?} for key {key}", limit.kind);
-            outcome = Err(ApiError::too_many_requests(message, 1));
+            reached.push(format!("limit reached on type {:?} for key {key}", limit.kind));
         }
     }
-    outcome
+    let why = match reached.as_slice() {
+        [] => return Ok(()),
+        [only] => only.clone(),
+        several => format!("[{}]", several.join(", ")),
+    };
+    // No Retry-After: clients would resend the Events that are meant to be dropped.
+    Err(ApiError::new(Reason::TooManyRequests, format!("Too many requests: {why}")))
 }
 
 #[cfg(test)]
 mod tests {
+    use api_machinery::resource::Scope;
+    use serde_json::json;
+
+    use super::super::testing::{Write, resource};
     use super::*;
 
     #[test]
+    fn a_rejection_names_every_limit_and_asks_for_no_retry() {
+        let limits =
+            json!([{"type": "Server", "qps": 1, "burst": 1}, {"type": "Namespace", "qps": 1, "burst": 1}]);
+        let limits: Vec<EventLimit> = serde_json::from_value(limits).expect("limits");
+        let events = resource("", "Event", "events", Scope::Namespaced);
+        let event = json!({"metadata": {"name": "x"}});
+        let mut write = Write::new(Operation::Create, events, "a", Some(event), None);
+        assert_eq!(check(&limits, Timestamp::UNIX_EPOCH, &write.request()), Ok(()));
+        let message = "Too many requests: [limit reached on type Server for key , limit reached on type Namespace for key a]";
+        assert_eq!(
+            check(&limits, Timestamp::UNIX_EPOCH, &write.request()),
+            Err(ApiError::new(Reason::TooManyRequests, message))
+        );
+    }
+
+    #[test]
     fn buckets_refill_at_the_rate_and_are_bounded() {
-        let limit = serde_json::json!({"type": "User", "qps": 2, "burst": 3, "cacheSize": 2});
+        let limit = json!({"type": "User", "qps": 2, "burst": 3, "cacheSize": 2});
         let limit: EventLimit = serde_json::from_value(limit).expect("a limit");
         let take = |key, millis| limit.take(key, Timestamp::from_millisecond(millis).expect("a time"));
         assert_eq!(

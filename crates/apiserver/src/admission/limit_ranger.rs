@@ -6,7 +6,7 @@ use api_machinery::status::ApiError;
 use pod_rules::amounts::{self, Amounts, Side};
 use serde_json::{Value, json};
 
-use super::{created, forbidden, is};
+use super::{forbidden, is};
 use crate::references::{items, spec, text};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
@@ -17,14 +17,24 @@ const CONTAINERS: [(&str, &str); 2] = [("containers", "container"), ("initContai
 const MAX_MILLI: i64 = i64::MAX / 1000;
 
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
-    let namespace = request.info.namespace.clone();
-    let Some(pod) = created(request, "pods") else { return Ok(()) };
-    for range in lookup.list("", "limitranges", Some(&namespace)).await? {
-        if !meta::is_deleting(&range) {
-            complete(pod, &range);
-        }
+    if !sets_pod_resources(request) {
+        return Ok(());
+    }
+    let ranges = lookup.list("", "limitranges", Some(&request.info.namespace)).await?;
+    let Some(pod) = request.object.as_deref_mut() else { return Ok(()) };
+    for range in ranges {
+        complete(pod, &range);
     }
     Ok(())
+}
+
+/// Whether the request creates a pod, or resizes one that is not terminating.
+fn sets_pod_resources(request: &AdmissionRequest<'_>) -> bool {
+    match request.operation {
+        Operation::Create => is(request, "pods", ""),
+        Operation::Update => is(request, "pods", "resize") && !request.old.is_some_and(meta::is_deleting),
+        Operation::Delete | Operation::Connect => false,
+    }
 }
 
 fn complete(pod: &mut Value, range: &Value) {
@@ -78,16 +88,13 @@ fn limits_of<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Va
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let creates = request.operation == Operation::Create;
     let updates = request.operation == Operation::Update;
-    let pod = (creates && is(request, "pods", "")) || (updates && is(request, "pods", "resize"));
+    let pod = sets_pod_resources(request);
     let claim = (creates || updates) && is(request, "persistentvolumeclaims", "");
     let Some(object) = request.object.as_deref().filter(|_| pod || claim) else { return Ok(()) };
     if updates && meta::is_deleting(object) {
         return Ok(());
     }
     for range in lookup.list("", "limitranges", Some(&request.info.namespace)).await? {
-        if meta::is_deleting(&range) {
-            continue;
-        }
         let mut found = if pod { of_pod(object, &range) } else { of_claim(object, &range) };
         let mut seen = std::collections::BTreeSet::new();
         found.retain(|why| seen.insert(why.clone()));
@@ -111,7 +118,10 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
                 }
             }
             "Pod" => {
-                let sum = |side| amounts::of_pod(pod, side);
+                // Unlike for quotas, neither the overhead nor the resources before a resize count.
+                let mut declared = json!({"spec": spec(pod)});
+                declared["spec"]["overhead"] = Value::Null;
+                let sum = |side| amounts::of_pod(&declared, side);
                 evaluate("Pod", limit, &sum(Side::Requests), &sum(Side::Limits), &mut found);
             }
             _ => {}
@@ -239,6 +249,25 @@ mod tests {
         let mut update = pods(Operation::Update, json!({"containers": [{"name": "c"}]}));
         admit(&*lookup, &mut update.request()).await.expect("admitted");
         assert_eq!(update.object.expect("still there")["spec"], json!({"containers": [{"name": "c"}]}));
+    }
+
+    #[tokio::test]
+    async fn a_resize_gets_defaults_even_from_a_terminating_range() {
+        let metadata = json!({"name": "r", "namespace": "a", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let limits = json!([{"type": "Container", "default": {"cpu": "1"}}]);
+        let lookup =
+            Objects::of(&[("", "limitranges", json!({"metadata": metadata, "spec": {"limits": limits}}))]);
+        let mut resize = pods(Operation::Update, json!({"containers": [{"name": "c"}]})).to("resize", "p");
+        admit(&*lookup, &mut resize.request()).await.expect("admitted");
+        assert_eq!(resize.object.expect("a pod")["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
+    }
+
+    #[tokio::test]
+    async fn overhead_does_not_count_towards_a_pods_maximum() {
+        let lookup = ranges(json!([{"type": "Pod", "max": {"cpu": "1"}}]));
+        let mut spec = cpu("1", "1");
+        spec["overhead"] = json!({"cpu": "100m"});
+        check(&*lookup, &pods(Operation::Create, spec).request()).await.expect("within the maximum");
     }
 
     fn cpu(request: &str, limit: &str) -> Value {

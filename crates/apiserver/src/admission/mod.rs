@@ -11,6 +11,7 @@ mod default_toleration_seconds;
 mod deny_external_ips;
 pub mod devices;
 mod event_rate_limit;
+mod extended_resource_toleration;
 mod limit_ranger;
 mod namespace_lifecycle;
 mod node_restriction;
@@ -125,6 +126,10 @@ impl Admission {
         if settings.runs("DefaultTolerationSeconds") {
             default_toleration_seconds::admit(settings.toleration_seconds, request);
             timer.ran("DefaultTolerationSeconds");
+        }
+        if settings.runs("ExtendedResourceToleration") {
+            extended_resource_toleration::admit(request);
+            timer.ran("ExtendedResourceToleration");
         }
         if settings.runs("PodTopologyLabels") {
             timer.checked("PodTopologyLabels", topology_labels::admit(lookup, request).await)?;

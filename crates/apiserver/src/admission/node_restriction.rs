@@ -162,24 +162,40 @@ async fn refused_pod(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Opt
         let (want, got) = (text(owner, "/uid"), meta::uid(&found));
         return Ok(Some(format!("node {node} UID mismatch: expected {want} got {got}")));
     }
-    let projects = |source: &str| {
-        items(references::spec(pod), "volumes").any(|volume| {
-            volume
-                .get("projected")
-                .is_some_and(|projected| items(projected, "sources").any(|s| s.get(source).is_some()))
-        })
-    };
-    let refers = [
-        (!text(pod, "/spec/serviceAccountName").is_empty(), "a service account"),
+    Ok(referenced_objects(pod).map(|what| format!("node {node:?} can not create pods that reference {what}")))
+}
+
+/// A kind of API object that a pod refers to. A node could read it, or have it used, by means of a mirror pod.
+fn referenced_objects(pod: &Value) -> Option<&'static str> {
+    const VOLUME_SOURCES: [(&str, &str); 4] = [
+        ("csi", "csidrivers (via CSI volumes)"),
+        ("glusterfs", "endpoints (via glusterFS volumes)"),
+        ("persistentVolumeClaim", "persistentvolumeclaims"),
+        ("ephemeral", "persistentvolumeclaims (via ephemeral volumes)"),
+    ];
+    const PROJECTED_SOURCES: [(&str, &str); 3] = [
+        ("serviceAccountToken", "serviceaccounts (via projected volumes)"),
+        ("clusterTrustBundle", "clustertrustbundles"),
+        ("podCertificate", "podcertificates"),
+    ];
+    let spec = references::spec(pod);
+    let direct = [
+        (!text(spec, "/serviceAccountName").is_empty(), "serviceaccounts"),
         (!references::secrets(pod).is_empty(), "secrets"),
         (!references::config_maps(pod).is_empty(), "configmaps"),
-        (projects("clusterTrustBundle"), "clustertrustbundles"),
-        (projects("serviceAccountToken"), "serviceaccounttokens"),
-        (!references::claims(pod).is_empty(), "persistentvolumeclaims"),
-        (items(references::spec(pod), "resourceClaims").next().is_some(), "resourceclaims"),
+        (items(spec, "resourceClaims").next().is_some(), "resourceclaims"),
     ];
-    let what = refers.into_iter().find(|(does, _)| *does);
-    Ok(what.map(|(_, what)| format!("node {node:?} can not create pods that reference {what}")))
+    if let Some((_, what)) = direct.into_iter().find(|(is_referenced, _)| *is_referenced) {
+        return Some(what);
+    }
+    let set_in = |holder: &Value, sources: &[(&str, &'static str)]| {
+        sources.iter().find(|(field, _)| !holder[*field].is_null()).map(|(_, what)| *what)
+    };
+    items(spec, "volumes").find_map(|volume| {
+        let mut projected = items(&volume["projected"], "sources");
+        set_in(volume, &VOLUME_SOURCES)
+            .or_else(|| projected.find_map(|source| set_in(source, &PROJECTED_SOURCES)))
+    })
 }
 
 fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
@@ -204,6 +220,10 @@ fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError
     }
     if !same(new.pointer("/status/resourceClaimStatuses"), old.pointer("/status/resourceClaimStatuses")) {
         return refuse(request, format_args!("node {node:?} cannot update resource claim statuses"));
+    }
+    // The Node authorizer would let the node read the ResourceClaim that it names there.
+    if new["status"]["extendedResourceClaimStatus"] != old["status"]["extendedResourceClaimStatus"] {
+        return refuse(request, format_args!("node {node:?} cannot update extended resource claim status"));
     }
     Ok(())
 }
@@ -384,7 +404,10 @@ async fn audience(
         return Ok(());
     }
     let user = &request.user.name;
-    refuse(request, format_args!("{user} is not authorized to request tokens for audience {audience:?}"))
+    let why = format!(
+        "audience {audience:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
+    );
+    refuse(request, why)
 }
 
 fn lease(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {

@@ -125,6 +125,10 @@ async fn a_node_and_pods() {
         (with("/spec/volumes", json!([{"secret": {"secretName": "s"}}])), false),
         (with("/spec/containers", json!([{"envFrom": [{"configMapRef": {"name": "c"}}]}])), false),
         (with("/spec/volumes", json!([{"projected": {"sources": [{"serviceAccountToken": {}}]}}])), false),
+        (with("/spec/volumes", json!([{"projected": {"sources": [{"podCertificate": {}}]}}])), false),
+        (with("/spec/volumes", json!([{"csi": {"driver": "d"}}])), false),
+        (with("/spec/volumes", json!([{"glusterfs": {"endpoints": "e"}}])), false),
+        (with("/spec/volumes", json!([{"hostPath": {"path": "/"}}])), true),
     ];
     for (pod, allowed) in created {
         let write = Write::new(Operation::Create, pods(), "x", Some(pod.clone()), None).by(node_user());
@@ -145,6 +149,10 @@ async fn a_node_and_pods() {
     meta::set_label(&mut labelled, "k", "v");
     let status = Write::new(Operation::Update, pods(), "x", Some(labelled), Some(pod("a"))).by(node_user());
     assert!(refusal(&lookup, status.to("status", "p")).await.is_some(), "labels through status");
+    let mut claiming = pod("a");
+    claiming["status"] = json!({"extendedResourceClaimStatus": {"resourceClaimName": "other"}});
+    let status = Write::new(Operation::Update, pods(), "x", Some(claiming), Some(pod("a"))).by(node_user());
+    assert!(refusal(&lookup, status.to("status", "p")).await.is_some(), "a claim through status");
 }
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use api_machinery::status::ApiError;
 use pod_rules::amounts;
 use serde_json::{Value, json};
 
-use super::{created, forbidden, is, list_mut};
-use crate::references::text;
+use super::{created, forbidden, is};
+use crate::references::{items, text};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DIFFERENT: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
@@ -40,7 +40,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     let Some(spec) = created(request, "pods").and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };
     let mut refusal = None;
     if let Some(overhead) = overhead(&class) {
-        match spec.get("overhead").filter(|own| own.is_object()) {
+        match spec.get("overhead").filter(|own| own.as_object().is_some_and(|own| !own.is_empty())) {
             Some(own) if !same(own, overhead) => refusal = Some(DIFFERENT.to_owned()),
             _ => spec["overhead"] = overhead.clone(),
         }
@@ -67,14 +67,39 @@ fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
         }
         spec["nodeSelector"][key] = value.clone();
     }
-    let tolerations = scheduling.get("tolerations").and_then(Value::as_array);
-    if let Some(more) = tolerations.filter(|more| !more.is_empty())
-        && let Some(own) = list_mut(spec, "tolerations")
-    {
-        let new: Vec<Value> = more.iter().filter(|toleration| !own.contains(toleration)).cloned().collect();
-        own.extend(new);
+    let tolerations = items(spec, "tolerations").chain(items(scheduling, "tolerations"));
+    let merged = without_redundant(&tolerations.collect::<Vec<_>>());
+    if !merged.is_empty() {
+        spec["tolerations"] = merged.into();
     }
     None
+}
+
+/// Drops the tolerations that another one covers. Of equal ones, the first stays.
+fn without_redundant(tolerations: &[&Value]) -> Vec<Value> {
+    let mut kept: Vec<Value> = Vec::new();
+    for (position, toleration) in tolerations.iter().copied().enumerate() {
+        let mut later = tolerations[position + 1..].iter().filter(|other| **other != toleration);
+        if !kept.iter().any(|other| covers(other, toleration))
+            && !later.any(|other| covers(other, toleration))
+        {
+            kept.push(toleration.clone());
+        }
+    }
+    kept
+}
+
+/// Whether `wide` tolerates all that `narrow` does, and for at least as long.
+fn covers(wide: &Value, narrow: &Value) -> bool {
+    let is_same = |field| text(wide, field) == text(narrow, field);
+    let any_value = wide["operator"] == "Exists";
+    let covers_key = is_same("/key") || (any_value && text(wide, "/key").is_empty());
+    let covers_effect = is_same("/effect") || text(wide, "/effect").is_empty();
+    let is_equality = matches!(text(wide, "/operator"), "" | "Equal") && narrow["operator"] == "Equal";
+    let covers_value = any_value || (is_equality && is_same("/value"));
+    let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64().unwrap_or(i64::MAX);
+    let covers_time = wide["effect"] != "NoExecute" || seconds(wide) >= seconds(narrow);
+    wide == narrow || (covers_key && covers_effect && covers_value && covers_time)
 }
 
 /// The overhead must match the RuntimeClass.
@@ -100,6 +125,21 @@ mod tests {
     use super::super::testing::{Objects, Write, resource};
     use super::*;
     use api_machinery::resource::Scope;
+
+    #[test]
+    fn tolerations_that_others_cover_are_dropped() {
+        let evicted_after = |seconds: i64| json!({"key": "k", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
+        let one_value = json!({"key": "k", "operator": "Equal", "value": "v", "effect": "NoSchedule"});
+        let any_value = json!({"key": "k", "operator": "Exists", "effect": "NoSchedule"});
+        let merged = without_redundant(&[
+            &evicted_after(300),
+            &one_value,
+            &any_value,
+            &evicted_after(600),
+            &any_value,
+        ]);
+        assert_eq!(merged, [any_value, evicted_after(600)]);
+    }
 
     #[tokio::test]
     async fn runtime_classes_are_applied_to_pods() {

@@ -10,13 +10,12 @@ use serde_json::{Value, json};
 
 use super::{created, forbidden, is, list_mut};
 use crate::references::{self, CONTAINERS, items, text};
+use crate::tokens::POD_TOKEN_SECONDS;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DEFAULT: &str = "default";
 const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME: &str = "kube-api-access-";
-/// One hour, plus the seven seconds by which upstream recognizes such tokens.
-const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
 /// A controller creates the default service account of a new namespace, so a pod may arrive before it.
 const MAX_ATTEMPTS: usize = 10;
@@ -116,7 +115,7 @@ fn mount(spec: &mut Value, entropy: &Entropy) {
 
 fn volume(name: &str) -> Value {
     json!({"name": name, "projected": {"defaultMode": 420, "sources": [
-        {"serviceAccountToken": {"expirationSeconds": TOKEN_EXPIRATION_SECONDS, "path": "token"}},
+        {"serviceAccountToken": {"expirationSeconds": POD_TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [
             {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}},
@@ -133,8 +132,16 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
         return mirror(request, pod);
     }
     let name = text(pod, "/spec/serviceAccountName");
-    let Some(account) = lookup.get("", "serviceaccounts", &request.info.namespace, name).await? else {
-        return if late { Ok(()) } else { Err(missing(request, &request.info.namespace, name)) };
+    let namespace = &request.info.namespace;
+    if name.is_empty() {
+        return Err(forbidden(
+            request,
+            format_args!("no service account specified for pod {namespace}/{}", meta::name(pod)),
+        ));
+    }
+    // Without the account, its restrictions are unknown.
+    let Some(account) = lookup.get("", "serviceaccounts", namespace, name).await? else {
+        return Err(missing(request, namespace, name));
     };
     // `strconv.ParseBool` of upstream.
     let enforced =
@@ -373,5 +380,7 @@ mod tests {
             .to("ephemeralcontainers", "p");
         let error = check(&*lookup, &write.request()).await.expect_err("refused");
         assert!(error.message().contains("ephemeral container e with envFrom"), "{error}");
+        let error = check(&*Objects::of(&[]), &write.request()).await.expect_err("the account was deleted");
+        assert!(error.message().contains("error looking up service account"), "{error}");
     }
 }

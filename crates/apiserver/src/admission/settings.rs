@@ -13,14 +13,18 @@ use super::pod_node_selector::{self, NodeSelectors};
 use super::pod_security::configuration::{Defaults, Exemptions, PodSecuritySettings};
 
 /// The plugins that run only if they are enabled.
-pub const OPTIONAL_PLUGINS: [&str; 4] =
-    ["AlwaysPullImages", "DenyServiceExternalIPs", "EventRateLimit", "PodNodeSelector"];
+pub const OPTIONAL_PLUGINS: [&str; 5] = [
+    "AlwaysPullImages",
+    "DenyServiceExternalIPs",
+    "EventRateLimit",
+    "ExtendedResourceToleration",
+    "PodNodeSelector",
+];
 
 /// Upstream's other plugins, which can only be disabled.
-pub const ABSENT_PLUGINS: [&str; 10] = [
+pub const ABSENT_PLUGINS: [&str; 9] = [
     "AlwaysAdmit",
     "AlwaysDeny",
-    "ExtendedResourceToleration",
     "ImagePolicyWebhook",
     "LimitPodHardAntiAffinityTopology",
     "NamespaceAutoProvision",

@@ -75,6 +75,40 @@ async fn pod_security_has_defaults_and_exemptions() {
 }
 
 #[tokio::test]
+async fn labels_on_an_exempt_namespace_give_a_warning() {
+    let file = format!("{POD_SECURITY}    exemptions: {{namespaces: [exempt]}}");
+    let admission = admission("", "", &file, "").expect("valid");
+    let ignored = "namespace \"exempt\" is exempt from Pod Security, and the policy (enforce=baseline:latest) will be ignored";
+    for (level, expected) in [("baseline", vec![ignored]), ("privileged", vec![])] {
+        let labels = json!({"pod-security.kubernetes.io/enforce": level});
+        let namespace = json!({"metadata": {"name": "exempt", "labels": labels}});
+        let kind = resource("", "Namespace", "namespaces", Scope::Cluster);
+        let mut write = Write::new(Operation::Create, kind, "", Some(namespace), None);
+        assert_eq!(admission.check(&write.request()).await.expect("admitted"), expected);
+    }
+}
+
+#[tokio::test]
+async fn extended_resources_are_tolerated_once_the_plugin_is_enabled() {
+    let requesting =
+        |name: &str| json!({"resources": {"requests": {name: "1", "cpu": "1", "hugepages-2Mi": "2Mi"}}});
+    let toleration = |key: &str| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
+    let spec = json!({
+        "containers": [requesting("b.example/gpu"), requesting("c.example/own")],
+        "initContainers": [requesting("a.example/fpga")],
+        "tolerations": [toleration("c.example/own")],
+    });
+    for (plugin, expected) in [
+        ("", &["c.example/own"][..]),
+        ("ExtendedResourceToleration", &["c.example/own", "a.example/fpga", "b.example/gpu"]),
+    ] {
+        let admission = admission(plugin, "DefaultTolerationSeconds", "", "").expect("valid");
+        let admitted = run(&admission, write("pods", "a", spec.clone(), None)).await.expect("admitted");
+        assert_eq!(admitted["tolerations"], Value::from_iter(expected.iter().copied().map(toleration)));
+    }
+}
+
+#[tokio::test]
 async fn new_images_are_always_pulled() {
     let admission = admission("AlwaysPullImages", "", "", "").expect("valid");
     let spec = json!({"containers": [{"name": "c", "image": "i", "imagePullPolicy": "Never"}],

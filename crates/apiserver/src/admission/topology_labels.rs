@@ -11,7 +11,8 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
-/// Adds the labels to a Binding, or to a new pod that already has a node. Existing labels are kept.
+/// Adds the labels to a Binding, or to a new pod that already has a node. They replace the pod's own, so that
+/// they can be trusted.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let place = match request.operation {
         Operation::Create if is(request, "pods", "") => "/spec/nodeName",
@@ -24,9 +25,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
         return Ok(());
     }
     for label in LABELS {
-        if let Some(value) = lookup.node_label(&name, label).await?
-            && meta::label(object, label).is_none()
-        {
+        if let Some(value) = lookup.node_label(&name, label).await? {
             meta::set_label(object, label, &value);
         }
     }

@@ -26,6 +26,12 @@ static USERS: Counter<1> = Counter::new(
     "[ALPHA] Authenticated requests by kind of user name.",
     &["username"],
 );
+pub(super) static STALE_TOKENS: Counter<0> = Counter::new(
+    &API_SERVER,
+    "serviceaccount_stale_tokens_total",
+    "[ALPHA] Uses of pods' tokens that are valid only because their lifetime was extended.",
+    &[],
+);
 
 /// As upstream, a rejected token is an `error`, and a request without credentials a `failure`.
 pub fn record(outcome: &Result<UserInfo, ApiError>, has_token: bool, duration: Duration) {

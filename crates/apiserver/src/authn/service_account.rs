@@ -8,7 +8,8 @@ use api_machinery::status::ApiError;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token};
+use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token, metrics};
+use crate::telemetry;
 use crate::tokens::{Claims, LEEWAY, Reference};
 use crate::types::UserInfo;
 
@@ -55,7 +56,19 @@ pub async fn user(
     if claims.sub != user.name {
         return Ok(Err("the subject is not the service account".to_owned()));
     }
+    record_staleness(claims, now);
     Ok(Ok(user))
+}
+
+/// Reports the use of a token that is valid only because its lifetime was extended: its client does not reload it.
+fn record_staleness(claims: &Claims, now: Timestamp) {
+    let Some(warn_after) = claims.kubernetes.warnafter else { return };
+    let overdue = now.as_second().saturating_sub(warn_after);
+    if overdue > 0 {
+        let note = format!("subject: {}, seconds after warning threshold: {overdue}", claims.sub);
+        telemetry::annotate("authentication.k8s.io/stale-token", &note);
+        metrics::STALE_TOKENS.with([]).inc();
+    }
 }
 
 fn lives(

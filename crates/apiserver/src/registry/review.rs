@@ -83,7 +83,14 @@ pub async fn token(
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
     registry.admission.mutate(&admission, Some(&mut request), warnings).await?;
     registry.admission.check(&admission, Some(&mut request), warnings).await?;
+    let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
     registry.gate.token(&call.user, &account, &mut request).await?;
+    if let (Some(requested), Some(granted)) =
+        (requested_seconds, request["spec"]["expirationSeconds"].as_i64())
+        && granted < requested
+    {
+        warnings.push(format!("requested expiration of {requested} seconds shortened to {granted} seconds"));
+    }
     meta::set_name(&mut request, meta::name(&account));
     meta::set_namespace(&mut request, meta::namespace(&account));
     let now = registry.clock.now_rfc3339();

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::references::{node_name, text};
-use crate::tokens::{Bound, Claims, Reference, Tokens};
+use crate::tokens::{Bound, Claims, EXTENDED_SECONDS, Reference, Tokens};
 use crate::types::Lookup;
 
 const DEFAULT_SECONDS: i64 = 3600;
@@ -25,7 +25,9 @@ pub async fn request(
     account: &Value,
     request: &mut Value,
 ) -> Result<(), ApiError> {
-    let (wanted, uid) = (meta::uid(request), meta::uid(account));
+    check_names(account, request)?;
+    let wanted = meta::uid(request);
+    let uid = meta::uid(account);
     if !wanted.is_empty() && wanted != uid {
         let why = format!(
             "the UID in the token request ({wanted}) does not match the UID of the service account ({uid})"
@@ -35,12 +37,18 @@ pub async fn request(
     let seconds = tokens.lifetime(seconds(request)?);
     let audiences = audiences(request)?;
     let audiences = if audiences.is_empty() { tokens.audiences().to_vec() } else { audiences };
-    let kubernetes = bound(lookup, account, request).await?;
+    let mut kubernetes = bound(lookup, account, request).await?;
     let now = clock.now();
     let expiry = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
+    // The response still has the requested expiry, so the kubelet renews an extended token within the hour.
+    let mut valid_until = expiry.as_second();
+    if kubernetes.pod.is_some() && tokens.extends_pod_token(seconds, &audiences) {
+        kubernetes.warnafter = Some(expiry.as_second());
+        valid_until = now.as_second() + EXTENDED_SECONDS;
+    }
     let token = tokens.sign(Claims {
         aud: audiences.clone(),
-        exp: expiry.as_second(),
+        exp: valid_until,
         iat: now.as_second(),
         nbf: now.as_second(),
         sub: format!("system:serviceaccount:{}:{}", meta::namespace(account), meta::name(account)),
@@ -55,6 +63,27 @@ pub async fn request(
     request["spec"]["audiences"] = audiences.into();
     request["spec"]["expirationSeconds"] = seconds.into();
     request["status"] = json!({"token": token, "expirationTimestamp": rfc3339(expiry)});
+    Ok(())
+}
+
+/// A request may repeat the name and namespace of its service account.
+fn check_names(account: &Value, request: &Value) -> Result<(), ApiError> {
+    for (field, given, own) in [
+        ("name", meta::name(request), meta::name(account)),
+        ("namespace", meta::namespace(request), meta::namespace(account)),
+    ] {
+        if !given.is_empty() && given != own {
+            let mut errors = Errors::new();
+            let detail = format!("must match the service account {field} if specified");
+            errors.invalid(&Path::new("metadata").child(field), given, &detail);
+            return Err(ApiError::invalid(
+                "authentication.k8s.io",
+                "TokenRequest",
+                meta::name(account),
+                errors,
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -115,8 +144,10 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
         let found = lookup.get("", plural, namespace, name).await?;
         found.ok_or_else(|| ApiError::not_found("", plural, name))
     };
-    let object = match (version, kind) {
-        ("v1", "Pod") => {
+    // Only the group counts, so `apiVersion` may be left out.
+    let group = version.split_once('/').map_or("", |(group, _)| group);
+    let object = match (group, kind) {
+        ("", "Pod") => {
             let pod = find("pods", namespace).await?;
             let runs_as = text(&pod, "/spec/serviceAccountName");
             if runs_as != meta::name(account) {
@@ -134,12 +165,12 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
             }
             pod
         }
-        ("v1", "Secret") => {
+        ("", "Secret") => {
             let secret = find("secrets", namespace).await?;
             bound.secret = Some(reference(&secret));
             secret
         }
-        ("v1", "Node") => {
+        ("", "Node") => {
             let node = find("nodes", "").await?;
             bound.node = Some(reference(&node));
             node

@@ -30,6 +30,9 @@ pub struct Bound {
     pub secret: Option<Reference>,
     /// The service account.
     pub serviceaccount: Reference,
+    /// When a token with an extended lifetime would have expired, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warnafter: Option<i64>,
 }
 
 /// The claims of a token.

@@ -23,6 +23,10 @@ use self::keys::{SigningKey, Verifier};
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// The tolerated clock skew, as upstream.
 pub const LEEWAY: i64 = 60;
+/// The lifetime that the ServiceAccount plugin requests for pods: one hour, and seven seconds to recognize it by.
+pub const POD_TOKEN_SECONDS: i64 = 3607;
+/// How long such a token is valid if its lifetime is extended.
+pub const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
 
 /// An unusable key or a rejected token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +96,7 @@ impl SignatureCache {
 }
 
 /// The settings of service account tokens, besides the signing key.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct TokenOptions {
     /// The issuer of new tokens, then others that are accepted. Empty keeps the current one.
     pub issuers: Vec<String>,
@@ -104,6 +108,21 @@ pub struct TokenOptions {
     pub jwks_uri: Option<String>,
     /// The maximum lifetime of a requested token.
     pub max_seconds: Option<i64>,
+    /// Whether the tokens that are mounted into pods by default stay valid for a year.
+    pub extends_pod_tokens: bool,
+}
+
+impl Default for TokenOptions {
+    fn default() -> Self {
+        Self {
+            issuers: Vec::new(),
+            audiences: Vec::new(),
+            keys: Vec::new(),
+            jwks_uri: None,
+            max_seconds: None,
+            extends_pod_tokens: true,
+        }
+    }
 }
 
 /// The cluster's own keys, which a rotation replaces while the server runs.
@@ -159,6 +178,7 @@ pub struct Tokens {
     issuers: Vec<String>,
     jwks_uri: Option<String>,
     max_seconds: Option<i64>,
+    extends_pod_tokens: bool,
     audiences: Vec<String>,
     random: SystemRandom,
     entropy: Entropy,
@@ -178,6 +198,7 @@ impl Tokens {
             issuers: vec![issuer.to_owned()],
             jwks_uri: None,
             max_seconds: None,
+            extends_pod_tokens: true,
             audiences: vec![issuer.to_owned()],
             random: SystemRandom::new(),
             entropy,
@@ -217,12 +238,25 @@ impl Tokens {
         } else {
             &options.audiences
         });
-        Ok(Tokens { jwks_uri: options.jwks_uri.clone(), max_seconds: options.max_seconds, ..self })
+        Ok(Tokens {
+            jwks_uri: options.jwks_uri.clone(),
+            max_seconds: options.max_seconds,
+            extends_pod_tokens: options.extends_pod_tokens,
+            ..self
+        })
     }
 
     /// The lifetime of a token that is requested for `seconds`.
     pub fn lifetime(&self, seconds: i64) -> i64 {
         seconds.min(self.max_seconds.unwrap_or(i64::MAX))
+    }
+
+    /// Whether a token that is bound to a pod gets [`EXTENDED_SECONDS`] instead of its lifetime, for programs that read
+    /// it only once. Only this server accepts such a token, and it checks that the pod still exists.
+    pub fn extends_pod_token(&self, seconds: i64, audiences: &[String]) -> bool {
+        self.extends_pod_tokens
+            && seconds == POD_TOKEN_SECONDS
+            && audiences.iter().all(|audience| self.audiences.contains(audience))
     }
 
     /// With a random key that is lost with the process, for tests and simulations.

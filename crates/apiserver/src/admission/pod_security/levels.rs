@@ -80,34 +80,101 @@ impl Policy {
     /// none.
     pub(super) fn of(namespace: &Value, defaults: &Policy) -> (Policy, Errors) {
         let mut errors = Errors::new();
-        let mut read = |version: &str, mut standard: Standard, otherwise: Level| {
-            let level = &version[..version.len() - "-version".len()];
-            if let Some(label_value) = meta::label(namespace, level) {
-                let known = LEVELS.iter().find(|(name, _)| *name == label_value).map(|(_, level)| *level);
-                if known.is_none() {
-                    invalid(
-                        &mut errors,
-                        level,
-                        label_value,
-                        "must be one of privileged, baseline, restricted",
-                    );
-                }
-                standard.level = known.unwrap_or(otherwise);
+        let enforce = ENFORCE.read(namespace, defaults.enforce, &mut errors);
+        let audit = AUDIT.read(namespace, defaults.audit, &mut errors);
+        let mut warn = WARN.read(namespace, defaults.warn, &mut errors);
+        // Only pods are rejected, so without a warning a workload would be accepted silently and never get any.
+        let has_valid_enforce_label = meta::label(namespace, ENFORCE.level).and_then(level_named).is_some();
+        if has_valid_enforce_label
+            && meta::label(namespace, WARN.level).is_none()
+            && enforce.level > warn.level
+        {
+            warn.level = enforce.level;
+            if meta::label(namespace, WARN.version).is_none() {
+                warn.minor = enforce.minor;
             }
-            if let Some(label_value) = meta::label(namespace, version) {
-                let known = minor(label_value);
-                if known.is_none() {
-                    invalid(&mut errors, version, label_value, "must be \"latest\" or \"v1.x\"");
-                }
-                standard.minor = known.unwrap_or(LATEST);
-            }
-            standard
-        };
-        let enforce = read("pod-security.kubernetes.io/enforce-version", defaults.enforce, Level::Restricted);
-        let audit = read("pod-security.kubernetes.io/audit-version", defaults.audit, Level::Privileged);
-        let warn = read("pod-security.kubernetes.io/warn-version", defaults.warn, Level::Privileged);
+        }
         (Policy { enforce, audit, warn }, errors)
     }
+
+    /// What the labels of an exempt namespace ask for in vain. `None` if that is nothing beyond the defaults.
+    pub(super) fn describe_ignored(&self, namespace: &Value, defaults: &Policy) -> Option<String> {
+        let modes = [
+            (ENFORCE, self.enforce, defaults.enforce),
+            (AUDIT, self.audit, defaults.audit),
+            (WARN, self.warn, defaults.warn),
+        ];
+        let is_privileged = |standard: &Standard| standard.level == Level::Privileged;
+        if modes.iter().all(|(_, own, _)| is_privileged(own))
+            || modes
+                .iter()
+                .all(|(_, own, default)| own == default || (is_privileged(own) && is_privileged(default)))
+        {
+            return None;
+        }
+        let mut ignored = Vec::new();
+        for (mode, own, _) in modes {
+            let is_labelled =
+                meta::label(namespace, mode.level).or(meta::label(namespace, mode.version)).is_some();
+            if is_labelled && !is_privileged(&own) {
+                ignored.push(format!("{}={own}", mode.name));
+            }
+        }
+        Some(ignored.join(", "))
+    }
+}
+
+/// The labels of one mode.
+struct Mode {
+    name: &'static str,
+    level: &'static str,
+    version: &'static str,
+    /// What an invalid level means.
+    fallback: Level,
+}
+
+const ENFORCE: Mode = Mode {
+    name: "enforce",
+    level: "pod-security.kubernetes.io/enforce",
+    version: "pod-security.kubernetes.io/enforce-version",
+    fallback: Level::Restricted,
+};
+const AUDIT: Mode = Mode {
+    name: "audit",
+    level: "pod-security.kubernetes.io/audit",
+    version: "pod-security.kubernetes.io/audit-version",
+    fallback: Level::Privileged,
+};
+const WARN: Mode = Mode {
+    name: "warn",
+    level: "pod-security.kubernetes.io/warn",
+    version: "pod-security.kubernetes.io/warn-version",
+    fallback: Level::Privileged,
+};
+
+impl Mode {
+    fn read(&self, namespace: &Value, default: Standard, errors: &mut Errors) -> Standard {
+        let mut standard = default;
+        if let Some(value) = meta::label(namespace, self.level) {
+            let known = level_named(value);
+            if known.is_none() {
+                invalid(errors, self.level, value, "must be one of privileged, baseline, restricted");
+            }
+            standard.level = known.unwrap_or(self.fallback);
+        }
+        if let Some(value) = meta::label(namespace, self.version) {
+            let known = minor(value);
+            if known.is_none() {
+                invalid(errors, self.version, value, "must be \"latest\" or \"v1.x\"");
+            }
+            standard.minor = known.unwrap_or(LATEST);
+        }
+        standard
+    }
+}
+
+fn level_named(name: &str) -> Option<Level> {
+    LEVELS.iter().find(|(known, _)| *known == name).map(|(_, level)| *level)
 }
 
 fn minor(version: &str) -> Option<u32> {

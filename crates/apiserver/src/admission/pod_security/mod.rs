@@ -186,19 +186,26 @@ async fn namespace(
     if !errors.is_empty() && shown(&errors) != known {
         return Err(ApiError::invalid("", "Namespace", meta::name(namespace), errors));
     }
-    let Some((old, _)) = before else { return Ok(Vec::new()) };
-    let (new, old) = (new.enforce, old.enforce);
-    let relaxed = new.minor == old.minor && new.level <= old.level;
-    if new == old || new.level == Level::Privileged || relaxed {
+    let name = meta::name(namespace);
+    let is_tightened = |old: &Standard| {
+        let is_relaxed = new.enforce.minor == old.minor && new.enforce.level <= old.level;
+        new.enforce.level != Level::Privileged && !is_relaxed
+    };
+    if before.as_ref().is_some_and(|(old, _)| !is_tightened(&old.enforce)) {
         return Ok(Vec::new());
     }
-    let name = meta::name(namespace);
     if settings.exempts_namespace(name) {
-        return Ok(vec![format!(
-            "namespace {name:?} is exempt from Pod Security, and the policy will be ignored"
-        )]);
+        let warning = new.describe_ignored(namespace, &settings.defaults).map(|policy| {
+            format!(
+                "namespace {name:?} is exempt from Pod Security, and the policy ({policy}) will be ignored"
+            )
+        });
+        return Ok(Vec::from_iter(warning));
     }
-    existing(name, &new, settings, lookup.scan("", "pods", Some(name), "").await?)
+    if before.is_none() {
+        return Ok(Vec::new());
+    }
+    existing(name, &new.enforce, settings, lookup.scan("", "pods", Some(name), "").await?)
 }
 
 /// The warnings about existing pods that violate a new level. One pod at a time is decoded.

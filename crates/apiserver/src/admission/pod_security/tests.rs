@@ -362,8 +362,16 @@ async fn modes() {
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": bad["spec"]}}});
     let mut write =
         Write::new(Operation::Create, kind("apps", "Deployment", "deployments"), "a", Some(deployment), None);
-    assert_eq!(outcome(soft, &mut write).await, Ok(warned));
-    assert_eq!(outcome(namespace(&[("enforce", "baseline")]), &mut write).await, Ok(vec![]));
+    assert_eq!(outcome(soft, &mut write).await, Ok(warned.clone()));
+    // Without a label of its own, `warn` follows a valid `enforce` label.
+    for (labels, expected) in [
+        (&[("enforce", "baseline"), ("enforce-version", "v1.30")][..], warned.clone()),
+        (&[("enforce", "baseline"), ("warn-version", "v1.30")], warned),
+        (&[("enforce", "baseline"), ("warn", "privileged")], vec![]),
+        (&[("enforce", "none")], vec![]),
+    ] {
+        assert_eq!(outcome(namespace(labels), &mut write).await, Ok(expected), "{labels:?}");
+    }
     // Only updates of relevant fields are checked.
     let changed = |spec: Value| {
         let mut pod = bad.clone();

@@ -166,6 +166,31 @@ async fn with_token(cluster: &Cluster, token: &str) -> (u16, Value) {
 }
 
 #[tokio::test]
+async fn only_the_default_token_of_a_pod_is_extended_to_a_year() {
+    let cluster = Cluster::new().await;
+    cluster.account("default").await;
+    cluster.pod("p", "a", json!({})).await;
+    let pod = json!({"kind": "Pod", "name": "p"});
+    let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
+    for (spec, lifetime) in [
+        (json!({"expirationSeconds": 3607, "boundObjectRef": pod}), 365 * 86400),
+        (json!({"expirationSeconds": 3600, "boundObjectRef": pod}), 3600),
+        (json!({"expirationSeconds": 3607, "boundObjectRef": pod, "audiences": [ISSUER, "vault"]}), 3607),
+        (json!({"expirationSeconds": 3607}), 3607),
+    ] {
+        let issued = cluster.must(&admin(), "POST", path, Some(&json!({"spec": spec}))).await;
+        let token = issued["status"]["token"].as_str().expect("a token");
+        let claims =
+            cluster.tokens.verify(token, cluster.tokens.audiences(), Clock::system().now()).expect("valid");
+        assert_eq!(claims.exp - claims.iat, lifetime, "{spec}");
+        let reported = issued["status"]["expirationTimestamp"].as_str().expect("a time");
+        let reported = reported.parse::<jiff::Timestamp>().expect("a time").as_second();
+        assert_eq!(reported - claims.iat, spec["expirationSeconds"], "{spec}");
+        assert_eq!(claims.kubernetes.warnafter.unwrap_or(claims.exp), reported, "{spec}");
+    }
+}
+
+#[tokio::test]
 async fn a_token_lives_as_long_as_its_pod() {
     let cluster = Cluster::new().await;
     cluster.account("default").await;
@@ -360,6 +385,7 @@ async fn requests_for_tokens_are_checked() {
             "TokenRequest.authentication.k8s.io \"other\": the UID in the token request (x) does not match the UID of the \
              service account",
         ),
+        ("other", json!({"metadata": {"name": "x"}, "spec": {}}), 422, "must match the service account name"),
         ("missing", json!({"spec": {}}), 404, "serviceaccounts \"missing\" not found"),
     ];
     for (account, body, want, text) in table {

@@ -91,10 +91,10 @@ async fn pods_get_their_zone_label() {
     }
     let binding = json!({"target": {"kind": "Node", "name": "a"}});
     cluster.must(&admin(), "POST", &format!("{pods}/bound/binding"), Some(&binding)).await;
-    // A binding's labels override the pod's; those of a new pod are kept.
-    for (name, region) in [("placed", "own"), ("bound", "r")] {
+    // The node's labels replace the pod's own.
+    for name in ["placed", "bound"] {
         let pod = cluster.must(&admin(), "GET", &format!("{pods}/{name}"), None).await;
-        let expected = json!({"topology.kubernetes.io/zone": "z", "topology.kubernetes.io/region": region});
+        let expected = json!({"topology.kubernetes.io/zone": "z", "topology.kubernetes.io/region": "r"});
         assert_eq!(pod["metadata"]["labels"], expected, "{name}");
     }
 }
@@ -154,7 +154,7 @@ async fn a_node_reads_what_its_pods_refer_to() {
     let path = format!("{ns}/serviceaccounts/default/token");
     let message = cluster.refused(&a, 403, "POST", &path, Some(&for_others)).await;
     assert!(
-        message.ends_with("system:node:a is not authorized to request tokens for audience \"registry\""),
+        message.ends_with("system:node:a is not authorized to request tokens for this audience"),
         "{message}"
     );
 }

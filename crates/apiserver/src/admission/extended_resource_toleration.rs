@@ -1,0 +1,36 @@
+//! ExtendedResourceToleration: a pod that requests an extended resource tolerates the `NoSchedule` taint of the same name.
+//! Nodes with GPUs can then be tainted to keep all other pods off them.
+
+use std::collections::BTreeSet;
+
+use pod_rules::resources;
+use serde_json::json;
+
+use super::{is, list_mut};
+use crate::references::{items, text};
+use crate::types::{AdmissionRequest, Operation};
+
+pub fn admit(request: &mut AdmissionRequest<'_>) {
+    if !is(request, "pods", "") || !matches!(request.operation, Operation::Create | Operation::Update) {
+        return;
+    }
+    let Some(spec) = request.object.as_deref_mut().and_then(|pod| pod.get_mut("spec")) else { return };
+    let containers = items(spec, "containers").chain(items(spec, "initContainers"));
+    let requests = containers.filter_map(|container| container["resources"]["requests"].as_object());
+    let names = requests.flat_map(|requests| requests.keys());
+    let extended: BTreeSet<String> = names.filter(|name| resources::is_extended(name)).cloned().collect();
+    if extended.is_empty() {
+        return;
+    }
+    let Some(tolerations) = list_mut(spec, "tolerations") else { return };
+    for resource in extended {
+        let is_tolerated = tolerations.iter().any(|toleration| {
+            text(toleration, "/key") == resource
+                && toleration["operator"] == "Exists"
+                && toleration["effect"] == "NoSchedule"
+        });
+        if !is_tolerated {
+            tolerations.push(json!({"key": resource, "operator": "Exists", "effect": "NoSchedule"}));
+        }
+    }
+}

@@ -1,5 +1,5 @@
 //! [`PartialPod`]: the fields of a pod that the scheduler and the controllers read. Commands, environment, probes, mounts,
-//! security contexts and volumes without a PVC are most of a pod, concern only the kubelet, and are not decoded.
+//! security contexts and most volumes are most of a pod, concern only the kubelet, and are not decoded.
 //!
 //! Fields have the names and shapes of the API's; to read another one, add it here. The quota rules read a pod as JSON, which
 //! the compiler cannot check: the test `quota_usage_is_that_of_the_full_pod` does.
@@ -83,11 +83,27 @@ partial_structs! {
         restart_policy: Option<String>,
     }
 
-    /// Part of a `Volume` that is backed by a PVC. Other volumes are dropped.
+    /// Part of a `Volume` that is backed by a PVC or a network disk. Other volumes are dropped.
     struct PartialVolume {
+        aws_elastic_block_store: Option<Box<PartialDisk>>,
         ephemeral: Option<Box<EphemeralVolumeSource>>,
+        gce_persistent_disk: Option<Box<PartialDisk>>,
+        iscsi: Option<Box<PartialDisk>>,
         name: String,
         persistent_volume_claim: Option<PersistentVolumeClaimVolumeSource>,
+        rbd: Option<Box<PartialDisk>>,
+    }
+
+    /// The fields that identify an EBS, GCE, iSCSI or RBD disk.
+    struct PartialDisk {
+        image: String,
+        iqn: String,
+        monitors: Vec<String>,
+        pd_name: String,
+        pool: String,
+        read_only: bool,
+        #[serde(rename = "volumeID")]
+        volume_id: String,
     }
 
     /// Part of `PodStatus`.
@@ -212,7 +228,13 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 fn pvc_volumes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<PartialVolume>>, D::Error> {
     let mut volumes: Option<Vec<PartialVolume>> = optional_list(deserializer)?;
     if let Some(volumes) = &mut volumes {
-        volumes.retain(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some());
+        volumes.retain(|volume| {
+            let disks =
+                [&volume.aws_elastic_block_store, &volume.gce_persistent_disk, &volume.iscsi, &volume.rbd];
+            volume.persistent_volume_claim.is_some()
+                || volume.ephemeral.is_some()
+                || disks.into_iter().any(Option::is_some)
+        });
         volumes.shrink_to_fit();
     }
     Ok(volumes)

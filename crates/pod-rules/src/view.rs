@@ -142,7 +142,7 @@ pod_view! {
             actual: requests(status.resources.as_ref()),
         })
     }
-    /// The volumes. A partial pod has only those with a PVC.
+    /// The volumes. A partial pod has only those with a PVC or a network disk.
     fn volumes(pod) -> impl Iterator<Item = VolumeView<'_>> {
         pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).map(|volume| VolumeView {
             name: &volume.name,

@@ -13,12 +13,13 @@ use pod_rules::ports::HostPort;
 use pod_rules::resources;
 
 use crate::dra::DynamicResources;
-use crate::fit::{Fit, FitKey};
+use crate::fit::{Fit, FitKey, Shortage};
 use crate::images::Images;
 use crate::memo::NodeMemo;
 use crate::node_match::{MatchKey, NodeMatch};
 use crate::pod_info::{PendingPod, PodInfo};
-use crate::resources::NodeResources;
+use crate::profile::Plugin;
+use crate::resources::{NodeResources, PodTotals, PriorityLevels};
 use crate::topology_index::PodTopologyIndex;
 use crate::volumes::Volumes;
 
@@ -45,7 +46,7 @@ pub struct SchedulerCache {
     /// Allocatable and requested resources.
     pub resources: NodeResources,
     ports: Vec<Vec<HostPort>>,
-    priorities: Vec<BTreeMap<i32, usize>>,
+    priorities: Vec<PriorityLevels>,
     pods: BTreeMap<Arc<ObjectKey>, Box<ScheduledPod>>,
     pods_on: Vec<BTreeSet<Arc<ObjectKey>>>,
     images: Images,
@@ -103,7 +104,7 @@ impl SchedulerCache {
         &self.pod_index
     }
 
-    /// As [`SchedulerCache::pod_index`], for namespace updates.
+    /// As [`SchedulerCache::pod_index`], for updates of namespaces and Services.
     pub fn pod_index_mut(&mut self) -> &mut PodTopologyIndex {
         &mut self.pod_index
     }
@@ -120,11 +121,16 @@ impl SchedulerCache {
 
     /// Starts a scheduling cycle: prepares the topology columns and the memos that it reads.
     pub fn learn(&mut self, pending: &PendingPod) {
-        self.pod_index.learn(&pending.topologies(), &self.nodes);
+        self.learn_topologies(pending);
         let slots = self.slots();
         self.node_matches.learn(pending, MatchKey::by(&pending.pod), slots);
         self.fits.learn(pending, FitKey::by(pending), slots);
         self.cycles = self.cycles.wrapping_add(1);
+    }
+
+    /// Prepares the topology columns of a pod's constraints, and of those of the scheduled pods.
+    pub(crate) fn learn_topologies(&mut self, pending: &PendingPod) {
+        self.pod_index.learn(&pending.topologies(), &self.nodes);
     }
 
     /// The number of the current scheduling cycle.
@@ -170,7 +176,29 @@ impl SchedulerCache {
 
     /// The lowest priority among the pods of a node.
     pub fn lowest_priority(&self, slot: usize) -> Option<i32> {
-        self.priorities[slot].first_key_value().map(|(priority, _)| *priority)
+        self.priorities[slot].lowest()
+    }
+
+    /// The pods of a node that have a lower priority than this.
+    pub(crate) fn pods_below(&self, slot: usize, priority: i32) -> PodTotals {
+        self.priorities[slot].below(priority)
+    }
+
+    /// The resources that a pod would lack on a node after some pods left and others arrived.
+    pub(crate) fn shortage_after(
+        &self,
+        slot: usize,
+        pending: &PendingPod,
+        leaving: PodTotals,
+        arriving: &PodTotals,
+    ) -> Option<Shortage> {
+        if !pending.profile.has_filter(Plugin::NodeResourcesFit) {
+            return None;
+        }
+        let mut freed = leaving;
+        freed.pods -= arriving.pods;
+        freed.requests.subtract(&arriving.requests);
+        Some(Shortage::of(&self.resources, slot, pending, &freed)).filter(Shortage::any)
     }
 
     /// The pods of a slot.
@@ -188,6 +216,12 @@ impl SchedulerCache {
         self.pods.get(key).map(|placed| &placed.usage)
     }
 
+    /// As [`SchedulerCache::usage`], if that pod has this UID and is on this node.
+    pub(crate) fn usage_on(&self, key: &ObjectKey, uid: &str, node: &str) -> Option<&PodInfo> {
+        let placed = self.pods.get(key)?;
+        (placed.uid == uid && self.names[placed.slot] == node).then_some(&placed.usage)
+    }
+
     fn slot_for(&mut self, name: &str) -> usize {
         if let Some(slot) = self.index.get(name) {
             return *slot;
@@ -197,7 +231,7 @@ impl SchedulerCache {
         self.nodes.resize(slots, None);
         self.names.resize(slots, String::new());
         self.ports.resize(slots, Vec::new());
-        self.priorities.resize(slots, BTreeMap::new());
+        self.priorities.resize(slots, PriorityLevels::default());
         self.pods_on.resize(slots, BTreeSet::new());
         self.resources.grow(slots);
         name.clone_into(&mut self.names[slot]);
@@ -256,18 +290,21 @@ impl SchedulerCache {
     ) -> Option<usize> {
         if let Some(known) = self.pods.get_mut(key)
             && known.uid == uid
-            && known.usage == usage
             && self.names[known.slot] == node
         {
+            // Only preemption reads these, so no count or index changes with them.
             known.assumed = assumed;
-            return None;
+            known.usage.started = usage.started;
+            known.usage.is_preempted = usage.is_preempted;
+            if known.usage == usage {
+                return None;
+            }
         }
         let left = self.remove_pod(key);
         let slot = self.slot_for(node);
         self.pod_index.share(&mut usage.identity, &mut usage.constraints);
         self.count(slot, &usage, 1);
         self.ports[slot].extend(usage.ports.iter().cloned());
-        *self.priorities[slot].entry(usage.priority).or_default() += 1;
         let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
         self.pods.insert(key, Box::new(ScheduledPod { uid: uid.to_owned(), slot, assumed, usage }));
@@ -285,12 +322,6 @@ impl SchedulerCache {
                 ports.swap_remove(at);
             }
         }
-        if let Some(count) = self.priorities[slot].get_mut(&usage.priority) {
-            *count -= 1;
-            if *count == 0 {
-                self.priorities[slot].remove(&usage.priority);
-            }
-        }
         self.vacate(slot);
         Some(slot)
     }
@@ -301,6 +332,7 @@ impl SchedulerCache {
         self.volumes.count(&usage.claims, sign);
         self.pod_index.count(slot, &usage.identity, usage.constraints.as_ref(), sign);
         self.resources.count(slot, usage, sign);
+        self.priorities[slot].count(usage, sign);
     }
 }
 

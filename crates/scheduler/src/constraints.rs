@@ -3,6 +3,7 @@
 //! Source: the API's documentation of `PodAffinityTerm` and `TopologySpreadConstraint`; KEPs 895, 2249, 3022, 3094 and
 //! 3243.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -12,6 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::{PartialPod, PartialPodSpec};
 
+/// The kinds of controllers whose pods the default constraints spread, by API version and kind.
+const SPREAD_OWNERS: [(&str, &str); 3] =
+    [("apps/v1", "ReplicaSet"), ("apps/v1", "StatefulSet"), ("v1", "ReplicationController")];
+
 /// The fields of a pod that selectors match. Pods of one template share it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodIdentity {
@@ -19,7 +24,7 @@ pub struct PodIdentity {
     pub namespace: String,
     /// Its labels.
     pub labels: Labels,
-    /// UID of its controller; empty without one.
+    /// UID of its ReplicaSet, StatefulSet or ReplicationController; empty without one.
     pub owner: String,
     /// Terminating pods do not count for topology spread, but do for affinity.
     pub deleting: bool,
@@ -30,6 +35,8 @@ impl PodIdentity {
     pub fn of(pod: &PartialPod) -> PodIdentity {
         let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
         let controller = owners.iter().find(|owner| owner.controller == Some(true));
+        let controller =
+            controller.filter(|owner| SPREAD_OWNERS.contains(&(&owner.api_version, &owner.kind)));
         PodIdentity {
             owner: controller.map(|owner| owner.uid.clone()).unwrap_or_default(),
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -135,13 +142,28 @@ fn with_own(keys: &Option<Vec<String>>, operator: Operator, own: &Labels) -> Vec
     known.filter_map(|(key, value)| Requirement::new(key, operator, [value.clone()]).ok()).collect()
 }
 
-/// The pods that a spread constraint counts.
-#[derive(Debug, PartialEq, Eq)]
-enum SpreadSelector {
-    /// Those with these labels.
-    Selected(Compiled),
-    /// Those of the same controller.
-    Siblings,
+/// The pods that a spread constraint counts for one pod.
+#[derive(Debug)]
+pub struct Peers<'a> {
+    /// Their namespace.
+    pub namespace: &'a str,
+    /// Their labels.
+    pub selector: Cow<'a, Compiled>,
+    /// The UID of their controller, if they must share one.
+    pub owner: Option<&'a str>,
+}
+
+impl Peers<'_> {
+    /// Whether a pod counts.
+    pub fn contains(&self, pod: &PodIdentity) -> bool {
+        // Unlike elsewhere in the API, an empty selector counts no pod.
+        let is_selective = self.owner.is_some() || !self.selector.requirements().is_empty();
+        is_selective
+            && !pod.deleting
+            && pod.namespace == self.namespace
+            && self.owner.is_none_or(|owner| owner == pod.owner)
+            && labels::matches(&self.selector, Some(&pod.labels))
+    }
 }
 
 /// A compiled `TopologySpreadConstraint`.
@@ -149,6 +171,8 @@ enum SpreadSelector {
 pub struct Spread {
     /// `topologyKey`.
     pub topology: String,
+    /// `whenUnsatisfiable: DoNotSchedule`.
+    pub is_hard: bool,
     /// `maxSkew`.
     pub max_skew: i64,
     /// `minDomains`: with fewer domains, the global minimum is zero.
@@ -159,7 +183,8 @@ pub struct Spread {
     pub honors_taints: bool,
     /// Whether a node may lack the other constraints' topology labels. True for the system defaults.
     pub lenient: bool,
-    alike: SpreadSelector,
+    /// `labelSelector`, with `matchLabelKeys`; `None` for a profile's default constraint.
+    pub selector: Option<Compiled>,
 }
 
 impl Spread {
@@ -170,48 +195,32 @@ impl Spread {
 
     fn of(constraint: &TopologySpreadConstraint, pod: &PodIdentity) -> Spread {
         let more = with_own(&constraint.match_label_keys, Operator::In, &pod.labels);
-        let alike = SpreadSelector::Selected(compile(constraint.label_selector.as_ref()).and(more));
-        Spread { alike, ..Spread::by_default(constraint) }
+        let selector = Some(compile(constraint.label_selector.as_ref()).and(more));
+        Spread { selector, ..Spread::by_default(constraint) }
     }
 
-    /// A profile's default constraint, which spreads the pods of one controller.
+    /// A profile's default constraint, which spreads the pods of one controller or Service.
     pub fn by_default(constraint: &TopologySpreadConstraint) -> Spread {
         let honors = |policy: &Option<String>, otherwise| {
             policy.as_deref().map_or(otherwise, |policy| policy == "Honor")
         };
         Spread {
             topology: constraint.topology_key.clone(),
+            is_hard: Spread::is_required(constraint),
             max_skew: i64::from(constraint.max_skew),
             min_domains: constraint.min_domains.and_then(|n| usize::try_from(n).ok()).unwrap_or(1),
             honors_affinity: honors(&constraint.node_affinity_policy, true),
             honors_taints: honors(&constraint.node_taints_policy, false),
             lenient: false,
-            alike: SpreadSelector::Siblings,
+            selector: None,
         }
     }
 
-    /// A soft constraint that spreads the pods of one controller.
-    pub fn of_siblings(topology: &str, max_skew: i32) -> Spread {
+    /// One of the soft default constraints of `defaultingType: System`.
+    pub fn system_default(topology: &str, max_skew: i32) -> Spread {
         let constraint =
             TopologySpreadConstraint { topology_key: topology.to_owned(), max_skew, ..Default::default() };
         Spread { lenient: true, ..Spread::by_default(&constraint) }
-    }
-
-    /// The selector of the pods that count; `None` if they are those of the same controller.
-    pub fn selector(&self) -> Option<&Compiled> {
-        match &self.alike {
-            SpreadSelector::Selected(selector) => Some(selector),
-            SpreadSelector::Siblings => None,
-        }
-    }
-
-    /// Whether a pod of the same namespace counts for another.
-    pub fn counts(&self, pod: &PodIdentity, own: &PodIdentity) -> bool {
-        !pod.deleting
-            && match &self.alike {
-                SpreadSelector::Selected(selector) => labels::matches(selector, Some(&pod.labels)),
-                SpreadSelector::Siblings => pod.owner == own.owner,
-            }
     }
 }
 

@@ -7,10 +7,12 @@ use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
 use crate::filter::feasible_nodes;
 use crate::inter_pod::InterPodState;
+use crate::nominations::NominatedSlots;
 use crate::pod_info::PendingPod;
 use crate::preempt::Preemption;
 use crate::profile::{Plugin, Strategy};
 use crate::reject::Reject;
+use crate::scatter::scattered;
 use crate::score;
 
 /// The search continues at least until this many nodes are feasible, as upstream's does.
@@ -34,23 +36,26 @@ pub struct FitError {
 
 /// Filters and scores nodes for a pod. Call [`SchedulerCache::learn`] first.
 pub fn decide(cache: &SchedulerCache, pending: &PendingPod) -> Decision {
-    decide_with(cache, pending, None, || {})
+    decide_with(cache, pending, &NominatedSlots::default(), || {})
 }
 
-/// As [`decide`], but a feasible nominated node wins. `before_scoring` is called if nodes are scored.
+/// As [`decide`], but with nominations: the pod's own node wins if it is feasible. `before_scoring` is called if nodes are scored.
 pub fn decide_with(
     cache: &SchedulerCache,
     pending: &PendingPod,
-    promised: Option<usize>,
+    nominated: &NominatedSlots,
     before_scoring: impl FnOnce(),
 ) -> Decision {
     let inter_pod = InterPodState::of(cache, pending);
-    let feasible = search(cache, pending, &inter_pod, promised);
+    let feasible = search(cache, pending, &inter_pod, nominated);
     if feasible.is_empty() {
-        return Decision::Refuse(FitError { nodes: refusals(cache, pending) });
+        let mut nodes = refusals(cache, pending);
+        nodes.extend(nominated.reserved.clone());
+        nodes.sort_by_key(|(slot, _)| *slot);
+        return Decision::Refuse(FitError { nodes });
     }
-    if let Some(promised) = promised.filter(|slot| feasible.contains(slot)) {
-        return Decision::Assign(vec![promised]);
+    if let Some(own) = nominated.own.filter(|slot| feasible.contains(slot)) {
+        return Decision::Assign(vec![own]);
     }
     before_scoring();
     Decision::Assign(score::best(cache, pending, &inter_pod, &feasible))
@@ -69,38 +74,34 @@ fn nodes_to_score(cache: &SchedulerCache, pending: &PendingPod, inter_pod: &Inte
     }
 }
 
-/// Enough feasible slots to choose from, the `promised` one among them if it is feasible. Empty only if there is none.
+/// Enough feasible slots to choose from, the pod's nominated one among them if it is feasible. Empty only if there is none.
 pub fn search(
     cache: &SchedulerCache,
     pending: &PendingPod,
     inter_pod: &InterPodState<'_>,
-    promised: Option<usize>,
+    nominated: &NominatedSlots,
 ) -> Vec<usize> {
+    let feasible_among = |slots: &mut dyn Iterator<Item = usize>| {
+        let mut feasible = feasible_nodes(cache, Vec::from_iter(slots), pending, inter_pod, |_, _| {});
+        if !nominated.reserved.is_empty() {
+            feasible.retain(|slot| !nominated.reserved.contains_key(slot));
+        }
+        feasible
+    };
     if let Some(names) = pending.named.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity)) {
         let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect();
-        return feasible_nodes(cache, slots, pending, inter_pod, |_, _| {});
+        return feasible_among(&mut slots.into_iter());
     }
-    let (slots, enough) = (cache.slots(), nodes_to_score(cache, pending, inter_pod));
-    if enough >= slots {
-        return feasible_nodes(cache, 0..slots, pending, inter_pod, |_, _| {});
+    let enough = nodes_to_score(cache, pending, inter_pod);
+    if enough >= cache.slots() {
+        return feasible_among(&mut (0..cache.slots()));
     }
-    let mut feasible = feasible_nodes(cache, promised, pending, inter_pod, |_, _| {});
-    let mut order = scattered(slots, cache.cycle().wrapping_mul(enough));
+    let mut feasible = feasible_among(&mut nominated.own.into_iter());
+    let mut order = scattered(cache.slots(), cache.cycle().wrapping_mul(enough));
     while feasible.len() < enough && order.len() > 0 {
-        feasible.extend(feasible_nodes(cache, order.by_ref().take(enough), pending, inter_pod, |_, _| {}));
+        feasible.extend(feasible_among(&mut order.by_ref().take(enough)));
     }
     feasible
-}
-
-/// Every slot once, from the `start`th of an order in which each run is spread over the whole cluster: nodes of one zone
-/// or kind often have neighbouring slots.
-fn scattered(slots: usize, start: usize) -> impl ExactSizeIterator<Item = usize> {
-    fn gcd(a: usize, b: usize) -> usize {
-        if b == 0 { a } else { gcd(b, a % b) }
-    }
-    // Steps of the golden ratio leave the most even gaps.
-    let step = (slots * 618 / 1000..slots).find(|step| gcd(*step, slots) == 1).unwrap_or(1);
-    (0..slots).map(move |position| (start % slots + position) * step % slots)
 }
 
 /// The nodes that cannot run a pod and why, even if others can.
@@ -128,7 +129,7 @@ impl FitError {
         }
         let filters = match self.nodes.first() {
             // The reason is the same for all nodes.
-            Some((_, Reject::Claims(why))) => why.clone(),
+            Some((_, Reject::PreFilter(why))) => why.clone(),
             _ => {
                 let reasons = self.nodes.iter().flat_map(|(_, reject)| reject.reasons(pending));
                 histogram(reasons.map(std::borrow::Cow::into_owned))
@@ -136,8 +137,8 @@ impl FitError {
         };
         let total = self.nodes.len();
         let mut message = format!("0/{total} nodes are available: {filters}.");
-        let reached_devices = self.shortfalls().next().is_some();
-        let claims = if reached_devices { "still not schedulable" } else { "no new claims to deallocate" };
+        let has_claims = pending.claims_devices && !matches!(self.nodes[0], (_, Reject::PreFilter(_)));
+        let claims = if has_claims { "still not schedulable" } else { "no new claims to deallocate" };
         message.push_str(&match preemption {
             Preemption::Victims(..) => return message,
             Preemption::Off => format!(" {claims}"),

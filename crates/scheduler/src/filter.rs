@@ -1,15 +1,14 @@
 //! The filter phase: finds the feasible nodes for a pod, running the filters in upstream's order.
 
-use k8s_openapi::api::core::v1::Node;
 use pod_rules::ports;
 
 use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
 use crate::inter_pod::InterPodState;
-use crate::node_match::node_reject;
 use crate::pod_info::PendingPod;
 use crate::profile::Plugin;
 use crate::reject::Reject;
+use crate::volumes::Conflict;
 
 /// The first filter that rejects the node in this slot; `None` if it is feasible or the slot has no node.
 pub fn first_reject(
@@ -36,13 +35,16 @@ pub fn feasible_nodes(
     let mut chain = FilterChain { left: Vec::from_iter(slots), refused };
     chain.left.retain(|slot| cache.node(*slot).is_some());
     let has_filter = |filter| pending.profile.has_filter(filter);
+    if has_filter(Plugin::NodeAffinity) && pending.named.as_ref().is_some_and(Vec::is_empty) {
+        chain.pass(|_| Some(Reject::PreFilter("pod affinity terms conflict".to_owned())));
+    }
     if let Some(why) = cache.volumes().refusal(pending) {
-        chain.pass(|_| Some(Reject::Claims(why.clone())));
+        chain.pass(|_| Some(Reject::PreFilter(why.clone())));
     }
     if pending.claims_devices
         && let Some(why) = cache.dra.refusal(&pending.pod)
     {
-        chain.pass(|_| Some(Reject::Claims(why.clone())));
+        chain.pass(|_| Some(Reject::PreFilter(why.clone())));
     }
     chain.pass(cache.node_match(pending, |node| node.reject.clone()));
     let ports = &pending.usage.ports;
@@ -53,6 +55,14 @@ pub fn feasible_nodes(
         chain.pass(
             cache.fit(pending, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
         );
+    }
+    if !pending.usage.disks.is_empty() && has_filter(Plugin::VolumeRestrictions) {
+        chain.pass(|slot| {
+            let mut in_use = cache.pods_on(slot).flat_map(|(_, pod)| pod.usage.disks.iter());
+            let is_taken =
+                in_use.any(|used| pending.usage.disks.iter().any(|disk| disk.conflicts_with(used)));
+            is_taken.then_some(Reject::Volumes(Conflict::Disk))
+        });
     }
     if !pending.usage.claims.is_empty() {
         chain.pass(|slot| {
@@ -87,35 +97,5 @@ struct FilterChain<F> {
 impl<F: FnMut(usize, Reject)> FilterChain<F> {
     fn pass(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
         self.left.retain(|slot| filter(*slot).map(|reject| (self.refused)(*slot, reject)).is_none());
-    }
-}
-
-/// Whether a cluster event makes an unschedulable pod worth retrying.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum QueueingHint {
-    /// It does not.
-    None,
-    /// A later filter now rejects the node, so the pod's condition is out of date.
-    NewReason,
-    /// The pod may fit now.
-    Fits,
-}
-
-/// The hint for a node that changed from `before`, or freed capacity (`None`). Inter-pod constraints count only as
-/// far as `inter_pod` has them.
-pub fn help(
-    cache: &SchedulerCache,
-    slot: usize,
-    before: Option<&Node>,
-    pending: &PendingPod,
-    inter_pod: &InterPodState<'_>,
-) -> QueueingHint {
-    match first_reject(cache, slot, pending, inter_pod) {
-        None if cache.node(slot).is_some() => QueueingHint::Fits,
-        None => QueueingHint::None,
-        Some(now) => match before.and_then(|before| node_reject(before, pending)) {
-            Some(before) if before.order() < now.order() => QueueingHint::NewReason,
-            _ => QueueingHint::None,
-        },
     }
 }

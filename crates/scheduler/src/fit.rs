@@ -7,7 +7,7 @@ use pod_rules::resources::Resources;
 
 use crate::pod_info::PendingPod;
 use crate::profile::{MAX_SCORE, Strategy};
-use crate::resources::{Column, NodeResources};
+use crate::resources::{Column, NodeResources, PodTotals};
 
 const MILLION: i64 = 1_000_000;
 
@@ -42,7 +42,7 @@ impl Fit {
     pub fn of(resources: &NodeResources, slot: usize, pending: &PendingPod) -> Fit {
         let evaluation = Evaluation { resources, slot, pending };
         Fit {
-            shortage: evaluation.shortage(),
+            shortage: Shortage::of(resources, slot, pending, &PodTotals::default()),
             allocation: evaluation.allocation(),
             balance: evaluation.balance(),
         }
@@ -67,6 +67,36 @@ pub struct Shortage {
 }
 
 impl Shortage {
+    /// What a pod lacks on a node, after `freed` was added to the node's unrequested resources.
+    pub(crate) fn of(
+        resources: &NodeResources,
+        slot: usize,
+        pending: &PendingPod,
+        freed: &PodTotals,
+    ) -> Shortage {
+        let requests = &pending.usage.requests;
+        let mut hopeless = false;
+        let mut lacks = |column: Option<&Column>, amount: i64, freed: i64| {
+            let free = column.map_or(0, |column| column.free(slot));
+            let is_short = amount > 0 && amount > free.saturating_add(freed);
+            hopeless |= is_short && amount > column.map_or(0, |column| column.allocatable[slot]);
+            is_short
+        };
+        let cpu = lacks(Some(&resources.cpu), requests.milli_cpu, freed.requests.milli_cpu);
+        let memory = lacks(Some(&resources.memory), requests.memory, freed.requests.memory);
+        let ephemeral =
+            lacks(Some(&resources.ephemeral), requests.ephemeral_storage, freed.requests.ephemeral_storage);
+        let mut extended = Vec::new();
+        for (position, (name, amount)) in requests.extended.iter().enumerate() {
+            let freed = freed.requests.extended.get(name).copied().unwrap_or(0);
+            if !pending.profile.ignores(name) && lacks(resources.extended.get(name), *amount, freed) {
+                extended.push(position);
+            }
+        }
+        let pods = resources.pod_count.free(slot).saturating_add(freed.pods) < 1;
+        Shortage { pods, cpu, memory, ephemeral, extended, hopeless }
+    }
+
     /// Upstream's message for each resource.
     pub fn reasons<'a>(&self, pending: &'a PendingPod) -> Vec<Cow<'a, str>> {
         let fixed = [
@@ -94,28 +124,6 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    fn shortage(&self) -> Shortage {
-        let Evaluation { resources, slot, pending } = *self;
-        let mut shortage = Shortage { pods: resources.pod_count.free(slot) < 1, ..Shortage::default() };
-        let requests = &pending.usage.requests;
-        let mut lacks = |column: Option<&Column>, amount: i64| {
-            let (free, all) = column.map_or((0, 0), |column| (column.free(slot), column.allocatable[slot]));
-            let short = amount > 0 && amount > free;
-            shortage.hopeless |= short && amount > all;
-            short
-        };
-        let cpu = lacks(Some(&resources.cpu), requests.milli_cpu);
-        let memory = lacks(Some(&resources.memory), requests.memory);
-        let ephemeral = lacks(Some(&resources.ephemeral), requests.ephemeral_storage);
-        let mut extended = Vec::new();
-        for (position, (name, amount)) in requests.extended.iter().enumerate() {
-            if !pending.profile.ignores(name) && lacks(resources.extended.get(name), *amount) {
-                extended.push(position);
-            }
-        }
-        Shortage { cpu, memory, ephemeral, extended, ..shortage }
-    }
-
     /// The allocatable amount of a resource, and the requested amount including the pod. `counted` applies the default
     /// CPU and memory requests. `None` if the resource is not scored.
     fn taken(&self, resource: &str, counted: bool) -> Option<(i64, i64)> {
@@ -146,14 +154,20 @@ impl Evaluation<'_> {
             Strategy::MostAllocated => fraction(taken, all) * MAX_SCORE / MILLION,
             Strategy::Ratio(shape) => along(shape, fraction(taken, all) * 100 / MILLION),
         };
-        let (mut sum, mut weights) = (0, 0);
-        for one in &profile.resources {
-            if let Some((all, taken)) = self.taken(&one.resource, true) {
-                sum += one.weight * points(all, taken);
-                weights += one.weight;
+        let is_ratio = matches!(profile.strategy, Strategy::Ratio(_));
+        let mut sum = 0;
+        let mut weights = 0;
+        for scored in &profile.resources {
+            let Some((all, taken)) = self.taken(&scored.resource, true) else { continue };
+            let points = points(all, taken);
+            // RequestedToCapacityRatio alone leaves resources without points out of the mean, and rounds it.
+            if points > 0 || !is_ratio {
+                sum += scored.weight * points;
+                weights += scored.weight;
             }
         }
-        if weights > 0 { sum / weights } else { 0 }
+        let rounding = if is_ratio { weights / 2 } else { 0 };
+        if weights > 0 { (sum + rounding) / weights } else { 0 }
     }
 
     fn balance(&self) -> i64 {

@@ -5,13 +5,10 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::{affinity, taints};
 
 use crate::cache::SchedulerCache;
-use crate::constraints::{AffinityTerm, PodIdentity, Spread};
+use crate::constraints::{AffinityTerm, Peers, PodIdentity, Spread};
 use crate::pod_info::PendingPod;
 use crate::reject::PodConflict;
 use crate::topology_index::{PodCounts, TermRole, Topology};
-
-/// Beyond this many domains, a pod weighs no more in the spread score.
-const MAX_WEIGHED_DOMAINS: usize = 100;
 
 /// Pod counts by topology domain.
 struct DomainCounts<'a> {
@@ -41,12 +38,10 @@ impl<'a> DomainCounts<'a> {
 struct SpreadState<'a> {
     spread: &'a Spread,
     pods: DomainCounts<'a>,
-    /// The pod count of the emptiest domain.
+    /// The pod count of the emptiest domain. Only computed for a hard constraint.
     least: i64,
     /// 1 if the pod matches its own selector.
     own: i64,
-    /// The weight of a pod, in thousandths.
-    weight: i64,
 }
 
 /// The pre-filter and pre-score state of both plugins for one pod.
@@ -67,39 +62,58 @@ pub struct InterPodState<'a> {
 impl<'a> InterPodState<'a> {
     /// Counts the matching pods. Call [`SchedulerCache::learn`] first.
     pub fn of(cache: &'a SchedulerCache, pending: &'a PendingPod) -> Self {
-        let (pod_index, own) = (cache.pod_index(), &*pending.usage.identity);
-        let mut inter_pod = Self::default();
-        let mine = pod_index.namespace(&own.namespace);
-        let profile = &pending.profile;
-        let terms = pod_index.candidate_terms(own).into_iter();
-        for (term, role, slots) in terms.filter(|(term, ..)| term.matches_pod(own, mine)) {
-            match role {
-                TermRole::AntiAffinity => inter_pod.others.extend(sum(cache, &term.topology, [(slots, 1)])),
-                TermRole::Affinity => inter_pod.prefer(cache, term, vec![slots], profile.hard_affinity),
-                TermRole::Preferred(_) if profile.ignores_preferred => {}
-                TermRole::Preferred(weight) => inter_pod.prefer(cache, term, vec![slots], weight),
-            }
+        let existing = existing_terms(cache, &pending.usage.identity);
+        let mut inter_pod = Self::of_required(cache, pending, &existing);
+        inter_pod.count_preferred(cache, pending, &existing);
+        inter_pod.soft_spread = SpreadState::all_of(cache, pending, pending.soft_spreads());
+        inter_pod
+    }
+
+    /// As [`InterPodState::of`], without what only scoring reads.
+    pub(crate) fn for_filters(cache: &'a SchedulerCache, pending: &'a PendingPod) -> Self {
+        Self::of_required(cache, pending, &existing_terms(cache, &pending.usage.identity))
+    }
+
+    fn of_required(
+        cache: &'a SchedulerCache,
+        pending: &'a PendingPod,
+        existing: &[ExistingTerm<'_>],
+    ) -> Self {
+        let spread = SpreadState::all_of(cache, pending, pending.hard_spreads());
+        let mut inter_pod = Self { spread, ..Self::default() };
+        for (term, _, slots) in existing.iter().filter(|(_, role, _)| *role == TermRole::AntiAffinity) {
+            inter_pod.others.extend(sum(cache, &term.topology, [(*slots, 1)]));
         }
-        let (spread, soft_spread) = pending.spreads();
-        let domains = |all: &'a [Spread], hard: bool| {
-            all.iter().filter_map(|one| SpreadState::of(cache, pending, all, one, hard)).collect::<Vec<_>>()
-        };
-        (inter_pod.spread, inter_pod.soft_spread) = (domains(spread, true), domains(soft_spread, false));
         let Some(constraints) = pending.usage.constraints.as_deref() else { return inter_pod };
-        let matched = |term: &AffinityTerm| {
-            let groups = pod_index.candidates_for(term).into_iter();
-            let groups = groups.filter(|(pod, _)| term.matches_pod(pod, pod_index.namespace(&pod.namespace)));
-            groups.map(|(_, slots)| slots).collect::<Vec<_>>()
-        };
         for term in &constraints.anti_affinity {
-            let pods = matched(term).into_iter().map(|slots| (slots, 1));
+            let pods = matching_pods(cache, term).into_iter().map(|slots| (slots, 1));
             inter_pod.anti_affinity.extend(sum(cache, &term.topology, pods));
         }
-        for (term, weight) in &constraints.preferred_terms {
-            inter_pod.prefer(cache, term, matched(term), *weight);
-        }
-        inter_pod.count_affinity(cache, &constraints.affinity_terms, own);
+        inter_pod.count_affinity(cache, &constraints.affinity_terms, &pending.usage.identity);
         inter_pod
+    }
+
+    fn count_preferred(
+        &mut self,
+        cache: &'a SchedulerCache,
+        pending: &PendingPod,
+        existing: &[ExistingTerm<'_>],
+    ) {
+        let own_terms = pending.usage.constraints.as_deref().map_or(&[][..], |own| &own.preferred_terms);
+        // Despite its name, the setting only skips the scoring of pods that have no preference themselves.
+        if pending.profile.ignores_preferred && own_terms.is_empty() {
+            return;
+        }
+        for &(term, role, slots) in existing {
+            match role {
+                TermRole::AntiAffinity => {}
+                TermRole::Affinity => self.prefer(cache, term, vec![slots], pending.profile.hard_affinity),
+                TermRole::Preferred(weight) => self.prefer(cache, term, vec![slots], weight),
+            }
+        }
+        for (term, weight) in own_terms {
+            self.prefer(cache, term, matching_pods(cache, term), *weight);
+        }
     }
 
     fn prefer(&mut self, cache: &'a SchedulerCache, term: &AffinityTerm, pods: Vec<&PodCounts>, weight: i64) {
@@ -187,15 +201,43 @@ impl<'a> InterPodState<'a> {
             .then(|| self.preferred_terms.iter().filter_map(|one| one.at(slot)).sum())
     }
 
-    /// Whether the pod has soft spread constraints.
-    pub fn has_soft_spread(&self) -> bool {
-        !self.soft_spread.is_empty()
+    /// The raw spread score of each feasible node, lower being better, or `None` for a node that lacks a required
+    /// topology label. `None` without soft constraints.
+    pub fn spread_scores(&self, feasible: &[usize]) -> Option<Vec<Option<i64>>> {
+        if self.soft_spread.is_empty() {
+            return None;
+        }
+        let is_scored = |slot: usize| {
+            self.soft_spread.iter().all(|state| state.spread.lenient || state.pods.at(slot).is_some())
+        };
+        let scored: Vec<usize> = feasible.iter().copied().filter(|slot| is_scored(*slot)).collect();
+        let weights: Vec<i64> = self.soft_spread.iter().map(|state| state.pod_weight(&scored)).collect();
+        let score = |slot: usize| {
+            let parts = self.soft_spread.iter().zip(&weights);
+            let thousandths: i64 = parts.map(|(state, weight)| state.score(slot, *weight)).sum();
+            (thousandths + 500) / 1000
+        };
+        Some(feasible.iter().map(|slot| is_scored(*slot).then(|| score(*slot))).collect())
     }
+}
 
-    /// The raw spread score of a node in thousandths, lower being better; `None` if it lacks a required topology label.
-    pub fn spread_score(&self, slot: usize) -> Option<i64> {
-        self.soft_spread.iter().map(|domains| domains.spread_score(slot)).sum()
-    }
+/// A term of scheduled pods, how it acts, and where those pods are.
+type ExistingTerm<'a> = (&'a AffinityTerm, TermRole, &'a PodCounts);
+
+/// The terms of scheduled pods that match a pod.
+fn existing_terms<'a>(cache: &'a SchedulerCache, pod: &PodIdentity) -> Vec<ExistingTerm<'a>> {
+    let namespace = cache.pod_index().namespace(&pod.namespace);
+    let mut terms = cache.pod_index().candidate_terms(pod);
+    terms.retain(|(term, ..)| term.matches_pod(pod, namespace));
+    terms
+}
+
+/// Where the scheduled pods are that a term matches.
+fn matching_pods<'a>(cache: &'a SchedulerCache, term: &AffinityTerm) -> Vec<&'a PodCounts> {
+    let pod_index = cache.pod_index();
+    let groups = pod_index.candidates_for(term).into_iter();
+    let groups = groups.filter(|(pod, _)| term.matches_pod(pod, pod_index.namespace(&pod.namespace)));
+    groups.map(|(_, slots)| slots).collect()
 }
 
 fn sum<'a, 's>(
@@ -209,17 +251,24 @@ fn sum<'a, 's>(
 }
 
 impl<'a> SpreadState<'a> {
-    /// Counts pods of the same namespace on eligible nodes: those that have all topology labels and pass the inclusion
-    /// policies.
+    /// The states of those constraints that apply to the pod.
+    fn all_of(cache: &'a SchedulerCache, pending: &PendingPod, all: &'a [Spread]) -> Vec<Self> {
+        let state = |spread| {
+            let peers = cache.pod_index().peers(spread, &pending.usage.identity)?;
+            Self::of(cache, pending, all, spread, &peers)
+        };
+        all.iter().filter_map(state).collect()
+    }
+
+    /// Counts the peers on eligible nodes: those that have all topology labels and pass the inclusion policies.
     fn of(
         cache: &'a SchedulerCache,
         pending: &PendingPod,
         all: &[Spread],
         spread: &'a Spread,
-        hard: bool,
+        peers: &Peers<'_>,
     ) -> Option<Self> {
         let pod_index = cache.pod_index();
-        let own = &*pending.usage.identity;
         let topology = pod_index.topology(&spread.topology)?;
         let others = all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
         let others: Vec<&Topology> = others.filter_map(|other| pod_index.topology(&other.topology)).collect();
@@ -229,35 +278,59 @@ impl<'a> SpreadState<'a> {
                 && (!restricted || cache.node(slot).is_some_and(|node| counts(spread, pending, node)))
         };
         let mut pods = DomainCounts::new(topology);
-        let groups = pod_index.candidates_for_spread(spread, own).into_iter();
-        for (slot, count) in groups.filter(|(pod, _)| spread.counts(pod, own)).flat_map(|(_, slots)| slots) {
+        let groups = pod_index.candidates_among(peers).into_iter();
+        for (slot, count) in groups.filter(|(pod, _)| peers.contains(pod)).flat_map(|(_, slots)| slots) {
             if let Some(value) = topology.value(*slot).filter(|_| is_eligible(*slot)) {
                 pods.counts[value] += count;
             }
         }
-        let (mut domains, mut least) = (0, i64::MAX);
-        for (value, _) in topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)))
-        {
-            (domains, least) = (domains + 1, least.min(pods.counts[value]));
-            // Only a hard constraint reads the minimum, and none is below zero.
-            if domains >= MAX_WEIGHED_DOMAINS && (!hard || least == 0) {
-                break;
-            }
-        }
-        let least = if domains < spread.min_domains.max(1) { 0 } else { least };
-        let own = i64::from(spread.counts(own, own));
-        // With few domains (zones) a pod weighs less than with many (hosts).
-        Some(Self { spread, pods, least, own, weight: log(domains + 2) })
+        let least = if spread.is_hard {
+            let eligible =
+                topology.domains().filter(|(_, slots)| slots.iter().any(|slot| is_eligible(*slot)));
+            global_minimum(eligible.map(|(value, _)| pods.counts[value]), spread.min_domains)
+        } else {
+            0
+        };
+        let own = i64::from(peers.contains(&pending.usage.identity));
+        Some(Self { spread, pods, least, own })
     }
 
     fn too_many(&self, value: usize) -> bool {
         self.pods.counts[value] + self.own - self.least > self.spread.max_skew
     }
 
-    fn spread_score(&self, slot: usize) -> Option<i64> {
-        let Some(count) = self.pods.at(slot) else { return self.spread.lenient.then_some(0) };
-        Some(count.saturating_mul(self.weight) + (self.spread.max_skew - 1) * 1000)
+    /// The weight of a pod in thousandths, by the number of domains among the scored nodes: with few (zones) a pod weighs
+    /// less than with many (hosts).
+    fn pod_weight(&self, scored: &[usize]) -> i64 {
+        if self.spread.topology == "kubernetes.io/hostname" {
+            return log(scored.len() + 2);
+        }
+        let mut domains: Vec<Option<usize>> =
+            scored.iter().map(|slot| self.pods.topology.value(*slot)).collect();
+        domains.sort_unstable();
+        domains.dedup();
+        log(domains.len() + 2)
     }
+
+    /// In thousandths.
+    fn score(&self, slot: usize, pod_weight: i64) -> i64 {
+        let Some(count) = self.pods.at(slot) else { return 0 };
+        count.saturating_mul(pod_weight) + (self.spread.max_skew - 1) * 1000
+    }
+}
+
+/// The smallest of the domains' pod counts, or zero if there are fewer than `min_domains`.
+fn global_minimum(counts: impl Iterator<Item = i64>, min_domains: usize) -> i64 {
+    let mut domains = 0;
+    let mut least = i64::MAX;
+    for count in counts {
+        if count == 0 {
+            return 0;
+        }
+        domains += 1;
+        least = least.min(count);
+    }
+    if domains < min_domains.max(1) { 0 } else { least }
 }
 
 /// Whether a node passes the constraint's inclusion policies.

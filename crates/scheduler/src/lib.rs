@@ -2,9 +2,11 @@
 //!
 //! - [`scheduler`] takes the next pod from the scheduling [`queue`] and runs a cycle with the plugins of its
 //!   [`profile`].
-//! - [`decide`] runs [`filter`] and [`score`] over the [`cache`]; [`preempt`] finds victims if no node is feasible.
+//! - [`decide`] runs [`filter`] and [`score`] over the [`cache`]; [`preempt`] finds victims if no node is feasible,
+//!   and [`nominations`] keeps their capacity for the preemptor.
+//! - `wake` decides which unschedulable pods a change of the cluster may help.
 //! - Plugins: [`node_match`] (taints, node affinity), [`fit`] (resources), [`inter_pod`] (affinity, topology spread),
-//!   [`images`], [`volumes`] and [`dra`].
+//!   [`images`], [`volumes`], [`inline_disks`] and [`dra`].
 
 pub mod cache;
 pub mod constraints;
@@ -13,11 +15,13 @@ pub mod dra;
 pub mod filter;
 pub mod fit;
 pub mod images;
+pub mod inline_disks;
 pub mod inter_pod;
 pub mod memo;
 mod metrics;
 mod movements;
 pub mod node_match;
+pub mod nominations;
 pub mod options;
 pub mod pod_info;
 pub mod preempt;
@@ -27,10 +31,12 @@ pub mod reject;
 mod resource_metrics;
 pub mod resources;
 mod run;
+mod scatter;
 pub mod scheduler;
 pub mod score;
 pub mod topology_index;
 pub mod volumes;
+mod wake;
 
 pub use run::run;
 pub use scheduler::Settings;

@@ -1,55 +1,84 @@
-//! What has changed around pods with required inter-pod constraints since they were last considered for a retry. Each
-//! retry filters every node, so they are retried only for pods that their constraints concern.
+//! The changes that pods rejected by inter-pod affinity or topology spread may be waiting for.
 
 use std::sync::Arc;
 
 use crate::constraints::{PodConstraints, PodIdentity};
 use crate::pod_info::{PendingPod, PodInfo};
-use crate::topology_index::PodTopologyIndex;
+use crate::topology_index::{PodTopologyIndex, TermRole};
 
 /// Beyond this many kinds of pods, every change counts as relevant.
 const MAX_MOVED: usize = 256;
 
-/// The scheduled pods that were added, removed or changed.
+/// The scheduled pods that were added, removed or relabelled.
 #[derive(Debug, Default)]
 pub(crate) struct Movements {
-    pods: Vec<(Arc<PodIdentity>, Option<Arc<PodConstraints>>)>,
-    everything: bool,
+    pods: Vec<Arc<PodIdentity>>,
+    /// The constraints of removed pods that had required anti-affinity.
+    lifted: Vec<Arc<PodConstraints>>,
+    topology_changed: bool,
 }
 
 impl Movements {
-    /// Notes the state of a pod before or after a change.
-    pub(crate) fn pod(&mut self, usage: Option<&PodInfo>) {
-        let Some(usage) = usage else { return };
-        let moved = (usage.identity.clone(), usage.constraints.clone());
-        if self.pods.len() >= MAX_MOVED {
-            self.everything = true;
-        } else if self.pods.last() != Some(&moved) {
-            self.pods.push(moved);
+    /// Notes a pod that was added, or its state after a change.
+    pub(crate) fn arrived(&mut self, usage: &PodInfo) {
+        if self.pods.len() < MAX_MOVED && self.pods.last() != Some(&usage.identity) {
+            self.pods.push(usage.identity.clone());
         }
     }
 
-    /// Notes a change that may concern any pod, such as one of a node or a namespace.
-    pub(crate) fn everything(&mut self) {
-        self.everything = true;
+    /// Notes a pod that was removed, or its state before a change.
+    pub(crate) fn departed(&mut self, usage: &PodInfo) {
+        self.arrived(usage);
+        if let Some(constraints) = &usage.constraints
+            && !constraints.anti_affinity.is_empty()
+            && self.lifted.len() < MAX_MOVED
+            && self.lifted.last() != Some(constraints)
+        {
+            self.lifted.push(constraints.clone());
+        }
+    }
+
+    /// Notes a change of a node, a namespace or a Service, which may change any domain or selector.
+    pub(crate) fn topology_changed(&mut self) {
+        self.topology_changed = true;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        !self.everything && self.pods.is_empty()
+        !self.topology_changed && self.pods.is_empty()
     }
 
     /// Whether the changes may have changed the result of the inter-pod filters for a pod.
     pub(crate) fn concern(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
-        let own = &*pending.usage.identity;
-        let concerns = |pod: &PodIdentity, theirs: Option<&PodConstraints>| {
-            let mine = pending.usage.constraints.iter();
-            let mut mine = mine.flat_map(|all| all.affinity_terms.iter().chain(&all.anti_affinity));
-            let mut theirs = theirs.into_iter().flat_map(|all| &all.anti_affinity);
-            mine.any(|term| term.matches_pod(pod, index.namespace(&pod.namespace)))
-                || theirs.any(|term| term.matches_pod(own, index.namespace(&own.namespace)))
-                || (pod.namespace == own.namespace
-                    && pending.spreads().0.iter().any(|spread| spread.counts(pod, own)))
-        };
-        self.everything || self.pods.iter().any(|(pod, theirs)| concerns(pod, theirs.as_deref()))
+        (pending.is_relational() && self.concern_own_constraints(pending, index))
+            || self.concern_anti_affinity_of_others(&pending.usage.identity, index)
+    }
+
+    fn concern_own_constraints(&self, pending: &PendingPod, index: &PodTopologyIndex) -> bool {
+        if self.topology_changed || self.pods.len() >= MAX_MOVED {
+            return true;
+        }
+        let constraints = pending.usage.constraints.iter();
+        let mut terms = constraints.flat_map(|own| own.affinity_terms.iter().chain(&own.anti_affinity));
+        if terms
+            .any(|term| self.pods.iter().any(|pod| term.matches_pod(pod, index.namespace(&pod.namespace))))
+        {
+            return true;
+        }
+        let own = &pending.usage.identity;
+        let mut counted = pending.hard_spreads().iter().filter_map(|spread| index.peers(spread, own));
+        counted.any(|peers| self.pods.iter().any(|pod| peers.contains(pod)))
+    }
+
+    /// Anti-affinity is symmetric, so it also rejects pods without any constraint of their own, in a whole domain.
+    fn concern_anti_affinity_of_others(&self, own: &PodIdentity, index: &PodTopologyIndex) -> bool {
+        let mut lifted = self.lifted.iter().flat_map(|constraints| &constraints.anti_affinity);
+        if self.lifted.len() >= MAX_MOVED
+            || lifted.any(|term| term.matches_pod(own, index.namespace(&own.namespace)))
+        {
+            return true;
+        }
+        // The terms are not matched: the change may be that one no longer selects the pod's namespace.
+        self.topology_changed
+            && index.candidate_terms(own).iter().any(|(_, role, _)| *role == TermRole::AntiAffinity)
     }
 }

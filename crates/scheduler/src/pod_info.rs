@@ -11,7 +11,11 @@ use pod_rules::{affinity, resource_claims, status, taints, volumes};
 
 use crate::constraints::{PodConstraints, PodIdentity, Spread};
 use crate::images;
+use crate::inline_disks::InlineDisk;
 use crate::profile::{Plugin, Profile};
+
+/// The reason of a victim's `DisruptionTarget` condition.
+pub(crate) const PREEMPTION_REASON: &str = "PreemptionByScheduler";
 
 /// A PVC that a pod uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +50,14 @@ pub struct PodInfo {
     pub priority: i32,
     /// Creation time.
     pub created: Option<Timestamp>,
+    /// `status.startTime`.
+    pub started: Option<Timestamp>,
+    /// Whether it is terminating because a scheduler preempted it.
+    pub is_preempted: bool,
     /// PVCs.
     pub claims: Vec<PvcReference>,
+    /// The network disks that it mounts without a PVC.
+    pub disks: Box<[InlineDisk]>,
     /// The fields that other pods' selectors match.
     pub identity: Arc<PodIdentity>,
     /// Inter-pod affinity and topology spread constraints.
@@ -66,19 +76,56 @@ impl PodInfo {
             ports: host_ports(pod),
             priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
+            started: start_time(pod),
+            is_preempted: is_preempted(pod),
             claims: claims(pod),
+            disks: InlineDisk::all_of(pod),
             constraints: PodConstraints::of(pod, &identity),
             identity: Arc::new(identity),
         }
     }
+
+    /// Whether the pod requests less of any resource than it did before.
+    pub(crate) fn has_shrunk_from(&self, before: &PodInfo) -> bool {
+        let mut larger = self.requests.clone();
+        larger.raise_to(&before.requests);
+        larger != self.requests
+    }
+}
+
+fn start_time(pod: &PartialPod) -> Option<Timestamp> {
+    Some(pod.status.as_ref()?.start_time.as_ref()?.0)
+}
+
+fn is_preempted(pod: &PartialPod) -> bool {
+    status::is_deleting(pod)
+        && status::condition(pod, "DisruptionTarget").is_some_and(|target| {
+            target.status == "True" && target.reason.as_deref() == Some(PREEMPTION_REASON)
+        })
+}
+
+/// The only nodes that the pod's required node affinity can match, if it names them.
+fn named_nodes(pod: &PartialPod) -> Option<Vec<String>> {
+    let names = affinity::named_nodes(pod)?;
+    let node_affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
+    let terms =
+        &node_affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
+    // A term that requires two different names matches neither.
+    let is_possible = |name: &String| {
+        terms.iter().any(|term| {
+            let mut required = term.match_fields.iter().flatten().filter(|field| field.operator == "In");
+            required.all(|field| field.values.iter().flatten().any(|value| value == name))
+        })
+    };
+    Some(names.into_iter().map(str::to_owned).filter(is_possible).collect())
 }
 
 /// Whether an update of a pod may matter to the scheduler. Most updates of a bound pod's status do not.
 pub fn update_matters(old: &PartialPod, new: &PartialPod) -> bool {
     fn identity(pod: &PartialPod) -> impl PartialEq {
         let metadata = &pod.metadata;
-        let ending = (status::is_deleting(pod), status::is_terminal(pod));
-        (&metadata.uid, &metadata.labels, &metadata.owner_references, ending)
+        let ending = (status::is_deleting(pod), status::is_terminal(pod), is_preempted(pod));
+        (&metadata.uid, &metadata.labels, &metadata.owner_references, start_time(pod), ending)
     }
     status::node_name(new).is_empty()
         || identity(old) != identity(new)
@@ -111,8 +158,7 @@ pub struct PendingPod {
 impl PendingPod {
     /// Prepares a pod for scheduling.
     pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> PendingPod {
-        let named = affinity::named_nodes(&pod);
-        let named = named.map(|names| names.into_iter().map(str::to_owned).collect());
+        let named = named_nodes(&pod);
         let spec = pod.spec.as_ref();
         let selective = spec.is_some_and(|spec| {
             spec.node_selector.as_ref().is_some_and(|selector| !selector.is_empty())
@@ -144,25 +190,30 @@ impl PendingPod {
         let constraints = self.usage.constraints.as_deref();
         constraints.is_some_and(|constraints| {
             !(constraints.affinity_terms.is_empty() && constraints.anti_affinity.is_empty())
-        }) || !self.spreads().0.is_empty()
+        }) || !self.hard_spreads().is_empty()
     }
 
-    /// Its hard and soft spread constraints. A pod that has none but has a controller gets the profile's defaults.
-    pub fn spreads(&self) -> (&[Spread], &[Spread]) {
-        match self.usage.constraints.as_deref() {
-            Some(own) if !(own.spread.is_empty() && own.soft_spread.is_empty()) => {
-                (&own.spread, &own.soft_spread)
-            }
-            _ if self.usage.identity.owner.is_empty() => (&[], &[]),
-            _ => (&self.profile.spread, &self.profile.soft_spread),
-        }
+    /// Its constraints, if they include topology spread. Any such constraint replaces all of the profile's defaults.
+    fn own_spreads(&self) -> Option<&PodConstraints> {
+        let constraints = self.usage.constraints.as_deref();
+        constraints.filter(|own| !(own.spread.is_empty() && own.soft_spread.is_empty()))
+    }
+
+    /// Its `DoNotSchedule` spread constraints.
+    pub fn hard_spreads(&self) -> &[Spread] {
+        self.own_spreads().map_or(&self.profile.spread, |own| &own.spread)
+    }
+
+    /// Its `ScheduleAnyway` spread constraints.
+    pub fn soft_spreads(&self) -> &[Spread] {
+        self.own_spreads().map_or(&self.profile.soft_spread, |own| &own.soft_spread)
     }
 
     /// The topology keys of its constraints.
     pub fn topologies(&self) -> Vec<&str> {
-        let (hard, soft) = self.spreads();
         let terms = self.usage.constraints.iter().flat_map(|own| own.terms());
-        let spreads = hard.iter().chain(soft).map(|spread| spread.topology.as_str());
+        let spreads =
+            self.hard_spreads().iter().chain(self.soft_spreads()).map(|spread| spread.topology.as_str());
         terms.map(|term| term.topology.as_str()).chain(spreads).collect()
     }
 

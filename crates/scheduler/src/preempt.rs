@@ -3,20 +3,23 @@
 //!
 //! As upstream, a victim whose eviction violates a PodDisruptionBudget is chosen last, but may be chosen.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use api_machinery::selector::LabelSelector;
 use component::ObjectKey;
 use jiff::Timestamp;
-use pod_rules::labels::{self, Labels};
-
-use api_machinery::selector::LabelSelector;
+use pod_rules::labels;
 
 use crate::cache::SchedulerCache;
 use crate::filter::first_reject;
+use crate::fit::Shortage;
 use crate::inter_pod::InterPodState;
+use crate::nominations::Nominations;
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::reject::Reject;
+use crate::scatter::scattered;
 
 /// The state of a PodDisruptionBudget.
 #[derive(Clone, Debug)]
@@ -55,11 +58,26 @@ pub enum Preemption {
 }
 
 /// A lower-priority pod that could be preempted.
-struct VictimCandidate {
+struct PotentialVictim {
     victim: Victim,
     usage: PodInfo,
     assumed: bool,
-    created: Option<Timestamp>,
+}
+
+impl PotentialVictim {
+    /// A pod that has not started counts as the youngest.
+    fn start_time(&self) -> Timestamp {
+        self.usage.started.unwrap_or(Timestamp::MAX)
+    }
+
+    /// Sorts the highest priority first, then the pod that has run longest.
+    fn importance(&self) -> impl Ord + use<> {
+        (Reverse(self.usage.priority), self.start_time(), self.usage.created)
+    }
+
+    fn restore(&self, cache: &mut SchedulerCache, node: &str) {
+        cache.place(&self.victim.key, &self.victim.uid, node, self.usage.clone(), self.assumed);
+    }
 }
 
 /// A node, its victims, and the cost of preempting them.
@@ -69,149 +87,214 @@ struct Candidate {
     victims: Vec<Victim>,
 }
 
-/// Lower is better: violated budgets, highest priority, sum of priorities, number of victims, age of the
-/// highest-priority ones.
-type Cost = (usize, i32, i64, usize, Reverse<Option<Timestamp>>);
+/// Lower is better. The fields are upstream's criteria for choosing a node, in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    budget_violations: usize,
+    highest_priority: i32,
+    priority_sum: i64,
+    victims: usize,
+    /// When the first of the victims with the highest priority started: the later, the less work is lost.
+    earliest_start: Reverse<Timestamp>,
+}
 
-/// Looks for victims. `nominated` is the pod's currently nominated node.
+/// Looks for victims.
 pub fn attempt(
     cache: &mut SchedulerCache,
     pending: &PendingPod,
     rejections: &[(usize, Reject)],
     budgets: &Budgets,
-    nominated: Option<usize>,
+    nominations: &Nominations,
 ) -> Preemption {
     if !pending.profile.preempts {
         return Preemption::Off;
     }
-    let (part, least) = pending.profile.candidates;
-    let most = (cache.present() * part / 100).max(least);
-    let policy = pending.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
-    if policy == Some("Never") {
+    if never_preempts(pending) {
         return Preemption::NotEligible("not eligible due to preemptionPolicy=Never.");
     }
-    let priority = pending.usage.priority;
-    let is_freeing = |slot| {
-        cache.pods_on(slot).any(|(_, pod)| pod.usage.identity.deleting && pod.usage.priority < priority)
-    };
-    if nominated.is_some_and(is_freeing) {
+    let potential: Vec<&(usize, Reject)> =
+        rejections.iter().filter(|(_, reject)| reject.depends_on_pods()).collect();
+    // A nominated node that was deleted, or that the victims' end cannot make feasible, is not worth waiting for.
+    let nominated = nominations.own_slot(cache, pending);
+    let nominated = nominated.filter(|own| potential.iter().any(|(slot, _)| slot == own));
+    if nominated.is_some_and(|slot| has_terminating_victims(cache, slot, pending)) {
         return Preemption::NotEligible("not eligible due to a terminating pod on the nominated node.");
     }
-    let (mut outcomes, mut best, mut tried): (Vec<String>, Option<Candidate>, usize) = (Vec::new(), None, 0);
-    for (slot, reject) in rejections {
-        if !reject.depends_on_pods() {
-            outcomes.push("Preemption is not helpful for scheduling".to_owned());
-        } else if cache.lowest_priority(*slot).is_none_or(|lowest| lowest >= priority) {
-            outcomes.push("No preemption victims found for incoming pod".to_owned());
-        } else if tried < most {
-            tried += 1;
-            match on_node(cache, *slot, pending, budgets) {
-                Ok(found) if best.as_ref().is_none_or(|best| found.cost < best.cost) => best = Some(found),
-                Ok(_) => {}
-                Err(reject) => {
-                    outcomes.extend(reject.reasons(pending).into_iter().map(|reason| reason.into_owned()));
-                }
+    let profile = &pending.profile;
+    let enough = (potential.len() * profile.min_candidate_percentage / 100).max(profile.min_candidates);
+    let start = if enough < potential.len() { cache.cycle().wrapping_mul(enough) } else { 0 };
+    let unhelpful = rejections.len() - potential.len();
+    let mut failures = vec!["Preemption is not helpful for scheduling".to_owned(); unhelpful];
+    let mut best: Option<Candidate> = None;
+    let mut candidates = 0;
+    for (slot, reject) in scattered(potential.len(), start).map(|position| potential[position]) {
+        if !has_lower_priority_pods(cache, *slot, pending) {
+            failures.push("No preemption victims found for incoming pod".to_owned());
+            continue;
+        }
+        let dry_run = DryRun { cache: &mut *cache, slot: *slot, pending, nominations };
+        match dry_run.select_victims(reject, budgets) {
+            Ok(found) => {
+                candidates += 1;
+                best = best.filter(|best| best.cost <= found.cost).or(Some(found));
             }
+            Err(reject) => failures.extend(reject.reasons(pending).into_iter().map(Cow::into_owned)),
+        }
+        // Only nodes where preemption works count, and the search goes on until one of them violates no budget.
+        if candidates >= enough && best.as_ref().is_some_and(|best| best.cost.budget_violations == 0) {
+            break;
         }
     }
     match best {
         Some(best) => Preemption::Victims(best.slot, best.victims),
-        None => Preemption::Hopeless(outcomes),
+        None => Preemption::Hopeless(failures),
     }
 }
 
-/// The minimal victims on a node, or the filter that rejects it even without any lower-priority pod.
-fn on_node(
-    cache: &mut SchedulerCache,
+/// Whether preemption may make a rejected node feasible. It costs no more than a filter, and may err towards yes.
+pub(crate) fn may_help(
+    cache: &SchedulerCache,
+    nominations: &Nominations,
     slot: usize,
     pending: &PendingPod,
-    budgets: &Budgets,
-) -> Result<Candidate, Reject> {
-    let mut lower: Vec<VictimCandidate> = cache
-        .pods_on(slot)
-        .filter(|(_, pod)| pod.usage.priority < pending.usage.priority)
-        .map(|(key, pod)| VictimCandidate {
-            victim: Victim { key: key.clone(), uid: pod.uid.clone() },
-            usage: pod.usage.clone(),
-            assumed: pod.assumed,
-            created: pod.usage.created,
+    reject: &Reject,
+) -> bool {
+    reject.depends_on_pods()
+        && has_lower_priority_pods(cache, slot, pending)
+        && pending.profile.preempts
+        && !never_preempts(pending)
+        && remaining_shortage(cache, nominations, slot, pending).is_none()
+}
+
+fn never_preempts(pending: &PendingPod) -> bool {
+    pending.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never")
+}
+
+fn has_lower_priority_pods(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> bool {
+    cache.lowest_priority(slot).is_some_and(|lowest| lowest < pending.usage.priority)
+}
+
+/// Pods that terminate for another reason do not count: they may never finish, and may not free enough.
+fn has_terminating_victims(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> bool {
+    cache.pods_on(slot).any(|(_, pod)| pod.usage.is_preempted && pod.usage.priority < pending.usage.priority)
+}
+
+/// The resources that the pod lacks on a node even without any lower-priority pod.
+fn remaining_shortage(
+    cache: &SchedulerCache,
+    nominations: &Nominations,
+    slot: usize,
+    pending: &PendingPod,
+) -> Option<Shortage> {
+    let lower = cache.pods_below(slot, pending.usage.priority);
+    let reserved = nominations.reserved_from(pending, cache.name(slot));
+    cache.shortage_after(slot, pending, lower, &reserved)
+}
+
+/// A trial of preemption on one node, which leaves the cache as it was.
+struct DryRun<'a> {
+    cache: &'a mut SchedulerCache,
+    slot: usize,
+    pending: &'a PendingPod,
+    nominations: &'a Nominations,
+}
+
+impl DryRun<'_> {
+    /// The minimal victims, or the filter that rejects the node even without any lower-priority pod.
+    fn select_victims(mut self, reject: &Reject, budgets: &Budgets) -> Result<Candidate, Reject> {
+        // The usual failure is found without moving pods, since a hopeless pod tries every node.
+        if matches!(reject, Reject::Resources(_))
+            && let Some(shortage) = remaining_shortage(self.cache, self.nominations, self.slot, self.pending)
+        {
+            return Err(Reject::Resources(shortage));
+        }
+        let mut lower: Vec<PotentialVictim> = self
+            .cache
+            .pods_on(self.slot)
+            .filter(|(_, pod)| pod.usage.priority < self.pending.usage.priority)
+            .map(|(key, pod)| PotentialVictim {
+                victim: Victim { key: key.clone(), uid: pod.uid.clone() },
+                usage: pod.usage.clone(),
+                assumed: pod.assumed,
+            })
+            .collect();
+        lower.sort_by_key(PotentialVictim::importance);
+        let node = self.cache.name(self.slot).to_owned();
+        for pod in &lower {
+            self.cache.remove_pod(&pod.victim.key);
+        }
+        let outcome = match self.reject() {
+            Some(reject) => Err(reject),
+            None => Ok(self.reprieve(&node, &lower, budgets)),
+        };
+        for pod in &lower {
+            pod.restore(self.cache, &node);
+        }
+        outcome
+    }
+
+    /// The node must be feasible both with and without its nominees.
+    fn reject(&mut self) -> Option<Reject> {
+        self.nominations.reject_with_nominees(self.cache, self.slot, self.pending).or_else(|| {
+            let inter_pod = InterPodState::for_filters(self.cache, self.pending);
+            first_reject(self.cache, self.slot, self.pending, &inter_pod)
         })
-        .collect();
-    // Highest priority first, then the oldest.
-    lower.sort_by(|a, b| {
-        let rank = |one: &VictimCandidate| (Reverse(one.usage.priority), one.created, one.victim.key.clone());
-        rank(a).cmp(&rank(b))
-    });
-    let node = cache.name(slot).to_owned();
-    for one in &lower {
-        cache.remove_pod(&one.victim.key);
     }
-    let outcome = match rejected(cache, slot, pending) {
-        Some(reject) => Err(reject),
-        None => Ok(reprieve(cache, slot, pending, &lower, budgets)),
-    };
-    for one in &lower {
-        cache.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
-    }
-    outcome
-}
 
-fn rejected(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> Option<Reject> {
-    first_reject(cache, slot, pending, &InterPodState::of(cache, pending))
-}
-
-/// Reprieves as many removed pods as still leave the node feasible, first those whose eviction would violate a budget.
-fn reprieve(
-    cache: &mut SchedulerCache,
-    slot: usize,
-    pending: &PendingPod,
-    lower: &[VictimCandidate],
-    budgets: &Budgets,
-) -> Candidate {
-    let mut left = Budgets::new();
-    for one in lower {
-        let (namespace, own) = (&one.victim.key.namespace, Some(&one.usage.identity.labels));
-        let here =
-            budgets.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == *namespace);
-        let protecting = here.filter(|(_, budget)| labels::matches(&budget.selector, own));
-        left.extend(protecting.map(|(key, budget)| (key.clone(), budget.clone())));
-    }
-    let (violating, others): (Vec<&VictimCandidate>, Vec<&VictimCandidate>) =
-        lower.iter().partition(|one| breaks(&mut left, &one.victim.key, &one.usage.identity.labels));
-    let node = cache.name(slot).to_owned();
-    let mut gone: Vec<&VictimCandidate> = Vec::new();
-    let mut broken = 0;
-    for (one, violates) in
-        violating.iter().map(|one| (one, true)).chain(others.iter().map(|one| (one, false)))
-    {
-        cache.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
-        if rejected(cache, slot, pending).is_some() {
-            cache.remove_pod(&one.victim.key);
-            gone.push(one);
-            broken += usize::from(violates);
+    /// Restores as many removed pods as leave the node feasible, first those whose eviction would violate a budget.
+    fn reprieve(&mut self, node: &str, lower: &[PotentialVictim], budgets: &Budgets) -> Candidate {
+        let mut charged = BTreeMap::new();
+        let (violating, others): (Vec<&PotentialVictim>, Vec<&PotentialVictim>) =
+            lower.iter().partition(|pod| charge_budgets(budgets, &mut charged, pod));
+        let mut victims: Vec<&PotentialVictim> = Vec::new();
+        let mut budget_violations = 0;
+        for (position, pod) in violating.iter().chain(&others).enumerate() {
+            pod.restore(self.cache, node);
+            if self.reject().is_some() {
+                self.cache.remove_pod(&pod.victim.key);
+                victims.push(pod);
+                budget_violations += usize::from(position < violating.len());
+            }
+        }
+        victims.sort_by_key(|pod| pod.importance());
+        let most_important = victims.first();
+        let cost = Cost {
+            budget_violations,
+            highest_priority: most_important.map_or(i32::MIN, |pod| pod.usage.priority),
+            // Offset by the lowest possible priority, so that negative priorities do not make more victims cheaper.
+            priority_sum: victims.iter().map(|pod| i64::from(pod.usage.priority) - i64::from(i32::MIN)).sum(),
+            victims: victims.len(),
+            earliest_start: Reverse(most_important.map_or(Timestamp::MAX, |pod| pod.start_time())),
+        };
+        Candidate {
+            slot: self.slot,
+            cost,
+            victims: victims.into_iter().map(|pod| pod.victim.clone()).collect(),
         }
     }
-    gone.sort_by_key(|one| (Reverse(one.usage.priority), one.created));
-    let highest = gone.iter().map(|one| one.usage.priority).max().unwrap_or(i32::MIN);
-    let oldest = gone.iter().filter(|one| one.usage.priority == highest).filter_map(|one| one.created).min();
-    // Offset by the lowest possible priority, so that fewer victims are always cheaper.
-    let sum = gone.iter().map(|one| i64::from(one.usage.priority) - i64::from(i32::MIN)).sum();
-    Candidate {
-        slot,
-        cost: (broken, highest, sum, gone.len(), Reverse(oldest)),
-        victims: gone.into_iter().map(|one| one.victim.clone()).collect(),
-    }
 }
 
-/// Charges a pod's eviction to its budgets, and returns whether one is violated.
-fn breaks(budgets: &mut Budgets, pod: &ObjectKey, labels: &Labels) -> bool {
-    let mut broken = false;
-    for (key, budget) in budgets.iter_mut() {
-        let protects = key.namespace == pod.namespace && labels::matches(&budget.selector, Some(labels));
-        if protects && !budget.leaving.contains(&pod.name) {
-            budget.allowed -= 1;
-            broken |= budget.allowed < 0;
+/// Counts a pod's eviction against its budgets in `charged`, and returns whether one is exceeded.
+fn charge_budgets<'a>(
+    budgets: &'a Budgets,
+    charged: &mut BTreeMap<&'a ObjectKey, i32>,
+    pod: &PotentialVictim,
+) -> bool {
+    let ObjectKey { namespace, name } = &pod.victim.key;
+    let pod_labels = &pod.usage.identity.labels;
+    let in_namespace =
+        budgets.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == *namespace);
+    let mut is_exceeded = false;
+    for (key, budget) in in_namespace {
+        // Unlike for the Eviction API, an empty selector protects no pod, and a pod without labels is never protected.
+        let protects = !budget.selector.requirements().is_empty()
+            && !pod_labels.is_empty()
+            && labels::matches(&budget.selector, Some(pod_labels));
+        if protects && !budget.leaving.contains(name) {
+            let evictions = charged.entry(key).or_default();
+            *evictions += 1;
+            is_exceeded |= *evictions > budget.allowed;
         }
     }
-    broken
+    is_exceeded
 }

@@ -12,12 +12,22 @@ use component::ObjectKey;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::filter::QueueingHint;
 use crate::metrics::INCOMING_PODS;
 use crate::pod_info::PendingPod;
 
 /// The `event` of a pod that is requeued after an attempt.
 const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
+
+/// Whether a cluster event makes an unschedulable pod worth retrying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum QueueingHint {
+    /// It does not.
+    None,
+    /// The pod does not fit, but it may be able to preempt, or its condition is out of date.
+    Retry,
+    /// The pod may fit now.
+    Fits,
+}
 
 type Rank = (Reverse<i32>, Timestamp, u64);
 
@@ -262,7 +272,8 @@ impl Queue {
         }
     }
 
-    fn wake_one(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
+    /// Requeues one pod for an event that may help it.
+    pub(crate) fn wake_one(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
         let Some(entry) = self.pods.get_mut(key) else { return };
         match &mut entry.place {
             SubQueue::Taken(known) => *known = help.max(*known),

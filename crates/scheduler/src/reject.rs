@@ -25,8 +25,8 @@ pub enum PodConflict {
 /// The filter that rejected a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reject {
-    /// The pod's PVCs or ResourceClaims rule out every node, for this reason.
-    Claims(String),
+    /// The pod's PVCs, ResourceClaims or node affinity rule out every node, for this reason.
+    PreFilter(String),
     /// The pod names its nodes, and this is not one of them.
     NotNamed,
     /// The node is cordoned.
@@ -53,7 +53,7 @@ impl Reject {
     /// The position of the filter in the filter phase.
     pub(crate) fn order(&self) -> u8 {
         match self {
-            Reject::Claims(_) => 0,
+            Reject::PreFilter(_) => 0,
             Reject::NotNamed => 1,
             Reject::Unschedulable => 2,
             Reject::Taint => 3,
@@ -74,9 +74,11 @@ impl Reject {
         match self {
             Reject::Ports => true,
             Reject::Resources(shortage) => !shortage.hopeless,
-            Reject::Volumes(conflict) => matches!(conflict, Conflict::Exclusive | Conflict::Limit),
+            Reject::Volumes(conflict) => {
+                matches!(conflict, Conflict::Disk | Conflict::Exclusive | Conflict::Limit)
+            }
             Reject::Pods(against) => !matches!(against, PodConflict::SpreadLabel | PodConflict::Affinity),
-            Reject::Claims(_)
+            Reject::PreFilter(_)
             | Reject::NotNamed
             | Reject::Unschedulable
             | Reject::Taint
@@ -89,7 +91,7 @@ impl Reject {
     /// Upstream's messages: one per insufficient resource, otherwise one.
     pub fn reasons<'a>(&self, pending: &'a PendingPod) -> Vec<Cow<'a, str>> {
         let text = match self {
-            Reject::Claims(why) => return vec![Cow::Owned(why.clone())],
+            Reject::PreFilter(why) => return vec![Cow::Owned(why.clone())],
             Reject::NotNamed => "node(s) didn't satisfy plugin(s) [NodeAffinity]",
             Reject::Unschedulable => "node(s) were unschedulable",
             Reject::Taint => "node(s) had untolerated taint(s)",

@@ -3,9 +3,66 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
-use pod_rules::resources;
+use pod_rules::resources::{self, Resources};
 
 use crate::pod_info::PodInfo;
+
+/// The number and the requests of some pods.
+#[derive(Clone, Debug, Default)]
+pub struct PodTotals {
+    /// How many they are.
+    pub pods: i64,
+    /// The sum of their requests.
+    pub requests: Resources,
+}
+
+impl PodTotals {
+    /// Adds (`sign` 1) or subtracts (-1) a pod.
+    pub(crate) fn count(&mut self, usage: &PodInfo, sign: i64) {
+        self.pods += sign;
+        if sign > 0 {
+            self.requests.add(&usage.requests);
+        } else {
+            self.requests.subtract(&usage.requests);
+            // Users choose the names, which must not pile up.
+            self.requests.extended.retain(|_, amount| *amount != 0);
+        }
+    }
+}
+
+/// The pods of one node by priority, lowest first. It tells what preemption could free without visiting the pods.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PriorityLevels(Vec<(i32, PodTotals)>);
+
+impl PriorityLevels {
+    /// Adds (`sign` 1) or subtracts (-1) a pod.
+    pub fn count(&mut self, usage: &PodInfo, sign: i64) {
+        let position = self.0.partition_point(|(priority, _)| *priority < usage.priority);
+        if self.0.get(position).is_none_or(|(priority, _)| *priority != usage.priority) {
+            self.0.reserve_exact(1);
+            self.0.insert(position, (usage.priority, PodTotals::default()));
+        }
+        let (_, totals) = &mut self.0[position];
+        totals.count(usage, sign);
+        if totals.pods == 0 {
+            self.0.remove(position);
+        }
+    }
+
+    pub fn lowest(&self) -> Option<i32> {
+        self.0.first().map(|(priority, _)| *priority)
+    }
+
+    /// The pods of a lower priority than this.
+    pub fn below(&self, priority: i32) -> PodTotals {
+        let mut lower = PodTotals::default();
+        for (_, totals) in self.0.iter().take_while(|(level, _)| *level < priority) {
+            lower.pods += totals.pods;
+            lower.requests.add(&totals.requests);
+        }
+        lower
+    }
+}
 
 /// One resource on all nodes.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, Selection};
 use component::{Api, Context, ObjectKey};
 use instrumentation::{Collector, POD_RESOURCES};
-use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition};
+use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -23,12 +23,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
 use crate::metrics::{self, ALGORITHM_DURATION, Attempt, VOLUME_DURATION};
-use crate::pod_info::{PendingPod, update_matters};
+use crate::pod_info::{PREEMPTION_REASON, PendingPod, update_matters};
 use crate::preempt::{Budget, Victim};
 use crate::resource_metrics::PodResources;
 use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
 use crate::volumes::Choice;
-use crate::volumes::bind::{self as volumes, Changed, Storage};
+use crate::volumes::bind::{self as volumes, Changed, Storage, Target};
 
 /// The most concurrent API requests.
 const MAX_IN_FLIGHT: usize = 128;
@@ -94,6 +94,7 @@ struct Keys {
     nodes: BTreeSet<String>,
     namespaces: BTreeSet<String>,
     budgets: BTreeSet<ObjectKey>,
+    services: BTreeSet<ObjectKey>,
     pods: BTreeSet<ObjectKey>,
     storage: BTreeSet<Changed>,
     dra: BTreeSet<dra::Changed>,
@@ -143,6 +144,7 @@ struct Runner {
     nodes: Informer<Node>,
     namespaces: Informer<Namespace>,
     budgets: Informer<PodDisruptionBudget>,
+    services: Informer<Service>,
     pods: Informer<PartialPod>,
     storage: Storage,
     dra: Watches,
@@ -177,6 +179,13 @@ impl Runner {
             Api::all(client.clone()),
             Selection::default(),
         );
+        let services: Informer<Service> = Informer::start_packed(
+            &context.tasks,
+            shutdown.clone(),
+            Api::all(client.clone()),
+            Selection::default(),
+        );
+        mark_changed(&dirty, &services, |keys, service| keys.services.insert(service));
         mark_changed(&dirty, &nodes, |keys, node| keys.nodes.insert(node.name));
         mark_changed(&dirty, &namespaces, |keys, namespace| keys.namespaces.insert(namespace.name));
         mark_changed(&dirty, &budgets, |keys, budget| keys.budgets.insert(budget));
@@ -214,6 +223,7 @@ impl Runner {
             nodes,
             namespaces,
             budgets,
+            services,
             pods,
             storage,
             dirty,
@@ -224,6 +234,7 @@ impl Runner {
         self.nodes.synced().await;
         self.namespaces.synced().await;
         self.budgets.synced().await;
+        self.services.synced().await;
         self.storage.synced().await;
         self.pods.synced().await;
         loop {
@@ -286,6 +297,11 @@ impl Runner {
             let budget = self.budgets.get(key).as_deref().and_then(budget_of);
             self.scheduler.budget_changed(key, budget);
         }
+        for key in &keys.services {
+            let service = self.services.get(key);
+            let selector = service.as_ref().and_then(|service| service.spec.as_ref()?.selector.as_ref());
+            self.scheduler.service_changed(key, selector);
+        }
         self.storage.look(&keys.storage, self.scheduler.volumes_mut());
         self.dra.apply(&keys.dra, self.scheduler.dra_mut());
         let now = Instant::now();
@@ -332,7 +348,14 @@ impl Runner {
             }
             Action::Bind { key, pending, node, volumes, .. } => {
                 let bind_timeout = pending.profile.bind_timeout;
-                let binding = self.storage.clone().bind(volumes, node.clone(), bind_timeout);
+                let target = Target {
+                    pod: key.clone(),
+                    pod_uid: pending.pod.metadata.uid.clone(),
+                    node: node.clone(),
+                    pods: self.pods.clone(),
+                    nodes: self.nodes.clone(),
+                };
+                let binding = self.storage.clone().bind(volumes, target, bind_timeout);
                 self.preparing.spawn(async move {
                     let started = Instant::now();
                     let result = binding.await;
@@ -410,13 +433,13 @@ impl Runner {
             let pod = self.pods.get(&victim.key);
             if let Some(pod) = pod.filter(|pod| pod.metadata.uid.as_deref() == Some(&*victim.uid)) {
                 self.event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
-                there.push(victim);
+                there.push(pod);
             }
         }
         self.write_and_evict(report, there);
     }
 
-    fn write_and_evict(&mut self, mut report: Report, victims: Vec<Victim>) {
+    fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>) {
         let write = report.write.take();
         let written = write.map(|write| (self.condition(&report, &write), write));
         let (client, now) = (self.context.client.clone(), Time(self.context.clock.now()));
@@ -553,7 +576,7 @@ fn worth_reporting(error: &BindError) -> Option<String> {
         {
             None
         }
-        BindError::Claims(dra::Error::Changed(_)) => None,
+        BindError::Claims(dra::Error::Changed(_)) | BindError::Volumes(volumes::Error::PodGone) => None,
         BindError::Volumes(_) | BindError::Claims(_) => Some(error.to_string()),
         other => Some(rejected(&other.to_string())),
     }
@@ -620,22 +643,24 @@ async fn write_condition(
 }
 
 /// Sets a victim's `DisruptionTarget` condition and deletes it. A pod that is already deleted or replaced is a success.
-async fn evict(client: kube::Client, victim: &Victim, by: &str, now: &Time) -> kube::Result<()> {
-    let api: Api<PartialPod> = Api::namespaced(client, &victim.key.namespace);
+async fn evict(client: kube::Client, victim: &PartialPod, by: &str, now: &Time) -> kube::Result<()> {
+    let key = ObjectKey::of(victim);
+    let uid = &victim.metadata.uid;
+    let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
     let gone =
         |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
     let condition = json!({
-        "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler", "lastTransitionTime": now,
+        "type": "DisruptionTarget", "status": "True", "reason": PREEMPTION_REASON, "lastTransitionTime": now,
+        "observedGeneration": victim.metadata.generation,
         "message": format!("{by}: preempting to accommodate a higher priority pod"),
     });
-    let patch =
-        Patch::Strategic(json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}}));
-    match api.patch_status(&victim.key.name, &PatchParams::default(), &patch).await {
+    let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}}));
+    match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
         Err(error) if gone(&error) => return Ok(()),
         reported => drop(reported?),
     }
-    let preconditions = Preconditions { uid: Some(victim.uid.clone()), resource_version: None };
-    match api.delete(&victim.key.name, &DeleteParams::default().preconditions(preconditions)).await {
+    let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
+    match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
         Err(error) if gone(&error) => Ok(()),
         deleted => deleted,
     }

@@ -18,15 +18,15 @@ use tokio::time::Instant;
 use crate::cache::{Placement, SchedulerCache};
 use crate::decide::{Decision, FitError, decide_with, search};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
-use crate::filter::{QueueingHint, help};
 use crate::inter_pod::InterPodState;
 use crate::metrics::{PREEMPTION_ATTEMPTS, PREEMPTION_VICTIMS, VOLUME_DURATION, record_extension_point};
-use crate::movements::Movements;
+use crate::nominations::{NominatedSlots, Nomination, Nominations};
 use crate::pod_info::{PendingPod, PodInfo};
 use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
-use crate::queue::{Backoff, Queue};
+use crate::queue::{Backoff, Queue, QueueingHint};
 use crate::volumes::{Choice, Volumes};
+use crate::wake::ClusterChanges;
 
 /// The settings from a `KubeSchedulerConfiguration`.
 #[derive(Clone, Debug, Default)]
@@ -120,15 +120,12 @@ pub struct Scheduler {
     profiles: Profiles,
     cache: SchedulerCache,
     queue: Queue,
-    /// Slots that may have gained capacity since the last requeue, with the node's previous state if it changed.
-    improved: BTreeMap<usize, Option<Arc<Node>>>,
-    /// Whether there were no nodes at the last requeue.
-    deserted: bool,
-    /// The changes since then that pods with inter-pod constraints may be waiting for.
-    movements: Movements,
+    /// What has changed since the last [`Scheduler::wake`].
+    changes: ClusterChanges,
+    /// Pods whose nomination was taken or whose nominated node changed since then.
+    displaced: BTreeSet<ObjectKey>,
     written: BTreeMap<ObjectKey, Written>,
-    /// Pods that wait for their victims to terminate, with their nominated nodes.
-    nominated: BTreeMap<ObjectKey, (String, Arc<PendingPod>)>,
+    nominations: Nominations,
     budgets: Budgets,
     /// This scheduler's pods that have scheduling gates, which keep them out of the queue.
     gated: BTreeSet<ObjectKey>,
@@ -161,15 +158,17 @@ impl Scheduler {
     pub fn node_changed(&mut self, name: &str, node: Option<Arc<Node>>) {
         match node {
             Some(node) => {
-                self.deserted |= self.cache.present() == 0;
-                if let Some((slot, before)) = self.cache.set_node(name, node) {
-                    let known = self.improved.entry(slot).or_default();
-                    *known = known.take().or(before);
-                    self.movements.everything();
-                }
+                self.changes.has_first_node |= self.cache.present() == 0;
+                let Some((slot, before)) = self.cache.set_node(name, node) else { return };
+                let earliest = self.changes.improved.entry(slot).or_default();
+                *earliest = earliest.take().or(before);
             }
             None => self.cache.remove_node(name),
         }
+        // Even a removal can help: the node may have been the emptiest domain of a spread constraint.
+        self.changes.movements.topology_changed();
+        // If the node has become unusable, its nominees must preempt elsewhere.
+        self.displaced.extend(self.nominations.on_node(name).map(|(key, _)| key.clone()));
     }
 
     /// Adds, updates or removes a pod.
@@ -194,10 +193,7 @@ impl Scheduler {
         }
         if let Some(profile) = self.profile_of(&pod).cloned() {
             let pending = Arc::new(PendingPod::of(pod, profile));
-            match pending.nominated() {
-                Some(node) => drop(self.nominated.insert(key.clone(), (node.to_owned(), pending.clone()))),
-                None => drop(self.nominated.remove(key)),
-            }
+            self.follow_nomination(key, &pending);
             self.queue.offer(key.clone(), pending, now);
         } else {
             self.leave_queue(key);
@@ -223,34 +219,74 @@ impl Scheduler {
         })
     }
 
+    /// Takes over a pod's `nominatedNodeName` when it changes. Otherwise the nomination in memory is the newer one.
+    fn follow_nomination(&mut self, key: &ObjectKey, pending: &Arc<PendingPod>) {
+        let previous = self.queue.pending(key).filter(|previous| previous.uid() == pending.uid());
+        let node = if previous.is_some_and(|previous| previous.nominated() == pending.nominated()) {
+            self.nominations.node_of(key).map(str::to_owned)
+        } else {
+            pending.nominated().map(str::to_owned)
+        };
+        match node {
+            Some(node) => self.set_nomination(key, &node, pending.clone()),
+            None => self.clear_nomination(key),
+        }
+    }
+
+    fn set_nomination(&mut self, key: &ObjectKey, node: &str, pending: Arc<PendingPod>) {
+        let previous = self.nominations.insert(key, node, pending);
+        self.release_reserved(previous.filter(|previous| previous.node != node));
+    }
+
+    fn clear_nomination(&mut self, key: &ObjectKey) {
+        let previous = self.nominations.remove(key);
+        self.release_reserved(previous);
+    }
+
+    /// Offers the capacity that a nomination reserved to the waiting pods.
+    fn release_reserved(&mut self, nomination: Option<Nomination>) {
+        let Some(Nomination { node, pending }) = nomination else { return };
+        self.changes.movements.departed(&pending.usage);
+        self.capacity_freed(self.cache.slot(&node));
+    }
+
     fn place(&mut self, key: &ObjectKey, uid: &str, node: &str, usage: PodInfo, assumed: bool) {
-        self.movements.pod(self.cache.usage(key));
-        self.movements.pod(Some(&usage));
-        let left = self.cache.place(key, uid, node, usage, assumed);
-        self.capacity_freed(left);
+        match self.cache.usage_on(key, uid, node) {
+            // Most updates, such as the start of a pod, help no other pod.
+            Some(before) => {
+                if before.identity != usage.identity {
+                    self.changes.movements.departed(before);
+                    self.changes.movements.arrived(&usage);
+                }
+                if usage.has_shrunk_from(before) {
+                    self.capacity_freed(self.cache.slot(node));
+                }
+            }
+            None => {
+                self.leave_node(key);
+                self.changes.movements.arrived(&usage);
+            }
+        }
+        self.cache.place(key, uid, node, usage, assumed);
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
-        self.movements.pod(self.cache.usage(key));
+        let Some(usage) = self.cache.usage(key) else { return };
+        self.changes.movements.departed(usage);
         let left = self.cache.remove_pod(key);
         self.capacity_freed(left);
     }
 
     fn capacity_freed(&mut self, slot: Option<usize>) {
         if let Some(slot) = slot {
-            self.improved.entry(slot).or_default();
+            self.changes.improved.entry(slot).or_default();
         }
     }
 
     fn leave_queue(&mut self, key: &ObjectKey) {
         self.queue.remove(key);
         self.written.remove(key);
-        if let Some((node, _)) = self.nominated.remove(key) {
-            // The capacity that was reserved for it is free again.
-            let slot = self.cache.slot(&node);
-            self.capacity_freed(slot);
-            self.movements.everything();
-        }
+        self.clear_nomination(key);
     }
 
     /// Adds, updates or removes a PodDisruptionBudget.
@@ -264,7 +300,16 @@ impl Scheduler {
     /// Adds, updates or removes a namespace.
     pub fn namespace_changed(&mut self, name: &str, labels: Option<Labels>) {
         if self.cache.pod_index_mut().set_namespace(name, labels) {
-            self.movements.everything();
+            self.changes.movements.topology_changed();
+        }
+    }
+
+    /// Adds, updates or removes the selector of a Service.
+    pub fn service_changed(&mut self, key: &ObjectKey, selector: Option<&Labels>) {
+        let has_changed = self.cache.pod_index_mut().set_service(key, selector);
+        // Services select the pods of default constraints, which reject nodes only if they are hard.
+        if has_changed && self.profiles.iter().any(|profile| !profile.spread.is_empty()) {
+            self.changes.movements.topology_changed();
         }
     }
 
@@ -280,34 +325,16 @@ impl Scheduler {
 
     /// Requeues the pods that are due, or that the changes since the last call may help.
     pub fn wake(&mut self, now: Instant) {
-        let improved = std::mem::take(&mut self.improved);
-        let least =
-            if std::mem::take(&mut self.deserted) { QueueingHint::NewReason } else { QueueingHint::None };
-        let volumes_moved = self.cache.volumes_mut().take_moved();
-        let movements = std::mem::take(&mut self.movements);
-        let moved = !movements.is_empty() || !improved.is_empty();
-        let devices = self.cache.dra.take_changes(now);
-        if moved || volumes_moved || !devices.is_empty() {
-            let cache = &self.cache;
-            self.queue.wake(now, |pending| {
-                let claims = (volumes_moved && !pending.usage.claims.is_empty())
-                    || (pending.claims_devices && devices.affect(&pending.pod));
-                let relational = pending.is_relational();
-                if claims
-                    || (relational && movements.concern(pending, cache.pod_index()))
-                    || (moved && cache.volumes().is_exclusive(pending))
-                {
-                    return QueueingHint::Fits;
-                }
-                let inter_pod = match relational && !improved.is_empty() {
-                    true => InterPodState::of(cache, pending),
-                    false => InterPodState::default(),
-                };
-                let helps = improved
-                    .iter()
-                    .map(|(slot, before)| help(cache, *slot, before.as_deref(), pending, &inter_pod));
-                helps.fold(least, QueueingHint::max)
-            });
+        let changes = ClusterChanges {
+            has_volume_changes: self.cache.volumes_mut().take_moved(),
+            devices: self.cache.dra.take_changes(now),
+            ..std::mem::take(&mut self.changes)
+        };
+        if !changes.is_empty() {
+            self.queue.wake(now, |pending| changes.hint(&self.cache, &self.nominations, pending));
+        }
+        for key in std::mem::take(&mut self.displaced) {
+            self.queue.wake_one(&key, now, QueueingHint::Retry);
         }
         self.queue.promote(now);
     }
@@ -320,8 +347,8 @@ impl Scheduler {
         let cache = &mut self.cache;
         let fits = |pending: &PendingPod| {
             cache.learn(pending);
-            let inter_pod = InterPodState::of(cache, pending);
-            !search(cache, pending, &inter_pod, None).is_empty()
+            let inter_pod = InterPodState::for_filters(cache, pending);
+            !search(cache, pending, &inter_pod, &NominatedSlots::default()).is_empty()
         };
         self.queue.take_early(now, fits)
     }
@@ -334,48 +361,45 @@ impl Scheduler {
     /// Runs a scheduling cycle for the next pod. `pick(n)` chooses among `n` equally good nodes.
     pub fn next(&mut self, now: Instant, pick: impl FnOnce(usize) -> usize) -> Option<Action> {
         let (key, pending) = self.take(now)?;
-        let promised = self.nominated.get(&key).and_then(|(node, _)| self.cache.slot(node));
-        let reserved = self.reserve(&key, &pending);
         self.cache.learn(&pending);
-        let refused = match self.filter_and_score(&pending, promised) {
-            Decision::Assign(best) => Err(best),
-            Decision::Refuse(refusal) => {
-                let attempt = self.post_filter(&pending, &refusal, promised);
-                Ok((refusal, attempt))
-            }
-        };
-        for key in &reserved {
-            self.cache.remove_pod(key);
-        }
-        match refused {
-            Err(best) => {
+        let nominated = self.nominations.slots_for(&mut self.cache, &pending);
+        match self.filter_and_score(&pending, &nominated) {
+            Decision::Assign(best) => {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
-                let node = self.cache.name(slot).to_owned();
-                let started = (!pending.usage.claims.is_empty()).then(Instant::now);
-                // The filter made the same choice, and nothing has changed since.
-                let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
-                let volumes = chosen.and_then(Result::ok).unwrap_or_default();
-                self.cache.volumes_mut().assume(&volumes, &node);
-                if let Some(started) = started {
-                    VOLUME_DURATION.with(["assume"]).observe_duration(started.elapsed());
-                }
-                let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
-                let claims =
-                    target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
-                self.place(&key, pending.uid(), &node, pending.usage.clone(), true);
-                self.nominated.remove(&key);
-                self.queue.assumed(&key);
-                Some(Action::Bind { key, pending, node, volumes, claims })
+                Some(self.assume(key, pending, slot))
             }
-            Ok((refusal, attempt)) => Some(self.refuse(key, pending, &refusal, attempt, now)),
+            Decision::Refuse(refusal) => {
+                let attempt = self.post_filter(&pending, &refusal);
+                Some(self.refuse(key, pending, &refusal, attempt, now))
+            }
         }
     }
 
+    /// Assumes a pod on its node, with its volumes and devices.
+    fn assume(&mut self, key: ObjectKey, pending: Arc<PendingPod>, slot: usize) -> Action {
+        let node = self.cache.name(slot).to_owned();
+        let started = (!pending.usage.claims.is_empty()).then(Instant::now);
+        // The filter made the same choice, and nothing has changed since.
+        let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
+        let volumes = chosen.and_then(Result::ok).unwrap_or_default();
+        self.cache.volumes_mut().assume(&volumes, &node);
+        if let Some(started) = started {
+            VOLUME_DURATION.with(["assume"]).observe_duration(started.elapsed());
+        }
+        let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
+        let claims = target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
+        self.place(&key, pending.uid(), &node, pending.usage.clone(), true);
+        let nomination = self.nominations.remove(&key);
+        self.release_reserved(nomination.filter(|nomination| nomination.node != node));
+        self.queue.assumed(&key);
+        Action::Bind { key, pending, node, volumes, claims }
+    }
+
     /// Finds the best nodes, and records the durations of both extension points.
-    fn filter_and_score(&self, pending: &PendingPod, promised: Option<usize>) -> Decision {
+    fn filter_and_score(&self, pending: &PendingPod, nominated: &NominatedSlots) -> Decision {
         let profile = &pending.profile.name;
         let (mut point, mut started) = ("Filter", Instant::now());
-        let decision = decide_with(&self.cache, pending, promised, || {
+        let decision = decide_with(&self.cache, pending, nominated, || {
             started = record_extension_point(point, profile, "Success", started);
             point = "Score";
         });
@@ -385,14 +409,10 @@ impl Scheduler {
     }
 
     /// Looks for pods to preempt.
-    fn post_filter(
-        &mut self,
-        pending: &PendingPod,
-        refusal: &FitError,
-        promised: Option<usize>,
-    ) -> Preemption {
+    fn post_filter(&mut self, pending: &PendingPod, refusal: &FitError) -> Preemption {
         let started = Instant::now();
-        let attempt = preempt::attempt(&mut self.cache, pending, &refusal.nodes, &self.budgets, promised);
+        let attempt =
+            preempt::attempt(&mut self.cache, pending, &refusal.nodes, &self.budgets, &self.nominations);
         let status = match &attempt {
             Preemption::Off => return attempt,
             Preemption::Victims(_, victims) => {
@@ -406,19 +426,14 @@ impl Scheduler {
         attempt
     }
 
-    /// Temporarily assumes nominated pods of at least the same priority on their nodes, to reserve their capacity.
-    fn reserve(&mut self, key: &ObjectKey, pending: &PendingPod) -> Vec<ObjectKey> {
-        let mut reserved = Vec::new();
-        for (other, (node, waiting)) in &self.nominated {
-            let counts = other != key
-                && waiting.usage.priority >= pending.usage.priority
-                && self.cache.placement(other).is_none();
-            if counts {
-                self.cache.place(other, waiting.uid(), node, waiting.usage.clone(), true);
-                reserved.push(other.clone());
-            }
+    /// Takes a node from its nominees of lower priority. Their next attempt rewrites their status.
+    fn displace_nominees(&mut self, node: &str, priority: i32) {
+        let lower = self.nominations.on_node(node).filter(|(_, nominee)| nominee.usage.priority < priority);
+        let lower: Vec<ObjectKey> = lower.map(|(key, _)| key.clone()).collect();
+        for key in lower {
+            self.clear_nomination(&key);
+            self.displaced.insert(key);
         }
-        reserved
     }
 
     fn refuse(
@@ -439,21 +454,23 @@ impl Scheduler {
         match attempt {
             Preemption::Victims(slot, victims) => {
                 let node = self.cache.name(slot).to_owned();
-                self.nominated.insert(report.key.clone(), (node.clone(), report.pending.clone()));
+                self.displace_nominees(&node, report.pending.usage.priority);
+                self.set_nomination(&report.key, &node, report.pending.clone());
                 self.nominate(&mut report, &node);
                 return Action::Preempt { report, victims, node };
             }
-            // Its victims are still terminating.
-            Preemption::NotEligible(_) if self.nominated.contains_key(&report.key) => {}
+            // Its victims are still terminating, or something other than preemption nominated it.
+            Preemption::Off | Preemption::NotEligible(_)
+                if self.nominations.node_of(&report.key).is_some() => {}
             Preemption::Off | Preemption::NotEligible(_) | Preemption::Hopeless(_) => {
-                self.nominated.remove(&report.key);
+                self.clear_nomination(&report.key);
                 self.nominate(&mut report, "");
-                report.release = refusal.shortfalls().find_map(|shortfall| match shortfall {
-                    Shortfall::Unavailable(claim) => self.cache.dra.releasable(&report.pending.pod, claim),
-                    _ => None,
-                });
             }
         }
+        report.release = refusal.shortfalls().find_map(|shortfall| match shortfall {
+            Shortfall::Unavailable(claim) => self.cache.dra.releasable(&report.pending.pod, claim),
+            _ => None,
+        });
         if report.write.is_none() {
             self.queue.refused(&report.key, now);
         }
@@ -522,7 +539,11 @@ impl Scheduler {
             self.leave_node(key);
         }
         let pending = self.queue.pending(key).filter(|pending| pending.uid() == uid)?.clone();
-        let report = why.map(|why| self.report(key.clone(), pending, "SchedulerError", why));
+        let mut report = why.map(|why| self.report(key.clone(), pending, "SchedulerError", why));
+        if let Some(report) = &mut report {
+            // The nomination ended when the pod was assumed.
+            self.nominate(report, "");
+        }
         if report.as_ref().is_none_or(|report| report.write.is_none()) {
             self.queue.failed(key, now);
         }

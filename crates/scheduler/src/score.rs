@@ -78,9 +78,7 @@ fn preference(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
 
 /// The emptiest domain gets the full score, others proportionally less, and nodes without the topology labels zero.
 fn spread_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
-    let inter_pod = Some(input.inter_pod).filter(|inter_pod| inter_pod.has_soft_spread())?;
-    let spread_score: Vec<Option<i64>> =
-        input.feasible.iter().map(|slot| inter_pod.spread_score(*slot)).collect();
+    let spread_score = input.inter_pod.spread_scores(input.feasible)?;
     let most = spread_score.iter().flatten().copied().max()?;
     let least = spread_score.iter().flatten().copied().min()?;
     let points = |spread_score: i64| {
@@ -110,11 +108,18 @@ fn allocation(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     Some(input.each(cache.fit(pending, |fit| fit.allocation)))
 }
 
-/// Even utilization of resources scores higher. Skipped for a pod without requests.
+/// Even utilization of resources scores higher. Skipped for a pod that requests none of the balanced resources, since
+/// all such pods would go to the same node.
 fn balance(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let ScoreInput { cache, pending, .. } = input;
     let requests = &pending.usage.requests;
-    let has_requests = requests.milli_cpu != 0 || requests.memory != 0 || !requests.extended.is_empty();
+    let is_requested = |resource: &String| match resource.as_str() {
+        "cpu" => requests.milli_cpu != 0,
+        "memory" => requests.memory != 0,
+        "ephemeral-storage" => requests.ephemeral_storage != 0,
+        other => requests.extended.get(other).is_some_and(|amount| *amount != 0),
+    };
+    let has_requests = pending.profile.balanced.iter().any(is_requested);
     has_requests.then(|| input.each(cache.fit(pending, |fit| fit.balance)))
 }
 

@@ -3,15 +3,17 @@
 //!
 //! The hash maps are only looked up, never iterated.
 
+use std::borrow::Cow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use api_machinery::selector::{LabelSelector, Operator, Requirement};
+use component::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::labels::{self, Labels};
 
-use crate::constraints::{ANY_NAMESPACE, AffinityTerm, PodConstraints, PodIdentity, Spread};
+use crate::constraints::{ANY_NAMESPACE, AffinityTerm, Peers, PodConstraints, PodIdentity, Spread};
 
 /// Pod counts by slot, sorted by slot, without zeros.
 pub type PodCounts = Vec<(usize, i64)>;
@@ -131,6 +133,9 @@ pub struct PodTopologyIndex {
     term_topologies: BTreeMap<String, usize>,
     topologies: BTreeMap<String, Topology>,
     namespaces: BTreeMap<String, Labels>,
+    /// The selectors of Services.
+    services: BTreeMap<ObjectKey, Labels>,
+    services_by_selector: Postings<ObjectKey>,
 }
 
 fn count(slots: &mut PodCounts, slot: usize, sign: i64) {
@@ -145,12 +150,16 @@ fn labelled(scope: &str, key: &str, value: &str) -> String {
     [scope, "/", key, "=", value].concat()
 }
 
-fn owned(pod: &PodIdentity) -> String {
-    [pod.namespace.as_str(), " ", pod.owner.as_str()].concat()
+fn owned(namespace: &str, owner: &str) -> String {
+    [namespace, " ", owner].concat()
+}
+
+fn service_values(key: &ObjectKey, selector: &Labels) -> Vec<String> {
+    labels::index_values(&key.namespace, selector.iter().map(|(key, value)| (key.as_str(), value.as_str())))
 }
 
 fn group_values(pod: &PodIdentity) -> Vec<String> {
-    let mut values = vec![owned(pod)];
+    let mut values = vec![owned(&pod.namespace, &pod.owner)];
     for scope in [pod.namespace.as_str(), ANY_NAMESPACE] {
         values.push(scope.to_owned());
         values.extend(pod.labels.iter().map(|(key, value)| labelled(scope, key, value)));
@@ -267,15 +276,41 @@ impl PodTopologyIndex {
         self.groups_with(&values)
     }
 
-    /// A superset of the groups that count for a pod's spread constraint, all of its namespace.
-    pub fn candidates_for_spread(
-        &self,
-        spread: &Spread,
-        own: &PodIdentity,
-    ) -> Vec<(&PodIdentity, &PodCounts)> {
-        match spread.selector() {
-            Some(selector) => self.groups_with(&self.rarest(&own.namespace, selector)),
-            None => self.groups_with(&[owned(own)]),
+    /// The pods that a constraint counts for a pod. A default constraint counts those that share the pod's controller
+    /// and all of its Services, and does not apply (`None`) to a pod with neither.
+    pub fn peers<'a>(&self, spread: &'a Spread, own: &'a PodIdentity) -> Option<Peers<'a>> {
+        let namespace = own.namespace.as_str();
+        if let Some(selector) = &spread.selector {
+            return Some(Peers { namespace, selector: Cow::Borrowed(selector), owner: None });
+        }
+        let requirements = self.service_requirements(own);
+        let owner = Some(own.owner.as_str()).filter(|owner| !owner.is_empty());
+        if owner.is_none() && requirements.is_empty() {
+            return None;
+        }
+        Some(Peers { namespace, selector: Cow::Owned(LabelSelector::of(requirements)), owner })
+    }
+
+    /// The labels by which Services select a pod.
+    fn service_requirements(&self, pod: &PodIdentity) -> Vec<Requirement> {
+        let exists = |value: &str| self.services_by_selector.count(value) > 0;
+        let values = labels::lookup_values(&pod.namespace, Some(&pod.labels), &exists);
+        let selectors = self.services_by_selector.any_of(&values).into_iter();
+        let selectors = selectors.filter_map(|key| self.services.get(key));
+        let selecting = selectors
+            .filter(|selector| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value)));
+        let required: BTreeMap<&String, &String> = selecting.flatten().collect();
+        required
+            .into_iter()
+            .filter_map(|(key, value)| Requirement::new(key, Operator::Equals, [value.clone()]).ok())
+            .collect()
+    }
+
+    /// A superset of the groups among the peers.
+    pub fn candidates_among(&self, peers: &Peers<'_>) -> Vec<(&PodIdentity, &PodCounts)> {
+        match peers.owner {
+            Some(owner) => self.groups_with(&[owned(peers.namespace, owner)]),
+            None => self.groups_with(&self.rarest(peers.namespace, &peers.selector)),
         }
     }
 
@@ -300,6 +335,21 @@ impl PodTopologyIndex {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels.clone()) != Some(labels),
             None => self.namespaces.remove(name).is_some(),
         }
+    }
+
+    /// Adds, updates or removes the selector of a Service. Returns whether anything changed.
+    pub fn set_service(&mut self, key: &ObjectKey, selector: Option<&Labels>) -> bool {
+        if self.services.get(key) == selector {
+            return false;
+        }
+        if let Some(previous) = self.services.remove(key) {
+            self.services_by_selector.remove(service_values(key, &previous), key);
+        }
+        if let Some(selector) = selector {
+            self.services_by_selector.insert(service_values(key, selector), key);
+            self.services.insert(key.clone(), selector.clone());
+        }
+        true
     }
 
     /// The column of a topology key that was passed to [`PodTopologyIndex::learn`].

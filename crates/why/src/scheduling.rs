@@ -207,7 +207,7 @@ fn group(cache: &SchedulerCache, slot: usize, pending: &PendingPod, reject: &Rej
 fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reject: &Reject) -> Cause {
     let slot = slots[0];
     match reject {
-        Reject::Claims(why) => Cause::new(why.clone()),
+        Reject::PreFilter(why) => Cause::new(why.clone()),
         Reject::Unschedulable => {
             Cause::new("is cordoned").fix(format!("kubectl uncordon {}", cache.name(slot)))
         }

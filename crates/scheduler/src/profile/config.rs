@@ -388,8 +388,9 @@ impl PluginConfig {
             }
             Plugin::DefaultPreemption => {
                 let args: PreemptionArgs = self.args()?;
-                profile.candidates = (args.min_candidate_nodes_percentage, args.min_candidate_nodes_absolute);
-                match profile.candidates {
+                profile.min_candidate_percentage = args.min_candidate_nodes_percentage;
+                profile.min_candidates = args.min_candidate_nodes_absolute;
+                match (profile.min_candidate_percentage, profile.min_candidates) {
                     (101.., _) => Err(wrong("minCandidateNodesPercentage", "not in valid range [0, 100]")),
                     (0, 0) => Err(wrong("minCandidateNodesAbsolute", "both cannot be zero")),
                     _ => Ok(()),

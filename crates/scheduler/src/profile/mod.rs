@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeAffinity};
-use pod_rules::affinity;
+use pod_rules::{affinity, resources};
 use serde::Deserialize;
 
 use crate::constraints::Spread;
@@ -122,8 +122,10 @@ pub struct Profile {
     pub ignores_preferred: bool,
     /// `addedAffinity`: node affinity for all pods of the profile.
     pub added_affinity: Option<NodeAffinity>,
-    /// `minCandidateNodesPercentage` and `minCandidateNodesAbsolute` of preemption.
-    pub candidates: (usize, usize),
+    /// `minCandidateNodesPercentage` of preemption.
+    pub min_candidate_percentage: usize,
+    /// `minCandidateNodesAbsolute` of preemption.
+    pub min_candidates: usize,
     /// `percentageOfNodesToScore`; 0 if the scheduler chooses.
     pub percentage_to_score: usize,
     /// `bindTimeoutSeconds` of VolumeBinding.
@@ -147,12 +149,13 @@ impl Profile {
             spread: Vec::new(),
             soft_spread: soft_spread
                 .into_iter()
-                .map(|(topology, skew)| Spread::of_siblings(topology, skew))
+                .map(|(topology, skew)| Spread::system_default(topology, skew))
                 .collect(),
             hard_affinity: 1,
             ignores_preferred: false,
             added_affinity: None,
-            candidates: (10, 100),
+            min_candidate_percentage: 10,
+            min_candidates: 100,
             percentage_to_score: 0,
             bind_timeout: Duration::from_secs(600),
         }
@@ -168,10 +171,11 @@ impl Profile {
         self.weights.get(&plugin).copied().unwrap_or(0)
     }
 
-    /// Whether the filter ignores a resource.
+    /// Whether the filter ignores a resource. Only extended resources can be ignored, not huge pages.
     pub fn ignores(&self, resource: &str) -> bool {
         let group = || resource.split_once('/').map(|(group, _)| format!("{group}/*"));
         !self.ignored.is_empty()
+            && resources::is_extended(resource)
             && (self.ignored.contains(resource) || group().is_some_and(|group| self.ignored.contains(&group)))
     }
 

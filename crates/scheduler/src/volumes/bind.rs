@@ -8,13 +8,18 @@ use std::time::Duration;
 use component::api::Object;
 use component::informer::{Informer, Selection};
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use pod_rules::partial::PartialPod;
 use pod_rules::volumes::{self, annotation};
 use tokio::sync::watch;
 
 use super::{Choice, Volumes};
+
+/// How often a pod that waits for its volumes checks that it and its node still exist.
+const TARGET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why PVCs were not bound, as shown in the pod's condition.
 #[derive(Debug, thiserror::Error)]
@@ -26,8 +31,38 @@ pub(crate) enum Error {
     #[error("persistentvolumeclaim {0:?} not found")]
     Gone(String),
     /// The provisioner cannot create a volume for the selected node.
+    #[error("provisioning failed for PVC {0:?}")]
+    ProvisioningFailed(String),
     #[error("selectedNode annotation reset for PVC {0:?}")]
-    Reset(String),
+    AnnotationsReset(String),
+    #[error("ClaimRef got reset for pv {0:?}")]
+    ClaimRefReset(String),
+    #[error("pv {volume:?} node affinity doesn't match node {node:?}: no matching NodeSelectorTerms")]
+    Unreachable { volume: String, node: String },
+    #[error("failed to get node {0:?}: node {0:?} not found")]
+    NodeGone(String),
+    #[error("pod does not exist any more")]
+    PodGone,
+}
+
+/// The pod whose volumes are bound and its node, either of which may be deleted during the wait.
+pub(crate) struct Target {
+    pub pod: ObjectKey,
+    pub pod_uid: Option<String>,
+    pub node: String,
+    pub pods: Informer<PartialPod>,
+    pub nodes: Informer<Node>,
+}
+
+impl Target {
+    /// The node, if it and the pod still exist.
+    fn current_node(&self) -> Result<Arc<Node>, Error> {
+        if self.pods.get(&self.pod).is_none_or(|pod| pod.metadata.uid != self.pod_uid) {
+            return Err(Error::PodGone);
+        }
+        let node = self.nodes.get(&ObjectKey::new("", self.node.as_str()));
+        node.ok_or_else(|| Error::NodeGone(self.node.clone()))
+    }
 }
 
 fn message(error: &kube::Error) -> String {
@@ -73,26 +108,29 @@ pub(crate) struct Storage {
     csi_nodes: Informer<CSINode>,
     attachments: Informer<VolumeAttachment>,
     capacities: Informer<CSIStorageCapacity>,
-    /// Notified whenever a PVC changes.
-    pvc_changed: watch::Receiver<()>,
+    /// Notified whenever a PVC or a PV changes.
+    changed: watch::Receiver<()>,
 }
 
 impl Storage {
     /// Starts the informers; `mark` is called for every change.
     pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
         let claims: Informer<PersistentVolumeClaim> = follow(context, &mark, Changed::Claim);
-        let (sender, pvc_changed) = watch::channel(());
-        claims.on_change(move |_| sender.send_replace(()));
+        let volumes: Informer<PersistentVolume> = follow(context, &mark, |key| Changed::Volume(key.name));
+        let (on_claim, changed) = watch::channel(());
+        let on_volume = on_claim.clone();
+        claims.on_change(move |_| on_claim.send_replace(()));
+        volumes.on_change(move |_| on_volume.send_replace(()));
         Self {
             client: context.client.clone(),
             claims,
-            volumes: follow(context, &mark, |key| Changed::Volume(key.name)),
+            volumes,
             classes: follow(context, &mark, |key| Changed::Class(key.name)),
             drivers: follow(context, &mark, Changed::Driver),
             csi_nodes: follow(context, &mark, Changed::CsiNode),
             attachments: follow(context, &mark, Changed::Attachment),
             capacities: follow(context, &mark, Changed::Capacity),
-            pvc_changed,
+            changed,
         }
     }
 
@@ -129,52 +167,82 @@ impl Storage {
     }
 
     /// Writes the choices and waits until the PVCs are bound, up to the timeout.
-    pub async fn bind(self, choices: Vec<Choice>, node: String, bind_timeout: Duration) -> Result<(), Error> {
-        match tokio::time::timeout(bind_timeout, self.write_and_wait(&choices, &node)).await {
+    pub async fn bind(
+        self,
+        choices: Vec<Choice>,
+        target: Target,
+        bind_timeout: Duration,
+    ) -> Result<(), Error> {
+        match tokio::time::timeout(bind_timeout, self.write_and_wait(&choices, &target)).await {
             Ok(done) => done,
             Err(_) => Err(Error::Timeout),
         }
     }
 
-    async fn write_and_wait(mut self, choices: &[Choice], node: &str) -> Result<(), Error> {
-        let mut written = 0;
+    async fn write_and_wait(mut self, choices: &[Choice], target: &Target) -> Result<(), Error> {
+        let mut revisions = Vec::new();
         for choice in choices {
-            written = self.write(choice, node).await?.max(written);
+            revisions.push(self.write(choice, &target.node).await?);
         }
         loop {
-            self.pvc_changed.mark_unchanged();
-            let mut bound = true;
-            for Choice { claim, volume } in choices {
-                let key = ObjectKey::of(&**claim);
-                let now: Option<Arc<PersistentVolumeClaim>> =
-                    self.claims.get(&key).filter(|now| now.metadata.uid == claim.metadata.uid);
-                let Some(now) = now else { return Err(Error::Gone(key.name)) };
-                if volumes::is_bound(&now) {
-                    continue;
-                }
-                bound = false;
-                let selected = annotation(&now.metadata, volumes::SELECTED_NODE);
-                if volume.is_none() && selected != Some(node) && self.claims.revision() >= written {
-                    return Err(Error::Reset(key.name));
-                }
+            self.changed.mark_unchanged();
+            let node = target.current_node()?;
+            let mut are_bound = true;
+            for (choice, written) in choices.iter().zip(&revisions) {
+                are_bound &= self.is_bound(choice, *written, &node)?;
             }
-            if bound {
+            if are_bound {
                 return Ok(());
             }
-            if self.pvc_changed.changed().await.is_err() {
-                unreachable!("the PVC informer keeps the sender");
+            if let Ok(Err(_)) = tokio::time::timeout(TARGET_CHECK_INTERVAL, self.changed.changed()).await {
+                unreachable!("the informers keep the senders");
             }
         }
     }
 
-    /// Writes one choice with a resourceVersion precondition. Returns the PVC's revision if the PVC was written.
+    /// Whether a choice that was written at this revision is complete. Fails if it no longer can be.
+    fn is_bound(&self, choice: &Choice, written: u64, node: &Node) -> Result<bool, Error> {
+        let key = ObjectKey::of(&*choice.claim);
+        let node_name = node.metadata.name.as_deref().unwrap_or_default();
+        // Read before the objects, which are then at least as new.
+        let claims_revision = self.claims.revision();
+        let volumes_revision = self.volumes.revision();
+        let claim = self.claims.get(&key).filter(|claim| claim.metadata.uid == choice.claim.metadata.uid);
+        let Some(claim) = claim else { return Err(Error::Gone(key.name)) };
+        if let Some(name) = volumes::volume_name(&claim) {
+            let Some(volume) = self.volumes.get(&ObjectKey::new("", name)) else { return Ok(false) };
+            // A provisioner may ignore the selected node.
+            if !volumes::reaches(node, &volume) {
+                return Err(Error::Unreachable { volume: name.to_owned(), node: node_name.to_owned() });
+            }
+            return Ok(volumes::is_bound(&claim));
+        }
+        if let Some(chosen) = &choice.volume {
+            let chosen = ObjectKey::of(&**chosen);
+            let is_promised =
+                self.volumes.get(&chosen).is_some_and(|volume| volumes::is_promised(&volume, &claim));
+            if !is_promised && volumes_revision >= written {
+                return Err(Error::ClaimRefReset(chosen.name));
+            }
+        } else if annotation(&claim.metadata, volumes::SELECTED_NODE) != Some(node_name)
+            && claims_revision >= written
+        {
+            return Err(match claim.metadata.annotations {
+                Some(_) => Error::ProvisioningFailed(key.name),
+                None => Error::AnnotationsReset(key.name),
+            });
+        }
+        Ok(false)
+    }
+
+    /// Writes one choice with a resourceVersion precondition. Returns the revision of the written PV or PVC, or 0.
     async fn write(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
         let parameters = PostParams::default();
         if let Some(volume) = &choice.volume {
             let promised = volumes::promise(volume, &choice.claim);
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
-            api.replace(volume.metadata.name.as_deref().unwrap_or_default(), &parameters, &promised).await?;
-            return Ok(0);
+            let written = api.replace(&ObjectKey::of(&**volume).name, &parameters, &promised).await?;
+            return Ok(revision_of(&written.metadata));
         }
         if annotation(&choice.claim.metadata, volumes::SELECTED_NODE) == Some(node) {
             return Ok(0);
@@ -185,6 +253,10 @@ impl Storage {
         let key = ObjectKey::of(&changed);
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let written = api.replace(&key.name, &parameters, &changed).await?;
-        Ok(written.metadata.resource_version.and_then(|version| version.parse().ok()).unwrap_or(0))
+        Ok(revision_of(&written.metadata))
     }
+}
+
+fn revision_of(metadata: &ObjectMeta) -> u64 {
+    metadata.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! The VolumeBinding and VolumeRestrictions plugins: which PVs a pod's PVCs have or could get on a node. A choice is
+//! The volume plugins: which PVs a pod's PVCs have or could get on a node, and whether the node may use them. A choice is
 //! assumed until the informer shows it, so the next cycle does not choose the same PV.
 //!
 //! Only [`bind`] talks to the API.
@@ -6,10 +6,12 @@
 pub(crate) mod bind;
 mod capacity;
 mod limits;
+mod zone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use api_machinery::quantity::Quantity;
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -21,6 +23,8 @@ use crate::profile::Plugin;
 /// Why a pod's volumes rule out a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
+    /// Another pod of the node uses one of its inline disks.
+    Disk,
     /// Another pod uses a `ReadWriteOncePod` PVC.
     Exclusive,
     /// A PV's node affinity does not match.
@@ -33,18 +37,11 @@ pub enum Conflict {
     NoCapacity,
     /// The node would have more volumes of a CSI driver than its CSINode allows.
     Limit,
+    /// A PV's zone or region label does not match.
+    Zone,
 }
 
 impl Conflict {
-    /// The plugin that reports it.
-    pub fn filter(self) -> Plugin {
-        match self {
-            Self::Exclusive => Plugin::VolumeRestrictions,
-            Self::Unreachable | Self::Gone | Self::NoVolume | Self::NoCapacity => Plugin::VolumeBinding,
-            Self::Limit => Plugin::NodeVolumeLimits,
-        }
-    }
-
     /// Upstream's message.
     pub fn reason(self) -> &'static str {
         match self {
@@ -57,6 +54,8 @@ impl Conflict {
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",
             Self::NoCapacity => "node(s) did not have enough free storage",
             Self::Limit => "node(s) exceed max volume count",
+            Self::Disk => "node(s) had no available disk",
+            Self::Zone => "node(s) had no available volume zone",
         }
     }
 }
@@ -157,13 +156,31 @@ impl Volumes {
 
     /// Why no node can run the pod for now, as upstream words it.
     pub fn refusal(&self, pending: &PendingPod) -> Option<String> {
-        pending.usage.claims.iter().find_map(|claim| self.refusal_of(pending, claim)).or_else(|| {
-            let immediate = pending.usage.claims.iter().any(|claim| {
-                let claim = self.claims.get(&claim.key);
-                claim.is_some_and(|claim| !volumes::is_bound(claim) && !self.waits_for_node(claim))
-            });
-            immediate.then(|| "pod has unbound immediate PersistentVolumeClaims".to_owned())
-        })
+        let used = &pending.usage.claims;
+        if let Some(refusal) = used.iter().find_map(|claim| self.refusal_of(pending, claim)) {
+            return Some(refusal);
+        }
+        if self.claims_of(pending).any(|(_, claim)| !volumes::is_bound(claim) && !self.waits_for_node(claim))
+        {
+            return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
+        }
+        let missing = self.zoned_volume_names(pending).find(|name| !self.volumes.contains_key(*name))?;
+        let needs_zones = pending.profile.has_filter(Plugin::VolumeZone);
+        needs_zones.then(|| format!("persistentvolume {missing:?} not found"))
+    }
+
+    /// Those of a pod's PVCs that exist.
+    fn claims_of<'a>(
+        &'a self,
+        pending: &'a PendingPod,
+    ) -> impl Iterator<Item = (&'a PvcReference, &'a Arc<PersistentVolumeClaim>)> {
+        pending.usage.claims.iter().filter_map(|used| Some((used, self.claims.get(&used.key)?)))
+    }
+
+    /// The PVs whose zone labels count. As upstream, those of generic ephemeral volumes do not.
+    fn zoned_volume_names<'a>(&'a self, pending: &'a PendingPod) -> impl Iterator<Item = &'a str> {
+        let named = self.claims_of(pending).filter(|(used, _)| !used.ephemeral);
+        named.filter_map(|(_, claim)| volumes::volume_name(claim))
     }
 
     fn refusal_of(&self, pending: &PendingPod, used: &PvcReference) -> Option<String> {
@@ -207,31 +224,49 @@ impl Volumes {
         node: &Node,
         on_node: impl Iterator<Item = &'a PvcReference>,
     ) -> Option<Conflict> {
-        let is_enabled = |conflict: &Conflict| pending.profile.has_filter(conflict.filter());
-        let conflict = self.choose(pending, node).err().filter(is_enabled);
+        let has_filter = |filter| pending.profile.has_filter(filter);
+        let mut claims = self.claims_of(pending);
+        if has_filter(Plugin::VolumeRestrictions)
+            && claims.any(|(used, claim)| volumes::is_exclusive(claim) && self.users.contains_key(&used.key))
+        {
+            return Some(Conflict::Exclusive);
+        }
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let limited = conflict != Some(Conflict::Exclusive)
-            && is_enabled(&Conflict::Limit)
-            && self.exceeds_limit(pending, name, on_node);
-        if limited { Some(Conflict::Limit) } else { conflict }
+        if has_filter(Plugin::NodeVolumeLimits) && self.exceeds_limit(pending, name, on_node) {
+            return Some(Conflict::Limit);
+        }
+        if has_filter(Plugin::VolumeBinding)
+            && let Err(conflict) = self.choose(pending, node)
+        {
+            return Some(conflict);
+        }
+        let mut zoned = self.zoned_volume_names(pending).filter_map(|name| self.volumes.get(name));
+        let is_outside =
+            has_filter(Plugin::VolumeZone) && zoned.any(|volume| !zone::is_in_zone(node, volume));
+        is_outside.then_some(Conflict::Zone)
     }
 
     /// The bindings to write before the pod can be bound to a node.
     pub fn choose(&self, pending: &PendingPod, node: &Node) -> Result<Vec<Choice>, Conflict> {
-        let (mut choices, mut taken) = (Vec::new(), BTreeSet::new());
-        let claims =
-            pending.usage.claims.iter().filter_map(|used| Some((&used.key, self.claims.get(&used.key)?)));
-        for (key, claim) in claims {
-            if volumes::is_exclusive(claim) && self.users.contains_key(key) {
-                return Err(Conflict::Exclusive);
-            }
-            if let Some(name) = volumes::volume_name(claim) {
-                let volume = self.volumes.get(name).ok_or(Conflict::Gone)?;
-                if !volumes::reaches(node, volume) {
-                    return Err(Conflict::Unreachable);
+        let mut unbound = Vec::new();
+        for (used, claim) in self.claims_of(pending) {
+            match volumes::volume_name(claim) {
+                Some(name) => {
+                    let volume = self.volumes.get(name).ok_or(Conflict::Gone)?;
+                    if !volumes::reaches(node, volume) {
+                        return Err(Conflict::Unreachable);
+                    }
                 }
-                continue;
+                // Several volumes of a pod may name one PVC, which still gets one PV.
+                None if unbound.iter().any(|(key, _)| *key == &used.key) => {}
+                None => unbound.push((&used.key, claim)),
             }
+        }
+        // The smallest request chooses first, as upstream's does.
+        unbound.sort_by_key(|(_, claim)| volumes::requested(claim).map(Quantity::nanos));
+        let mut choices = Vec::new();
+        let mut taken = BTreeSet::new();
+        for (key, claim) in unbound {
             let volume = self.volume_for(key, claim, node, &taken)?;
             taken.extend(volume.iter().filter_map(|volume| volume.metadata.name.clone()));
             choices.push(Choice { claim: claim.clone(), volume });
@@ -295,8 +330,12 @@ impl Volumes {
 fn is_allowed(topologies: Option<&[TopologySelectorTerm]>, node: &Node) -> bool {
     let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
     let matches = |term: &TopologySelectorTerm| {
-        let mut wanted = term.match_label_expressions.iter().flatten();
-        wanted.all(|wanted| label(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
+        let wanted = term.match_label_expressions.as_deref().unwrap_or_default();
+        // An empty term matches no node.
+        !wanted.is_empty()
+            && wanted
+                .iter()
+                .all(|wanted| label(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
     };
     topologies.is_none_or(|terms| terms.is_empty() || terms.iter().any(matches))
 }

@@ -87,10 +87,11 @@ impl Api {
             ("GET", ["nodes"]) => self.read("nodes", query),
             ("GET", ["pods"]) => self.read("pods", query),
             ("GET", ["namespaces"]) => self.read("namespaces", query),
-            (
-                "GET",
-                [.., "persistentvolumes" | "persistentvolumeclaims"] | [.., "storage.k8s.io", "v1", _],
-            ) => self.read("storage", query),
+            ("GET", ["services"]) => self.read("services", query),
+            ("GET", ["persistentvolumes"]) => self.read("persistentvolumes", query),
+            ("GET", ["persistentvolumeclaims"]) => self.read("persistentvolumeclaims", query),
+            ("GET", [.., "storageclasses"]) => self.read("storageclasses", query),
+            ("GET", [.., "storage.k8s.io", "v1", _]) => self.read("storage", query),
             ("GET", [.., "poddisruptionbudgets"]) => self.read("poddisruptionbudgets", query),
             ("GET", [.., "resourceclaims"]) => self.read("resourceclaims", query),
             ("GET", [.., "resourceslices"]) => self.read("resourceslices", query),
@@ -202,6 +203,13 @@ impl State {
         self.version += 1;
         pod["metadata"]["resourceVersion"] = self.version.to_string().into();
         self.report("pods", "DELETED", &pod);
+    }
+
+    pub fn delete(&mut self, plural: &'static str, name: &str) {
+        let mut object = self.objects.remove(&(plural, name.to_owned())).expect("the object is there");
+        self.version += 1;
+        object["metadata"]["resourceVersion"] = self.version.to_string().into();
+        self.report(plural, "DELETED", &object);
     }
 
     fn report(&mut self, plural: &'static str, kind: &str, object: &Value) {

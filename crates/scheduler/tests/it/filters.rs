@@ -96,7 +96,13 @@ fn message(nodes: &[(&str, Value)], pod: &Value) -> String {
     match decide(&cache, &pending) {
         Decision::Assign(slots) => panic!("fits {slots:?}"),
         Decision::Refuse(refusal) => {
-            let attempt = preempt::attempt(&mut cache, &pending, &refusal.nodes, &Budgets::new(), None);
+            let attempt = preempt::attempt(
+                &mut cache,
+                &pending,
+                &refusal.nodes,
+                &Budgets::new(),
+                &scheduler::nominations::Nominations::default(),
+            );
             refusal.message(&pending, &attempt)
         }
     }

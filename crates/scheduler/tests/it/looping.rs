@@ -249,3 +249,40 @@ async fn a_pod_is_bound_when_its_binding_conditions_are_met() {
     api.until("bound", |state| on(state, "p") == "n").await;
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_not_bound_if_its_volume_is_provisioned_out_of_reach_or_its_node_is_deleted() {
+    let claim = |annotations: Value, volume: &str| {
+        json!({"metadata": {"name": "c", "namespace": "default", "uid": "c", "annotations": annotations},
+            "spec": {"storageClassName": "late", "volumeName": volume}})
+    };
+    for expected in ["pv \"far\" node affinity doesn't match node \"n\"", "failed to get node \"n\""] {
+        let api = Api::default();
+        put_node(&api, "n", &json!({}));
+        let class = json!({"metadata": {"name": "late"}, "provisioner": "x/y", "volumeBindingMode": "WaitForFirstConsumer"});
+        api.put("storageclasses", "late", class);
+        api.put("persistentvolumeclaims", "c", claim(json!({"volume.kubernetes.io/selected-node": "n"}), ""));
+        put_pod(
+            &api,
+            "p",
+            &json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}}),
+        );
+        let running = Running::start(&api);
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        if expected.starts_with("pv") {
+            let term = json!({"matchExpressions": [{"key": "elsewhere", "operator": "Exists"}]});
+            let spec = json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+            api.put("persistentvolumes", "far", json!({"metadata": {"name": "far"}, "spec": spec}));
+            api.put(
+                "persistentvolumeclaims",
+                "c",
+                claim(json!({"pv.kubernetes.io/bind-completed": "yes"}), "far"),
+            );
+        } else {
+            api.state().delete("nodes", "n");
+        }
+        api.until(expected, |state| state.events.iter().any(|(_, message)| message.contains(expected))).await;
+        assert_eq!(api.state().bindings, 0);
+        running.stop().await;
+    }
+}

@@ -5,6 +5,7 @@ mod api;
 mod dra;
 mod filters;
 mod looping;
+mod nominations;
 mod preemption;
 mod profiles;
 mod queue;
@@ -13,6 +14,8 @@ mod scale;
 mod scores;
 mod stories;
 mod volumes;
+mod waking;
+mod world;
 
 use std::sync::Arc;
 

@@ -3,6 +3,7 @@
 use pod_rules::labels;
 use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide};
+use scheduler::nominations::Nominations;
 use scheduler::pod_info::PendingPod;
 use scheduler::preempt::{Budget, Budgets, Preemption, attempt};
 use scheduler::scheduler::{Action, Reported, Scheduler};
@@ -34,11 +35,15 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
     for (name, cpu, priority) in there {
         place(&mut cache, name, &name[..1], &requesting(cpu, *priority));
     }
+    victims_in(cache, new, budgets)
+}
+
+fn victims_in(mut cache: SchedulerCache, new: &Value, budgets: &Budgets) -> String {
     let pending = pending(new);
     cache.learn(&pending);
     let before = state(&cache, &pending);
     let Decision::Refuse(refusal) = decide(&cache, &pending) else { return "fits".to_owned() };
-    let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, None) {
+    let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, &Nominations::default()) {
         Preemption::Victims(_, victims) => {
             victims.iter().map(|victim| victim.key.name.clone()).collect::<Vec<_>>().join(" ")
         }
@@ -92,6 +97,60 @@ fn budgets_are_broken_last() {
         "b1",
         "every choice violates the budget, and one violation beats two"
     );
+}
+
+fn exhausted_budget(selector: Value) -> Budgets {
+    let selector = serde_json::from_value(selector).expect("a selector");
+    let selector = labels::compile(Some(&selector)).expect("a selector");
+    Budgets::from([(key("budget"), Budget { selector, allowed: 0, leaving: Vec::new() })])
+}
+
+#[test]
+fn a_budget_with_an_empty_selector_protects_no_pod() {
+    let there = [("a1", "2", 1), ("a2", "2", 1), ("b1", "4", 2)];
+    assert_eq!(victims(&there, &requesting("4", 10), &exhausted_budget(json!({}))), "a1 a2");
+}
+
+#[test]
+fn the_pod_that_started_last_is_preempted() {
+    let started = |cpu: &str, created: &str, started: Option<&str>| {
+        let mut pod = requesting(cpu, 1);
+        let time = |day: &str| format!("2026-01-{day}T00:00:00Z");
+        merge(
+            &mut pod,
+            &json!({"metadata": {"creationTimestamp": time(created)}, "status": {"startTime": started.map(time)}}),
+        );
+        pod
+    };
+    for start_of_older in [Some("09"), None] {
+        for (node_of_newer, cpu) in [("a", "2"), ("b", "4")] {
+            let mut cache = cache(&[("a", json!({})), (node_of_newer, json!({}))]);
+            place(&mut cache, "older", "a", &started(cpu, "01", start_of_older));
+            place(&mut cache, "newer", node_of_newer, &started(cpu, "02", Some("03")));
+            assert_eq!(victims_in(cache, &requesting("2", 10), &Budgets::new()), "older");
+        }
+    }
+}
+
+#[test]
+fn the_search_goes_on_past_nodes_where_preemption_fails_or_violates_a_budget() {
+    let mut unprotected = requesting("4", 1);
+    unprotected["metadata"]["labels"]["app"] = "other".into();
+    for priority_of_others in [20, 1] {
+        let mut cache = SchedulerCache::default();
+        for number in 0..300 {
+            let name = format!("n{number}");
+            cache.set_node(&name, node(&name, &json!({})));
+            if number == 299 {
+                place(&mut cache, "victim", &name, &unprotected);
+            } else {
+                place(&mut cache, &format!("large-{number}"), &name, &requesting("3", priority_of_others));
+                place(&mut cache, &format!("small-{number}"), &name, &requesting("1", 1));
+            }
+        }
+        let budgets = exhausted_budget(json!({"matchLabels": {"app": "x"}}));
+        assert_eq!(victims_in(cache, &requesting("4", 10), &budgets), "victim");
+    }
 }
 
 #[test]

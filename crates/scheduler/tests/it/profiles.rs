@@ -81,6 +81,12 @@ fn filter_configuration() {
             true,
         ),
         (&json!({}), gpu, args("NodeResourcesFit", json!({"ignoredResourceGroups": ["example.com"]})), true),
+        (
+            &json!({}),
+            requesting(json!({"hugepages-2Mi": "2Mi"})),
+            args("NodeResourcesFit", json!({"ignoredResources": ["hugepages-2Mi"]})),
+            false,
+        ),
         (&json!({}), json!({}), only_fast.clone(), false),
         (&json!({"metadata": {"labels": {"fast": ""}}}), json!({}), only_fast, true),
         (&json!({"metadata": {"labels": {"zone": "1"}}}), owned.clone(), spread.clone(), true),
@@ -92,6 +98,53 @@ fn filter_configuration() {
         cache.learn(&pending);
         assert_eq!(matches!(decide(&cache, &pending), Decision::Assign(_)), fits, "{node} {pod} {profile}");
     }
+}
+
+#[test]
+fn default_constraints_count_the_pods_of_a_service_but_not_of_a_job() {
+    let constraint =
+        json!({"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"});
+    let profile =
+        args("PodTopologySpread", json!({"defaultingType": "List", "defaultConstraints": [constraint]}));
+    let job = json!({"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "job", "controller": true});
+    let worker = json!({"metadata": {"labels": {"app": "web"}, "ownerReferences": [job]}});
+    let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
+    place(&mut cache, "first", "a", &worker);
+    place(&mut cache, "large", "b", &requesting(json!({"cpu": "3", "memory": "6Gi"})));
+    for (selected, expected) in [("other", "a"), ("web", "b")] {
+        let selector = [("app".to_owned(), selected.to_owned())].into();
+        cache.pod_index_mut().set_service(&key("service"), Some(&selector));
+        assert_eq!(among(&mut cache, &pending(&worker, profile.clone())), [expected], "{selected}");
+    }
+}
+
+#[test]
+fn the_preferences_of_existing_pods_are_ignored_only_for_pods_without_any() {
+    let preferring = |app: &str| {
+        let term =
+            json!({"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"});
+        let preferred = json!([{"weight": 100, "podAffinityTerm": term}]);
+        json!({"affinity": {"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}})
+    };
+    let profile = args("InterPodAffinity", json!({"ignorePreferredTermsOfExistingPods": true}));
+    let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
+    place(&mut cache, "fan", "a", &json!({"spec": preferring("web")}));
+    for (spec, expected) in [(json!({}), "b"), (preferring("absent"), "a")] {
+        let web = json!({"metadata": {"labels": {"app": "web"}}, "spec": spec});
+        assert_eq!(among(&mut cache, &pending(&web, profile.clone())), [expected], "{web}");
+    }
+}
+
+#[test]
+fn a_resource_without_points_does_not_lower_the_ratio_score() {
+    let shape = json!([{"utilization": 0, "score": 0}, {"utilization": 10, "score": 0}, {"utilization": 100, "score": 10}]);
+    let strategy = json!({"type": "RequestedToCapacityRatio", "requestedToCapacityRatio": {"shape": shape}});
+    let mut profile = args("NodeResourcesFit", json!({"scoringStrategy": strategy}));
+    profile["plugins"] = json!({"score": {"disabled": [{"name": "NodeResourcesBalancedAllocation"}]}});
+    let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
+    place(&mut cache, "uneven", "a", &requesting(json!({"cpu": "3", "memory": "1Mi"})));
+    place(&mut cache, "even", "b", &requesting(json!({"cpu": "2", "memory": "4Gi"})));
+    assert_eq!(among(&mut cache, &pending(&json!({}), profile)), ["a"]);
 }
 
 #[tokio::test(start_paused = true)]

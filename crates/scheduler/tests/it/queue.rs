@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduler::filter::QueueingHint;
-use scheduler::queue::Queue;
+use scheduler::queue::{Queue, QueueingHint};
 use serde_json::json;
 use tokio::time::{Instant, advance};
 
@@ -79,7 +78,7 @@ async fn an_event_soon_after_a_rejection_does_not_skip_backoff() {
     offer(&mut queue, "p", &json!({}));
     take(&mut queue);
     // While its refusal is being written.
-    queue.wake(Instant::now(), |_| QueueingHint::NewReason);
+    queue.wake(Instant::now(), |_| QueueingHint::Retry);
     queue.refused(&key("p"), Instant::now());
     assert_eq!(take(&mut queue), None);
     advance(Duration::from_secs(1)).await;

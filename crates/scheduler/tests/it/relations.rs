@@ -123,12 +123,23 @@ fn pods_are_spread() {
         (vec![("a", new()), ("b", new())], spread(json!({"maxSkew": 3})), ["", "", "", LABEL]),
         (vec![("a", leaving)], spread(json!({})), ["", "", "", LABEL]),
         (vec![("a", labelled("db"))], spread(json!({})), ["", "", "", LABEL]),
+        // An empty selector counts no pod.
+        (vec![("a", new())], spread(json!({"labelSelector": {}})), ["", "", "", LABEL]),
         // With fewer domains than `minDomains`, a missing one counts as empty.
         (vec![("a", new()), ("c", new())], spread(json!({"minDomains": 3})), [SPREAD, SPREAD, SPREAD, LABEL]),
     ];
     for (there, pod, expected) in cases {
         assert_eq!(reasons(&nodes, &there, &pod), expected, "{there:?} {pod}");
     }
+}
+
+#[test]
+fn a_term_that_requires_two_node_names_conflicts() {
+    let named = |name: &str| json!({"key": "metadata.name", "operator": "In", "values": [name]});
+    let required = json!({"nodeSelectorTerms": [{"matchFields": [named("a"), named("b")]}]});
+    let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}});
+    let pod = json!({"spec": {"affinity": affinity}});
+    assert_eq!(reasons(&[("a", json!({}))], &[], &pod), ["pod affinity terms conflict"]);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide, search};
 use scheduler::inter_pod::InterPodState;
+use scheduler::nominations::NominatedSlots;
 use scheduler::pod_info::{PendingPod, update_matters};
 use scheduler::profile::config::profiles;
 use scheduler::scheduler::{Action, Reported, Scheduler};
@@ -30,7 +31,7 @@ fn large() -> SchedulerCache {
 
 fn searched(cache: &mut SchedulerCache, pending: &PendingPod) -> Vec<usize> {
     cache.learn(pending);
-    search(cache, pending, &InterPodState::of(cache, pending), None)
+    search(cache, pending, &InterPodState::of(cache, pending), &NominatedSlots::default())
 }
 
 /// A pod of an application whose pods must be on different nodes.

@@ -83,6 +83,17 @@ fn the_best_nodes() {
     }
 }
 
+#[test]
+fn a_pod_that_requests_only_a_gpu_is_not_scored_for_balance() {
+    let gpu = json!({"example.com/gpu": "1"});
+    let with_gpu = || json!({"status": {"allocatable": gpu}});
+    let there = [
+        ("a", requesting(json!({"cpu": "2", "memory": "1Mi"}))),
+        ("b", requesting(json!({"cpu": "1500m", "memory": "3Gi"}))),
+    ];
+    assert_eq!(best([with_gpu(), with_gpu(), json!({})], &there, &requesting(gpu.clone())), ["a"]);
+}
+
 /// Memoized node results must also be valid for the next pod.
 #[test]
 fn nodes_are_rescored_when_they_or_the_pod_change() {

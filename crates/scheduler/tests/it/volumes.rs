@@ -10,7 +10,7 @@ use scheduler::decide::{Decision, decide};
 use scheduler::preempt::Preemption;
 use serde_json::{Value, json};
 
-use crate::{cache, key, pending, place};
+use crate::{cache, key, node, pending, place};
 
 fn parsed<T: Decode>(value: &Value) -> Arc<T> {
     Arc::new(T::decode(&value.to_string()).expect("an object"))
@@ -96,11 +96,12 @@ fn claims_decide_where_a_pod_runs() {
         (vec!["made"], "a b".to_owned()),
         (vec!["chosen"], "a".to_owned()),
         (vec!["local"], "b".to_owned()),
+        (vec!["local", "local"], "b".to_owned()),
         (vec!["bound", "made"], "b".to_owned()),
         (vec!["local", "second"], all("2 node(s) didn't find available persistent volumes to bind")),
         (vec!["large"], all("2 node(s) didn't find available persistent volumes to bind")),
         (vec!["far"], all("2 node(s) didn't match PersistentVolume's node affinity")),
-        (vec!["lost"], all("2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)")),
+        (vec!["lost"], all("persistentvolume \"gone\" not found")),
         (vec!["now"], all("pod has unbound immediate PersistentVolumeClaims")),
         (vec!["none"], all("persistentvolumeclaim \"none\" not found")),
     ];
@@ -115,6 +116,71 @@ fn claims_decide_where_a_pod_runs() {
         decided(&cache, &ephemeral),
         all("PVC default/new-v was not created for pod default/new (pod is not owner)")
     );
+}
+
+#[test]
+fn the_zone_labels_of_a_volume_restrict_its_pods() {
+    let zone = "topology.kubernetes.io/zone";
+    let region = "topology.kubernetes.io/region";
+    let beta_zone = "failure-domain.beta.kubernetes.io/zone";
+    let labelled = |labels: Value| json!({"metadata": {"labels": labels}});
+    let mut cache = cache(&[
+        ("a", labelled(json!({zone: "a", region: "r"}))),
+        ("b", labelled(json!({zone: "b"}))),
+        ("beta", labelled(json!({beta_zone: "b"}))),
+    ]);
+    set_claim(
+        &mut cache,
+        "c",
+        "",
+        &json!({"pv.kubernetes.io/bind-completed": "yes"}),
+        &json!({"volumeName": "v"}),
+    );
+    for (labels, expected) in [
+        (json!({zone: "b"}), "b"),
+        (json!({beta_zone: "b"}), "b beta"),
+        (json!({zone: "a__b"}), "a b"),
+        (json!({region: "r"}), "a"),
+        (json!({zone: ""}), "a b beta"),
+        (json!({zone: "c"}), "0/3 nodes are available: 3 node(s) had no available volume zone."),
+    ] {
+        cache.volumes_mut().set_volume("v", Some(parsed(&labelled(labels.clone()))));
+        assert_eq!(decided(&cache, &using(&["c"])), expected, "{labels}");
+    }
+    cache.set_node("zoneless", node("zoneless", &json!({})));
+    assert_eq!(decided(&cache, &using(&["c"])), "zoneless");
+}
+
+#[test]
+fn only_readers_share_an_inline_disk_on_a_node() {
+    let rbd = |monitors: &[&str]| json!({"rbd": {"monitors": monitors, "pool": "p", "image": "i"}});
+    let iscsi = |read_only: bool| json!({"iscsi": {"iqn": "q", "readOnly": read_only}});
+    let gce = |name: &str| json!({"gcePersistentDisk": {"pdName": name}});
+    let ebs = || json!({"awsElasticBlockStore": {"volumeID": "v", "readOnly": true}});
+    let taken = "0/1 nodes are available: 1 node(s) had no available disk.";
+    for (there, new, expected) in [
+        (iscsi(true), iscsi(true), "a"),
+        (iscsi(true), iscsi(false), taken),
+        (gce("one"), gce("two"), "a"),
+        (gce("one"), gce("one"), taken),
+        (ebs(), ebs(), taken),
+        (rbd(&["m", "n"]), rbd(&["n"]), taken),
+        (rbd(&["m"]), rbd(&["n"]), "a"),
+    ] {
+        let mut cache = cache(&[("a", json!({}))]);
+        place(&mut cache, "there", "a", &json!({"spec": {"volumes": [there]}}));
+        assert_eq!(decided(&cache, &json!({"spec": {"volumes": [new]}})), expected, "{there} {new}");
+    }
+}
+
+#[test]
+fn an_empty_term_of_allowed_topologies_matches_no_node() {
+    let mut cache = cluster();
+    let class = json!({"metadata": {}, "provisioner": "x/y", "volumeBindingMode": "WaitForFirstConsumer",
+        "allowedTopologies": [{}]});
+    cache.volumes_mut().set_class("nowhere", Some(parsed(&class)));
+    set_claim(&mut cache, "c", "nowhere", &json!({}), &json!({}));
+    assert!(decided(&cache, &using(&["c"])).contains("2 node(s) didn't find available persistent volumes"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use api_catalog::custom;
 use api_machinery::resource::{Resource, Storage};
+use small_code::{CollectBTree, StableSort};
 
 use crate::crd::Crd;
 use crate::discovery::{ApiGroup, GroupDiscovery, RootDiscovery};
@@ -53,10 +54,12 @@ impl Group {
             .flat_map(|custom| custom.definition.served().map(|version| version.resource.clone()))
             .filter(|new| !resources.iter().any(|old| old.plural == new.plural))
             .collect();
-        defined.sort_by(|a, b| custom::compare(&b.version, &a.version).then_with(|| a.plural.cmp(&b.plural)));
+        defined.stable_sort_by(|a, b| {
+            custom::compare(&b.version, &a.version).then_with(|| a.plural.cmp(&b.plural))
+        });
         resources.append(&mut defined);
         let mut order: Vec<usize> = (0..resources.len()).collect();
-        order.sort_by_key(|at| &*resources[*at].version);
+        order.stable_sort_by_key(|at| &*resources[*at].version);
         let index = order.into_iter().map(|at| (Box::from(&*resources[at].plural), at)).collect();
         Group { name, rank, resources, index, customs, described: OnceLock::new() }
     }
@@ -91,7 +94,7 @@ impl Group {
         self.described.get_or_init(|| {
             let crds = self.customs.iter();
             let crd_storage =
-                crds.map(|(plural, crd)| (&**plural, &*crd.definition.storage().resource)).collect();
+                crds.map(|(plural, crd)| (&**plural, &*crd.definition.storage().resource)).collect_btree();
             GroupDiscovery::of(&ApiGroup {
                 name: &self.name,
                 versions: self.versions(),
@@ -138,7 +141,7 @@ impl Catalog {
         let group = |(rank, (name, resources)): (usize, (Arc<str>, Vec<Arc<Resource>>))| {
             (name.clone(), Arc::new(Group::new(name, rank, resources, Crds::default())))
         };
-        Catalog { groups: groups.into_iter().enumerate().map(group).collect(), whole: OnceLock::new() }
+        Catalog { groups: groups.into_iter().enumerate().map(group).collect_btree(), whole: OnceLock::new() }
     }
 
     /// A copy with this CRD added, replaced or (for `None`) removed.
@@ -158,7 +161,7 @@ impl Catalog {
     /// The groups in discovery's order.
     pub fn groups(&self) -> Vec<&Arc<Group>> {
         let mut groups: Vec<&Arc<Group>> = self.groups.values().collect();
-        groups.sort_by_key(|group| group.rank);
+        groups.stable_sort_by_key(|group| group.rank);
         groups
     }
 

@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use small_code::{CollectBTree, StableSort};
 
 /// The content of an API group.
 pub struct ApiGroup<'a> {
@@ -38,7 +39,7 @@ impl GroupDiscovery {
         let resources = versions.iter().map(|version| ((*version).to_owned(), resource_list(group, version)));
         let items = versions.iter().map(|version| of_own(group, version)).collect();
         GroupDiscovery {
-            resources: Arc::new(resources.collect()),
+            resources: Arc::new(resources.collect_btree()),
             ..GroupDiscovery::listing(group.name, versions, items)
         }
     }
@@ -125,7 +126,7 @@ fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
         paths.push(format!("/apis/{name}"));
         paths.extend(described.versions().map(|version| format!("/apis/{name}/{version}")));
     }
-    paths.sort();
+    paths.stable_sort();
     json!({"paths": paths})
 }
 
@@ -185,14 +186,14 @@ fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
             verbs: Verbs::GET_PATCH_UPDATE,
         });
     }
-    subs.sort_by_key(|sub| sub.name);
+    subs.stable_sort_by_key(|sub| sub.name);
     subs
 }
 
 fn of_version<'a>(group: &ApiGroup<'a>, version: &str) -> Vec<&'a Resource> {
     let all = group.resources.iter().map(|resource| &**resource);
     let mut found: Vec<&Resource> = all.filter(|resource| resource.version == version).collect();
-    found.sort_by(|a, b| a.plural.cmp(&b.plural));
+    found.stable_sort_by(|a, b| a.plural.cmp(&b.plural));
     found
 }
 

@@ -13,6 +13,7 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 use crate::catalog::Catalog;
 use crate::decode::{checked, default, must_be_object, pruned};
@@ -34,14 +35,14 @@ impl Foreign {
     pub fn new(catalog: Catalog) -> Self {
         let stored = catalog.stored().into_iter();
         let resources =
-            stored.map(|(name, resource)| (prefix_of(&name.group, &name.plural), resource)).collect();
+            stored.map(|(name, resource)| (prefix_of(&name.group, &name.plural), resource)).collect_btree();
         Self { catalog, resources }
     }
 
     /// The group and the plural name of each built-in resource, by the prefix of its keys.
     pub fn resource_names(&self) -> BTreeMap<String, (String, String)> {
         let names = |resource: &Resource| (resource.group.to_string(), resource.plural.to_string());
-        self.resources.iter().map(|(prefix, resource)| (prefix.clone(), names(resource))).collect()
+        self.resources.iter().map(|(prefix, resource)| (prefix.clone(), names(resource))).collect_btree()
     }
 
     /// Returns a value in our stored format. Values of unknown kinds are returned unchanged.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use small_code::SpawnBoxed;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -27,6 +28,6 @@ impl Lifecycle {
 
     /// Runs `task` until it finishes or the server stops.
     pub fn spawn_until_shutdown(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(task));
+        self.tasks.spawn_boxed(self.shutdown.clone().run_until_cancelled_owned(task));
     }
 }

@@ -3,6 +3,8 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
+use small_code::StableSort;
+
 /// Compares names of which many are empty, such as the core group's.
 ///
 /// `==` passes the dangling pointer of an empty string to `memcmp`, whose AVX-512 version is then slow.
@@ -54,7 +56,7 @@ impl<T> Default for NameIndex<T> {
 impl<T> FromIterator<(Box<str>, T)> for NameIndex<T> {
     fn from_iter<I: IntoIterator<Item = (Box<str>, T)>>(entries: I) -> Self {
         let mut entries = Vec::from_iter(entries);
-        entries.sort_by_key(|(name, _)| fingerprint(name));
+        entries.stable_sort_by_key(|(name, _)| fingerprint(name));
         NameIndex { fingerprints: entries.iter().map(|(name, _)| fingerprint(name)).collect(), entries }
     }
 }

@@ -10,6 +10,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use futures::future::BoxFuture;
 use http::{Request, Response};
+use small_code::SpawnBoxed;
 use store::Store;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -103,7 +104,7 @@ impl ApiServer {
         let (config, RequestHandler { registry, lifecycle, aggregation, backends, gate, .. }) =
             (&self.config, &*self.handler);
         let Registry { backend, cache, clock, allocator, .. } = &**registry;
-        lifecycle.tasks.spawn(cache.clone().follow(lifecycle.shutdown.clone()));
+        lifecycle.tasks.spawn_boxed(cache.clone().follow(lifecycle.shutdown.clone()));
         lifecycle.spawn_until_shutdown(registry.memory.outbox.clone().evict_stalled());
         if let Some(history) = registry.history.clone() {
             lifecycle.spawn_until_shutdown(history.run(backend.store.clone()));
@@ -121,16 +122,16 @@ impl ApiServer {
             priority_and_fairness::start(context.clone(), dispatcher).await;
         }
         if config.shared_store && bootstrap::reachable(config.advertise_address) {
-            lifecycle
-                .tasks
-                .spawn(EndpointReconciler::new(bootstrap, config.advertise_address, config.port)?.run());
+            lifecycle.tasks.spawn_boxed(
+                EndpointReconciler::new(bootstrap, config.advertise_address, config.port)?.run(),
+            );
         }
-        lifecycle.tasks.spawn(compact(
+        lifecycle.tasks.spawn_boxed(compact(
             backend.store.clone(),
             config.compact_every,
             lifecycle.shutdown.clone(),
         ));
-        lifecycle.tasks.spawn(event_ttl::run(context.clone(), backend.clone(), config.event_ttl));
+        lifecycle.tasks.spawn_boxed(event_ttl::run(context.clone(), backend.clone(), config.event_ttl));
         lifecycle.spawn_until_shutdown(allocation::run_repair(allocator.clone(), context.client.clone()));
         lifecycle.spawn_until_shutdown(crd::run(context.clone(), registry.clone(), config.request_timeout));
         lifecycle.spawn_until_shutdown(aggregation::run_controller(

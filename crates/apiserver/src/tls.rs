@@ -14,6 +14,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use small_code::CollectBTree;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use transport::tls::TlsOptions;
@@ -133,7 +134,7 @@ impl Tls {
                 && connection.is_accepted_by(&*self.clients))
             .then_some(name)
         };
-        Ok(connections.iter().filter_map(user).collect())
+        Ok(connections.iter().filter_map(user).collect_btree())
     }
 
     fn connections(&self) -> MutexGuard<'_, Vec<VerifiedConnection>> {

@@ -9,6 +9,7 @@ use api_machinery::clock::{self, rfc3339};
 use clap::{Arg, Args, Subcommand};
 use datastore::DatastoreFlags;
 use settings::config_file::ConfigFileFlags;
+use small_code::StableSort;
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::{self, FORMAT};
@@ -244,7 +245,7 @@ fn list(installation: &Installation) -> Result<()> {
         }
         Ok(())
     });
-    rows.sort_by(|one, other| one[1].cmp(&other[1]));
+    rows.stable_sort_by(|one, other| one[1].cmp(&other[1]));
     let width = rows.iter().map(|row| row[0].len()).fold("NAME".len(), usize::max);
     let titles = ["NAME", "CREATED", "SIZE", "ENCRYPTED", "LOCATION"].map(str::to_owned);
     for [name, created, size, is_encrypted, location] in std::iter::once(titles).chain(rows) {

@@ -5,6 +5,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use small_code::StableSort;
 
 use crate::support::{create_directory, names, sync_directory};
 
@@ -41,7 +42,7 @@ impl Series {
     /// The names beyond the newest `retention`; none if that is 0. `latest` counts as the newest, whatever the clock said.
     pub(crate) fn expired(&self, mut names: Vec<String>, retention: usize, latest: &str) -> Vec<String> {
         names.retain(|name| retention > 0 && self.time(name).is_some());
-        names.sort_by_key(|name| std::cmp::Reverse((name == latest, self.time(name))));
+        names.stable_sort_by_key(|name| std::cmp::Reverse((name == latest, self.time(name))));
         names.split_off(retention.min(names.len()))
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::clock::{Clock, rfc3339};
+use small_code::StableSort;
 use store::{Revision, StoreError};
 
 /// The jump of the revision when the clock cannot provide one.
@@ -14,7 +15,7 @@ const MIN_REVISION_JUMP: Revision = 1_000_000_000;
 
 /// Runs blocking work on a thread of the runtime.
 pub(crate) async fn unblock(work: Box<dyn FnOnce() -> Result<()> + Send>) -> Result<()> {
-    tokio::task::spawn_blocking(work).await.context("the operation panicked")?
+    small_code::spawn_blocking(work).await.context("the operation panicked")?
 }
 
 /// Runs a command that is safe to abandon at any point, until it finishes or the process gets a termination signal.
@@ -61,7 +62,7 @@ pub(crate) fn names(directory: &Path) -> Result<Vec<String>> {
     };
     let mut names: Vec<String> =
         entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.sort();
+    names.stable_sort();
     Ok(names)
 }
 

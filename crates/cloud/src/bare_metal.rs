@@ -12,6 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use ipnet::Ipv4Net;
 use serde::Deserialize;
+use small_code::StableSort;
 
 use crate::provider::{
     Ingress, InstanceMetadata, Instances, LoadBalancerSpec, LoadBalancers, NodeRef, Provider, ProviderError,
@@ -100,7 +101,7 @@ struct Pools {
 impl Pools {
     fn new(pools: &[String]) -> Result<Self, PoolError> {
         let mut ranges = pools.iter().map(|text| Range::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        ranges.sort_by_key(|range| range.first);
+        ranges.stable_sort_by_key(|range| range.first);
         for pair in ranges.windows(2) {
             if pair[1].first <= pair[0].last {
                 return Err(PoolError::Overlap(pair[0].to_string(), pair[1].to_string()));

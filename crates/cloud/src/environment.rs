@@ -7,6 +7,7 @@ use std::path::Path;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use http::Uri;
+use small_code::CollectBTree;
 
 /// The largest credentials, token or profile file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -27,7 +28,7 @@ impl Environment {
     pub fn of_process(clock: Clock, entropy: Entropy) -> Self {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Self { clock, entropy, variables: variables.collect() }
+        Self { clock, entropy, variables: variables.collect_btree() }
     }
 
     /// The value of a variable. An empty one counts as unset.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use component::Context;
 use component::controller::Next;
+use small_code::SpawnBoxed;
 
 use crate::provider::ProviderError;
 
@@ -25,7 +26,7 @@ where
     S: Future<Output = ()> + Send + 'static,
 {
     let shutdown = context.shutdown.clone();
-    context.tasks.spawn(async move {
+    context.tasks.spawn_boxed(async move {
         if shutdown.run_until_cancelled(synced).await.is_some() {
             start();
         }

@@ -21,6 +21,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::taints::NO_EXECUTE;
 use pod_rules::{device_taints, resource_claims, status};
 use serde_json::json;
+use small_code::SpawnBoxed;
 
 use crate::wiring::{self, Cache};
 use crate::{Informers, finalizers};
@@ -44,7 +45,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let own = context.clone();
     let pods = informers.pods.clone();
     let claims = informers.resource_claims.clone();
-    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
         if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
             run(&own, pods, claims);
         }

@@ -13,6 +13,7 @@ use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
+use small_code::CollectBTree;
 
 use crate::controller_ref;
 
@@ -35,7 +36,7 @@ pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
         return BTreeSet::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
+    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
 
 /// Objects by the UID of their controller; orphans by namespace and labels.

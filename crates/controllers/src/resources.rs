@@ -17,6 +17,7 @@ use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject};
 use retry::Backoff;
+use small_code::{SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -125,7 +126,7 @@ pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
         read_group(group, &mut found);
     }
     let name = |kind: &Discovered| (kind.api.group.clone(), kind.api.plural.clone());
-    found.kinds.sort_by_key(name);
+    found.kinds.stable_sort_by_key(name);
     Ok(found)
 }
 
@@ -228,7 +229,7 @@ impl Resources {
         let discovered = Arc::new(watch::Sender::new(false));
         let resources = Self { context: context.clone(), shared, state: Arc::default(), discovered };
         let rediscovery = resources.clone().discover_forever();
-        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(rediscovery));
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(rediscovery));
         resources
     }
 
@@ -310,7 +311,9 @@ impl Resources {
         }
         for watched in retired {
             let retirement = self.clone().retire(watched);
-            self.context.tasks.spawn(self.context.shutdown.clone().run_until_cancelled_owned(retirement));
+            self.context
+                .tasks
+                .spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(retirement));
         }
     }
 

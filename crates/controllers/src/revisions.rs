@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::Expectations;
@@ -54,7 +55,7 @@ pub(crate) enum Newest {
 }
 
 pub(crate) fn sort(revisions: &mut [Arc<ControllerRevision>]) {
-    revisions.sort_by_cached_key(|revision| {
+    revisions.stable_sort_by_cached_key(|revision| {
         let created = revision.metadata.creation_timestamp.as_ref().map(|time| time.0);
         (revision.revision, created, name(revision).to_owned())
     });

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
+use small_code::{CollectBTree, StableSort};
 
 use crate::indices::ByLabel;
 pub(crate) use crate::indices::service_selector as selector;
@@ -58,7 +59,7 @@ pub(crate) fn is_urgent(
         return true;
     }
     let ready = pods().filter(|pod| publishes_not_ready(service) || is_ready(pod));
-    let ready: BTreeSet<&str> = ready.flat_map(|pod| addresses(pod)).collect();
+    let ready: BTreeSet<&str> = ready.flat_map(|pod| addresses(pod)).collect_btree();
     published.into_iter().flatten().any(|address| !ready.contains(address))
 }
 
@@ -115,7 +116,7 @@ pub(crate) fn resolved_ports(service: &Service, pod: &PartialPod) -> Vec<Resolve
         Some((name, protocol(port.protocol.as_ref()).to_owned(), number, port.app_protocol.clone()))
     };
     let mut resolved: Vec<ResolvedPort> = ports(service).iter().filter_map(resolve).collect();
-    resolved.sort();
+    resolved.stable_sort();
     resolved
 }
 

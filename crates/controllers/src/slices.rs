@@ -7,6 +7,7 @@ use component::workqueue::WorkQueue;
 use component::{Api, ObjectKey};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use kube::api::DeleteParams;
+use small_code::StableSort;
 
 use crate::expectations::{Expectations, encoded};
 use crate::services;
@@ -54,7 +55,7 @@ pub(crate) fn comparable(ports: Option<&Vec<EndpointPort>>) -> Ports {
             (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
         })
         .collect();
-    ports.sort();
+    ports.stable_sort();
     ports
 }
 

@@ -11,6 +11,7 @@ use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use instrumentation::Component;
+use small_code::SpawnBoxed;
 
 use crate::controller_ref;
 use crate::indices::{BySelector, SelectorOf};
@@ -95,7 +96,7 @@ pub(crate) fn run<C, T, F, E>(
             controller::run(&tasks, shutdown, name, queue, workers, work);
         }
     });
-    context.tasks.spawn(work);
+    context.tasks.spawn_boxed(work);
 }
 
 pub(crate) fn enqueue_on_change<K: Object>(queue: &WorkQueue<ObjectKey>, objects: &Informer<K>) {

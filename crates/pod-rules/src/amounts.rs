@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::resources::is_pod_level;
 
@@ -15,7 +16,7 @@ pub type Amounts = BTreeMap<String, Quantity>;
 /// Parses a resource list. Invalid quantities, which the API server rejects, are skipped.
 pub fn read(list: Option<&Value>) -> Amounts {
     let entries = list.and_then(Value::as_object).into_iter().flatten();
-    entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect()
+    entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect_btree()
 }
 
 /// Formats a resource list.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::selector::{LabelSelector as Compiled, Operator, Requirement, SelectorError};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use small_code::CollectBTree;
 
 /// Labels as objects have them.
 pub type Labels = BTreeMap<String, String>;
@@ -69,7 +70,7 @@ fn push_label(path: &mut String, key: &str, value: &str) {
 /// They form a tree: the selector is at the end of the path of all its labels, and each shorter path is marked as a
 /// branch. So a label that all selectors share, or that only one has, makes no lookup slower.
 pub fn index_values<'a>(scope: &str, required: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
-    let required: BTreeMap<&str, &str> = required.collect();
+    let required: BTreeMap<&str, &str> = required.collect_btree();
     let (mut values, mut path) = (Vec::new(), scope.to_owned());
     for (key, value) in required.into_iter().take(MAX_INDEXED_LABELS) {
         values.push(format!("{path}{BRANCH}"));

@@ -168,8 +168,10 @@ impl PartialPod {
 impl TryFrom<&Pod> for PartialPod {
     type Error = serde_json::Error;
 
+    // Inlined, so that this crate needs no copy of the code that encodes a pod.
+    #[inline]
     fn try_from(pod: &Pod) -> serde_json::Result<Self> {
-        serde_json::from_value(serde_json::to_value(pod)?)
+        serde_json::from_str(&serde_json::to_string(pod)?)
     }
 }
 

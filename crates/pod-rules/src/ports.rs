@@ -1,5 +1,7 @@
 //! The host ports of a pod, and conflicts between them. The caller tracks which ports of a node are in use.
 
+use small_code::StableSort;
+
 use crate::view::{ContainerRole, PodView};
 
 /// Stands for all addresses of the node.
@@ -43,7 +45,7 @@ pub fn host_ports(pod: &impl PodView) -> Vec<HostPort> {
             })
         })
         .collect();
-    ports.sort();
+    ports.stable_sort();
     ports.dedup();
     ports
 }

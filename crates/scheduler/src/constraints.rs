@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{PodAffinityTerm, TopologySpreadConstraint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::{PartialPod, PartialPodSpec};
+use small_code::StableSort;
 
 /// The kinds of controllers whose pods the default constraints spread, by API version and kind.
 const SPREAD_OWNERS: [(&str, &str); 3] =
@@ -90,7 +91,7 @@ impl AffinityTerm {
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(pod.namespace.clone());
         }
-        namespaces.sort_unstable();
+        namespaces.stable_sort();
         namespaces.dedup();
         let mut selector = compile(term.label_selector.as_ref());
         if term.label_selector.is_some() {

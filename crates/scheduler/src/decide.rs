@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use small_code::StableSort;
+
 use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
 use crate::filter::feasible_nodes;
@@ -51,7 +53,7 @@ pub fn decide_with(
     if feasible.is_empty() {
         let mut nodes = refusals(cache, pending);
         nodes.extend(nominated.reserved.clone());
-        nodes.sort_by_key(|(slot, _)| *slot);
+        nodes.stable_sort_by_key(|(slot, _)| *slot);
         return Decision::Refuse(FitError { nodes });
     }
     if let Some(own) = nominated.own.filter(|slot| feasible.contains(slot)) {
@@ -109,7 +111,7 @@ pub fn refusals(cache: &SchedulerCache, pending: &PendingPod) -> Vec<(usize, Rej
     let inter_pod = InterPodState::of(cache, pending);
     let mut refused = Vec::new();
     feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |slot, reject| refused.push((slot, reject)));
-    refused.sort_by_key(|(slot, _)| *slot);
+    refused.stable_sort_by_key(|(slot, _)| *slot);
     refused
 }
 
@@ -163,6 +165,6 @@ fn histogram(texts: impl IntoIterator<Item = String>) -> String {
         *counts.entry(text).or_default() += 1;
     }
     let mut lines: Vec<String> = counts.into_iter().map(|(text, count)| format!("{count} {text}")).collect();
-    lines.sort();
+    lines.stable_sort();
     lines.join(", ")
 }

@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::{affinity, taints};
+use small_code::StableSort;
 
 use crate::cache::SchedulerCache;
 use crate::constraints::{AffinityTerm, Peers, PodIdentity, Spread};
@@ -307,7 +308,7 @@ impl<'a> SpreadState<'a> {
         }
         let mut domains: Vec<Option<usize>> =
             scored.iter().map(|slot| self.pods.topology.value(*slot)).collect();
-        domains.sort_unstable();
+        domains.stable_sort();
         domains.dedup();
         log(domains.len() + 2)
     }

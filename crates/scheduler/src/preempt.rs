@@ -11,6 +11,7 @@ use api_machinery::selector::LabelSelector;
 use component::ObjectKey;
 use jiff::Timestamp;
 use pod_rules::labels;
+use small_code::StableSort;
 
 use crate::cache::SchedulerCache;
 use crate::filter::first_reject;
@@ -218,7 +219,7 @@ impl DryRun<'_> {
                 assumed: pod.assumed,
             })
             .collect();
-        lower.sort_by_key(PotentialVictim::importance);
+        lower.stable_sort_by_key(PotentialVictim::importance);
         let node = self.cache.name(self.slot).to_owned();
         for pod in &lower {
             self.cache.remove_pod(&pod.victim.key);
@@ -256,7 +257,7 @@ impl DryRun<'_> {
                 budget_violations += usize::from(position < violating.len());
             }
         }
-        victims.sort_by_key(|pod| pod.importance());
+        victims.stable_sort_by_key(|pod| pod.importance());
         let most_important = victims.first();
         let cost = Cost {
             budget_violations,

@@ -17,6 +17,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
+use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -338,7 +339,7 @@ impl Runner {
         match action {
             Action::Bind { key, pending, node, volumes, claims } if !claims.is_empty() => {
                 let writer = self.claim_writer.clone();
-                self.requests.spawn(async move {
+                self.requests.spawn_boxed(async move {
                     let reserved = writer.reserve(&pending.pod, &claims).await;
                     Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
@@ -356,7 +357,7 @@ impl Runner {
                     nodes: self.nodes.clone(),
                 };
                 let binding = self.storage.clone().bind(volumes, target, bind_timeout);
-                self.preparing.spawn(async move {
+                self.preparing.spawn_boxed(async move {
                     let started = Instant::now();
                     let result = binding.await;
                     VOLUME_DURATION.with(["bind"]).observe_duration(started.elapsed());
@@ -381,7 +382,7 @@ impl Runner {
 
     fn bind(&mut self, key: ObjectKey, pending: Arc<PendingPod>, node: String) {
         let client = self.context.client.clone();
-        self.requests.spawn(async move {
+        self.requests.spawn_boxed(async move {
             let started = Instant::now();
             let result = match timeout(REQUEST_TIMEOUT, bind(client, &key, &pending, &node)).await {
                 Ok(result) => result.map_err(BindError::from),
@@ -397,7 +398,7 @@ impl Runner {
         self.publish(&report);
         if let Some(claim) = report.release.take() {
             let (writer, pod) = (self.claim_writer.clone(), report.pending.pod.clone());
-            self.requests.spawn(async move {
+            self.requests.spawn_boxed(async move {
                 Outcome::Released(ObjectKey::of(&*claim), writer.release(&pod, &claim).await)
             });
         }
@@ -443,7 +444,7 @@ impl Runner {
         let write = report.write.take();
         let written = write.map(|write| (self.condition(&report, &write), write));
         let (client, now) = (self.context.client.clone(), Time(self.context.clock.now()));
-        self.requests.spawn(async move {
+        self.requests.spawn_boxed(async move {
             let all = async {
                 let outcome = match written {
                     None => Reported::Known,
@@ -504,7 +505,7 @@ impl Runner {
                 let note = format!("waiting for binding conditions for device on node {node}");
                 self.event(&pending, &pending.pod, EventType::Normal, "BindingConditionsPending", &note);
                 let writer = self.claim_writer.clone();
-                self.preparing.spawn(async move {
+                self.preparing.spawn_boxed(async move {
                     let result = writer.await_binding_conditions(&pending.pod, unready).await;
                     let reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result };
                     Outcome::Reserved { key, pending, node, volumes, reserved }

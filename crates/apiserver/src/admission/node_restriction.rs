@@ -9,6 +9,7 @@ use api_machinery::status::ApiError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use small_code::CollectBTree;
 use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use super::{forbidden, token_audience};
@@ -285,7 +286,7 @@ type Map = serde_json::Map<String, Value>;
 fn changed_keys(new: Option<&Map>, old: Option<&Map>) -> BTreeSet<String> {
     let get = |map: Option<&'_ Map>, key: &str| map.and_then(|map| map.get(key)).cloned();
     let keys = new.into_iter().chain(old).flat_map(|map| map.keys());
-    keys.filter(|key| get(new, key) != get(old, key)).cloned().collect()
+    keys.filter(|key| get(new, key) != get(old, key)).cloned().collect_btree()
 }
 
 /// Whether a node may not change a label.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::decode::yaml;
 use serde::Deserialize;
+use small_code::CollectBTree;
 
 use super::PLUGINS;
 use super::event_rate_limit::EventLimit;
@@ -119,7 +120,8 @@ impl AdmissionSettings {
         }
         let enabled = enable.iter().filter(|name| OPTIONAL_PLUGINS.contains(&name.as_str()));
         let disabled = disable.iter().filter(|name| PLUGINS.contains(&name.as_str()));
-        let mut settings = Self { switched: enabled.chain(disabled).cloned().collect(), ..Self::default() };
+        let mut settings =
+            Self { switched: enabled.chain(disabled).cloned().collect_btree(), ..Self::default() };
         if let Some(path) = file {
             settings
                 .read(path)

@@ -13,6 +13,7 @@ use api_machinery::clock::rfc3339;
 use api_machinery::meta;
 use retry::Backoff;
 use serde_json::{Value, json};
+use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -123,7 +124,7 @@ impl Controller {
             let end = CancellationToken::new();
             let guard = end.clone().drop_guard();
             self.probes.insert(remote.name.to_string(), (remote.clone(), guard));
-            self.tasks.spawn(end.run_until_cancelled_owned(self.prober.clone().probe_forever(remote)));
+            self.tasks.spawn_boxed(end.run_until_cancelled_owned(self.prober.clone().probe_forever(remote)));
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use api_catalog::custom;
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use super::local::{CRD_PRIORITY, priority};
 use super::remote::RemoteApiService;
@@ -37,7 +38,7 @@ pub fn merge<'a>(
     }
     let name = |described: &GroupDiscovery| described.group["name"].as_str().unwrap_or_default().to_owned();
     // Groups of its own that have the same priority stay in their order.
-    all.sort_by(|(a, first), (b, second)| {
+    all.stable_sort_by(|(a, first), (b, second)| {
         let custom = *a <= CRD_PRIORITY.0 && *b <= CRD_PRIORITY.0;
         b.cmp(a).then_with(|| if custom { name(first).cmp(&name(second)) } else { Ordering::Equal })
     });
@@ -57,7 +58,7 @@ fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiSer
     }
     versions.extend(others.iter().map(|remote| (remote.version_priority, of_other(remote))));
     let text = |version: &Value| version["version"].as_str().unwrap_or_default().to_owned();
-    versions.sort_by(|(a, first), (b, second)| {
+    versions.stable_sort_by(|(a, first), (b, second)| {
         b.cmp(a).then_with(|| custom::compare(&text(second), &text(first)))
     });
     let versions: Vec<Value> = versions.into_iter().map(|(_, version)| version).collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 use super::client::BackendClient;
 use super::remote::RemoteApiService;
@@ -65,7 +66,7 @@ fn part(remote: &RemoteApiService, document: &Value) -> (Map<String, Value>, Map
     let (own, below) = (remote.path(), format!("{}/", remote.path()));
     let paths = document["paths"].as_object().into_iter().flatten();
     let paths = paths.filter(|(path, _)| **path == own || path.starts_with(&below));
-    let paths: Map<String, Value> = paths.map(|(path, item)| (path.clone(), item.clone())).collect();
+    let paths: Map<String, Value> = paths.map(|(path, item)| (path.clone(), item.clone())).collect_btree();
     let mut wanted = BTreeSet::new();
     let mut open: Vec<&Value> = paths.values().collect();
     let mut definitions = Map::new();
@@ -99,9 +100,9 @@ fn add(whole: &mut Value, (mut paths, definitions): (Map<String, Value>, Map<Str
             None => is_own(name),
         })
         .map(|(name, _)| name.clone())
-        .collect();
+        .collect_btree();
     let taken: BTreeSet<String> =
-        whole["definitions"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect();
+        whole["definitions"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect_btree();
     let free = |name: &str| {
         let mut names = (2..).map(|count| format!("{name}_v{count}"));
         names.find(|name| !taken.contains(name)).unwrap_or_default()

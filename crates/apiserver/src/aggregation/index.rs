@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use small_code::CollectBTree;
+
 use super::discovery;
 use super::local::{GROUP, PLURAL};
 use super::remote::RemoteApiService;
@@ -75,10 +77,10 @@ impl ApiServiceIndex {
             };
             (object.name().to_owned(), (object.revision, remote))
         };
-        let read: BTreeMap<_, _> = cache.list(&Selection::all("")).into_iter().map(read).collect();
+        let read: BTreeMap<_, _> = cache.list(&Selection::all("")).into_iter().map(read).collect_btree();
         let remotes = read.values().filter_map(|(_, remote)| remote.clone());
         let remotes =
-            remotes.map(|remote| ((remote.group.clone(), remote.version.clone()), remote)).collect();
+            remotes.map(|remote| ((remote.group.clone(), remote.version.clone()), remote)).collect_btree();
         *held = Snapshot { at, read: Arc::new(read), remotes: Arc::new(remotes) };
         held.clone()
     }

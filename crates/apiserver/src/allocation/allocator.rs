@@ -12,6 +12,7 @@ use api_machinery::meta;
 use api_machinery::range::Range;
 use api_machinery::status::ApiError;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::bitmaps::Slot;
 use crate::storage::StorageBackend;
@@ -54,12 +55,12 @@ impl Assigned {
             ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
         Assigned {
             // This skips `None`, the cluster IP of a headless Service.
-            addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
+            addresses: addresses.filter_map(|address| address.parse().ok()).collect_btree(),
             ports: ports
                 .filter_map(Value::as_u64)
                 .filter_map(|port| u16::try_from(port).ok())
                 .filter(|port| *port != 0)
-                .collect(),
+                .collect_btree(),
         }
     }
 
@@ -69,7 +70,7 @@ impl Assigned {
             .copied()
             .map(Slot::Address)
             .chain(self.ports.iter().copied().map(Slot::Port))
-            .collect()
+            .collect_btree()
     }
 }
 

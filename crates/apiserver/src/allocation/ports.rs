@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api_machinery::field::Path;
 use api_machinery::status::ApiError;
 use serde_json::Value;
+use small_code::CollectBTree;
 use store::{Compare, Item, ListOptions};
 
 use super::addresses::cache;
@@ -161,7 +162,7 @@ impl PortAllocation<'_> {
         let ports = numbers(service);
         // The first request for each port number.
         let requested: BTreeMap<i64, i64> =
-            ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect();
+            ports.iter().rev().copied().filter(|(_, node_port)| *node_port != 0).collect_btree();
         let mut shared: BTreeMap<i64, i64> = BTreeMap::new();
         for (index, (number, sent)) in ports.into_iter().enumerate() {
             if sent == 0 && !fills {

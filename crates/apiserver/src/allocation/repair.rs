@@ -14,6 +14,7 @@ use api_machinery::meta;
 use api_machinery::range::{Range, family};
 use api_machinery::status::ApiError;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 use store::{Compare, Txn};
 use tokio::time::{Instant, sleep_until};
 
@@ -153,7 +154,7 @@ impl Repair {
             }
         }
         for bitmap in &mut bitmaps.0 {
-            let used: BTreeSet<usize> = used.iter().filter_map(|slot| bitmap.offset(*slot)).collect();
+            let used: BTreeSet<usize> = used.iter().filter_map(|slot| bitmap.offset(*slot)).collect_btree();
             used.iter().for_each(|offset| bitmap.set(*offset, true));
             for offset in bitmap.offsets().filter(|offset| all_readable && !used.contains(offset)) {
                 if bitmap.get(offset) {
@@ -187,8 +188,10 @@ impl Repair {
         let sources = sources.list(&everything);
         let sources: Vec<_> = sources.iter().filter_map(|source| source.content()).collect();
         let ranges: Vec<Range> = sources.iter().flat_map(|source| addresses::ranges(source)).collect();
-        let objects: BTreeMap<IpAddr, Arc<Cached>> =
-            objects.into_iter().filter_map(|object| Some((object.name().parse().ok()?, object))).collect();
+        let objects: BTreeMap<IpAddr, Arc<Cached>> = objects
+            .into_iter()
+            .filter_map(|object| Some((object.name().parse().ok()?, object)))
+            .collect_btree();
         let holders = holders(&services, |held| held.addresses);
         let mut has_young = false;
         for (address, object) in objects.iter().filter(|(address, _)| !holders.contains_key(address)) {

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::StableSort;
 
 use super::{AUTHENTICATED, Authenticator, same};
 use crate::types::UserInfo;
@@ -67,7 +68,7 @@ fn check(found: &Value, id: &str, secret: &str, now: Timestamp) -> Result<UserIn
         }
         groups.push(group.to_owned());
     }
-    groups.sort();
+    groups.stable_sort();
     groups.dedup();
     groups.push(AUTHENTICATED.to_owned());
     Ok(UserInfo { name: format!("system:bootstrap:{id}"), groups, ..UserInfo::default() })

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::field::go_quote;
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 use crate::types::RequestInfo;
 
@@ -182,7 +183,7 @@ pub fn missing<'a>(held: impl Iterator<Item = &'a Rule> + Clone, wanted: &[Rule]
         .map(|([groups, resources, names, urls], verbs)| {
             Rule { verbs, groups, resources, names, urls }.describe()
         })
-        .collect();
+        .collect_btree();
     described.into_iter().collect()
 }
 

@@ -14,6 +14,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use futures::future::{BoxFuture, FutureExt};
 use serde_json::Value;
+use small_code::StableSort;
 
 pub(crate) use self::components::ComponentStatuses;
 pub use self::explanations::Explain;
@@ -94,7 +95,7 @@ pub(crate) async fn read(
             objects.push(Arc::new(object));
         }
     }
-    objects.sort_by(|a, b| a.key.cmp(&b.key));
+    objects.stable_sort_by(|a, b| a.key.cmp(&b.key));
     if lists {
         let bytes = objects.iter().map(|object| object.size() + size_of::<Cached>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);

@@ -12,6 +12,7 @@ use futures::{StreamExt, stream};
 use http::Request;
 use http::header::{ACCEPT, HOST};
 use serde::Deserialize;
+use small_code::CollectBTree;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -102,7 +103,7 @@ impl SummaryCache {
             nodes.into_iter().map(|node| self.of_node(kubelets, node).boxed()).collect();
         let responses: Vec<_> =
             stream::iter(requesting).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
-        responses.into_iter().flatten().collect()
+        responses.into_iter().flatten().collect_btree()
     }
 
     async fn of_node(&self, kubelets: &KubeletClient, node: String) -> Option<(String, Arc<Summary>)> {

@@ -10,6 +10,7 @@ use api_machinery::status::ApiError;
 use api_machinery::{meta, partial};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::summaries::{PodStats, ResourceStats, Summary, SummaryCache};
 use crate::proxy::KubeletClient;
@@ -63,7 +64,7 @@ pub(super) async fn of_nodes(
     selection: &Selection,
 ) -> Result<Vec<Value>, ApiError> {
     let nodes = selected(&metrics.cache, "nodes", selection).await?;
-    let names = nodes.iter().map(|node| meta::name(node).to_owned()).collect();
+    let names = nodes.iter().map(|node| meta::name(node).to_owned()).collect_btree();
     let summaries = metrics.summaries.of(&metrics.kubelets, names).await;
     let now = metrics.clock.now();
     let measured = nodes.iter().filter_map(|node| of_node(node, summaries.get(meta::name(node))?, now));
@@ -76,10 +77,11 @@ pub(super) async fn of_pods(
 ) -> Result<Vec<Value>, ApiError> {
     let pods = selected(&metrics.cache, "pods", selection).await?;
     let running = |pod: &&Arc<Value>| pod.pointer("/status/phase").is_some_and(|phase| phase == "Running");
-    let nodes: BTreeSet<String> = pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect();
+    let nodes: BTreeSet<String> =
+        pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect_btree();
     let summaries = metrics.summaries.of(&metrics.kubelets, nodes).await;
     let uses = summaries.values().flat_map(|summary| &summary.pods);
-    let uses: BTreeMap<&str, &PodStats> = uses.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect();
+    let uses: BTreeMap<&str, &PodStats> = uses.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect_btree();
     let now = metrics.clock.now();
     let measured = pods.iter().filter(running).filter_map(|pod| of_pod(pod, uses.get(meta::uid(pod))?, now));
     Ok(measured.collect())

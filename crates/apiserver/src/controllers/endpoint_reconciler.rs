@@ -11,6 +11,7 @@ use std::time::Duration;
 use api_machinery::clock::rfc3339_micro;
 use api_machinery::meta;
 use serde_json::{Value, json};
+use small_code::StableSort;
 use tokio::time::Instant;
 
 use crate::bootstrap::{Bootstrap, ensure, resolve_kind, servers_at};
@@ -75,7 +76,7 @@ impl Servers {
     /// The addresses of all servers, including `own` even if its Lease was not seen yet.
     fn addresses(&self, own: SocketAddr) -> Vec<SocketAddr> {
         let mut all: Vec<SocketAddr> = self.0.values().map(|seen| seen.address).chain([own]).collect();
-        all.sort();
+        all.stable_sort();
         all.dedup();
         all
     }

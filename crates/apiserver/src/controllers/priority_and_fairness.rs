@@ -14,6 +14,7 @@ use http::{Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use retry::Backoff;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -103,7 +104,7 @@ async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled:
             requests = statuses.map(|status| apply_status(&status)).collect();
         }
         let previous =
-            std::mem::replace(&mut written, requests.iter().map(|one| one.uri().to_string()).collect());
+            std::mem::replace(&mut written, requests.iter().map(|one| one.uri().to_string()).collect_btree());
         if requests.is_empty() {
             backoff = RETRY_BACKOFF;
             settled.notify_one();

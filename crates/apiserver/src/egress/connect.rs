@@ -13,6 +13,7 @@ use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper::upgrade::OnUpgrade;
 use jiff::{SignedDuration, Timestamp};
+use small_code::SpawnBoxed;
 
 use super::tunnel::Tunnel;
 use super::{Mode, Routes};
@@ -70,7 +71,7 @@ pub async fn accept(
         return Err(gone());
     }
     let serving = serve(acceptor.clone(), name.to_owned(), upgrade, changes, ends);
-    drop(acceptor.lifecycle.tasks.spawn(serving));
+    drop(acceptor.lifecycle.tasks.spawn_boxed(serving));
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -17,6 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use small_code::StableSort;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -138,7 +139,7 @@ impl Outbox {
     /// There is no time to find out which connections are stalled.
     fn evict_largest(&self) {
         let mut open: Vec<_> = lock(&self.connections).iter().filter_map(Weak::upgrade).collect();
-        open.sort_by_cached_key(|account| std::cmp::Reverse(account.unsent()));
+        open.stable_sort_by_cached_key(|account| std::cmp::Reverse(account.unsent()));
         let mut excess = self.total().saturating_sub(2 * self.limit) as u64;
         evict(open.iter().map(|account| &**account).take_while(|account| {
             let needed = excess > 0 && account.unsent() > 0;

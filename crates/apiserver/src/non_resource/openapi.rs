@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
 use http::{Request, Response};
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 use tokio::sync::Mutex;
 
 use super::etag;
@@ -144,7 +145,7 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
             Spec::V3(name, version) if name == group.name() => Some((version.clone(), tag.clone())),
             _ => None,
         });
-        let own: BTreeMap<String, String> = own.collect();
+        let own: BTreeMap<String, String> = own.collect_btree();
         group.described().hashes.get_or_init(|| own);
     }
     drop(one_at_a_time);
@@ -209,6 +210,6 @@ async fn generate<T: Send + 'static>(
         };
         specs.iter().map(|spec| keep(spec, one(spec))).collect()
     };
-    let made = tokio::task::spawn_blocking(work).await;
+    let made = small_code::spawn_blocking(work).await;
     made.map_err(|error| ApiError::internal(format_args!("failed to generate an OpenAPI document: {error}")))
 }

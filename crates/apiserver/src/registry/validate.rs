@@ -12,6 +12,7 @@ use api_machinery::resource::{MetadataValidation, Rules};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, names};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::context::Registry;
 use crate::admission::devices;
@@ -199,7 +200,7 @@ fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Val
 
 fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldError>) -> Vec<FieldError> {
     if !errors.is_empty() {
-        let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect();
+        let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect_btree();
         // Errors that were too many to collect may be new ones.
         errors.retain(|error| error.is_omission() || !known.contains(&error.to_string()));
     }

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http::Response;
 use http::header::{CONTENT_ENCODING, HeaderValue};
 use http_body_util::{BodyExt, StreamBody};
+use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Responder;
@@ -59,7 +60,7 @@ impl LongListLimiter {
         let (ended, shutdown, deadline) =
             (CancellationToken::new(), self.lifecycle.shutdown.clone(), call.deadline);
         let guard = ended.clone().drop_guard();
-        self.lifecycle.tasks.spawn(async move {
+        self.lifecycle.tasks.spawn_boxed(async move {
             tokio::select! {
                 () = ended.cancelled() => {}
                 () = shutdown.cancelled() => {}

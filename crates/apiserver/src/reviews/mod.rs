@@ -7,6 +7,7 @@ use api_machinery::resource::Resource;
 use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
 use serde_json::{Map, Value, json};
+use small_code::CollectBTree;
 
 pub use self::token::request as token_request;
 use crate::authn::{self, Authenticator, user_value};
@@ -60,7 +61,7 @@ fn subject(review: &Value) -> UserInfo {
         name: text(spec, "/user").to_owned(),
         uid: text(spec, "/uid").to_owned(),
         groups: spec.get("groups").map(texts).unwrap_or_default(),
-        extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(values))).collect(),
+        extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(values))).collect_btree(),
     }
 }
 

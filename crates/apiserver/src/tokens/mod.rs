@@ -16,6 +16,7 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 pub use self::claims::{Bound, Claims, Reference};
 use self::keys::{SigningKey, Verifier};
@@ -368,7 +369,7 @@ impl Tokens {
     /// The discovery document.
     pub fn openid_configuration(&self) -> Value {
         let keys = self.keys.get();
-        let algorithms: BTreeSet<&str> = self.verifiers(&keys).map(|key| key.algorithm).collect();
+        let algorithms: BTreeSet<&str> = self.verifiers(&keys).map(|key| key.algorithm).collect_btree();
         json!({
             "issuer": self.issuer(),
             "jwks_uri": self.jwks_uri.clone().unwrap_or_else(|| format!("{}/openid/v1/jwks", self.issuer())),

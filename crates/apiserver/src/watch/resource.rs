@@ -8,6 +8,7 @@ use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api_machinery::resource::Resource;
+use small_code::{CollectBTree, StableSort};
 use tokio::sync::watch;
 
 use super::field_index::{Attribute, FieldIndices};
@@ -193,21 +194,23 @@ impl ResourceCache {
         inner.changed = revision;
         inner.by_field.clear();
         inner.bytes = objects.iter().map(|object| object.size()).sum();
+        // `collect` fills the nodes of the tree, where inserting in order leaves them half empty.
         inner.objects = objects.into_iter().map(Entry).collect();
-        inner.unreadable = inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect();
+        inner.unreadable =
+            inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect_btree();
         inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
     }
 
     /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.
     pub(super) fn catch_up_with(&self, mut changed: Vec<Arc<Cached>>, revision: u64) {
         let gone: Vec<String> = {
-            let listed: BTreeSet<&str> = changed.iter().map(|object| &*object.key).collect();
+            let listed: BTreeSet<&str> = changed.iter().map(|object| &*object.key).collect_btree();
             let inner = self.lock();
             let keys = inner.objects.iter().map(|entry| &*entry.0.key);
             keys.filter(|key| !listed.contains(key)).map(str::to_owned).collect()
         };
         changed.retain(|object| self.get(&object.key).is_none_or(|old| old.revision != object.revision));
-        changed.sort_by_key(|object| object.revision);
+        changed.stable_sort_by_key(|object| object.revision);
         // Deletions share one revision. Whoever saw only some of them would take `changed_at` for unchanged and miss the rest.
         let mut inner = self.lock();
         for object in changed {
@@ -329,8 +332,9 @@ impl Inner {
             None => Some(&self.objects),
         };
         // An unreadable object may have any labels and fields.
-        let widened = (indexed.is_some() && !self.unreadable.is_empty())
-            .then(|| among.into_iter().flatten().chain(&self.unreadable).cloned().collect::<BTreeSet<_>>());
+        let widened = (indexed.is_some() && !self.unreadable.is_empty()).then(|| {
+            among.into_iter().flatten().chain(&self.unreadable).cloned().collect_btree::<BTreeSet<_>>()
+        });
         let Some(among) = widened.as_ref().or(among) else { return (Vec::new(), 0) };
         let mut found = among.range::<str, _>(range);
         let first: Vec<_> = found.by_ref().take(most).map(|entry| entry.0.clone()).collect();

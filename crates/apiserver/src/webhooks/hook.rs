@@ -7,6 +7,7 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use cel::conditions::{self, Conditions};
 use serde_json::Value;
+use small_code::StableSort;
 
 use super::matching::MatchCriteria;
 use super::review::Version;
@@ -35,7 +36,7 @@ pub struct Hook {
 /// The webhooks in calling order, by configuration name. One that cannot be parsed did not pass validation; it is
 /// logged and skipped.
 pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
-    configurations.sort_by(|a, b| meta::name(a).cmp(meta::name(b)));
+    configurations.stable_sort_by(|a, b| meta::name(a).cmp(meta::name(b)));
     let mut hooks = Vec::new();
     for configuration in &configurations {
         for webhook in items(configuration, "webhooks") {

@@ -13,6 +13,7 @@ use api_machinery::schema::{Format, Kind, NodeId, View};
 use cel::type_check::{Mismatch, check};
 use cel::types::{Field, Object, Schema, Type, escape};
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use crate::catalog::Catalog;
 
@@ -64,7 +65,7 @@ fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
     let mut found: BTreeMap<(&str, &str, &str), &Resource> = BTreeMap::new();
     for rule in spec["matchConstraints"]["resourceRules"].as_array().into_iter().flatten() {
         let words = |field: &str| -> BTreeSet<&str> {
-            rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+            rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect_btree()
         };
         let (versions, plurals) = (words("apiVersions"), words("resources"));
         let groups = words("apiGroups").into_iter().filter_map(|group| catalog.group(group));

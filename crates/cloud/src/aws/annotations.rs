@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use small_code::CollectBTree;
+
 use crate::provider::{LoadBalancerPort, LoadBalancerSpec, ProviderError, ProviderResult};
 
 pub(super) const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
@@ -68,7 +70,7 @@ fn pairs(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Pairs> {
         ("", _) => Err(invalid(suffix, "must be a list of KEY=VALUE")),
         (key, value) => Ok((key.trim().to_owned(), value.trim().to_owned())),
     };
-    list(spec, suffix)?.iter().map(pair).collect()
+    list(spec, suffix)?.iter().map(pair).try_collect_btree()
 }
 
 /// The value in lower case, which must be one of `allowed`.

@@ -1,5 +1,7 @@
 //! Attributes and additional tags of load balancers and target groups.
 
+use small_code::CollectBTree;
+
 use super::Aws;
 use super::annotations::Pairs;
 use super::client::{Parameters, call_and_read};
@@ -8,7 +10,7 @@ use crate::provider::{ProviderError, ProviderResult};
 
 fn read_pairs(members: Vec<roxmltree::Node<'_, '_>>) -> Pairs {
     let pair = |member| (text(member, &["Key"]).to_owned(), text(member, &["Value"]).to_owned());
-    members.into_iter().map(pair).collect()
+    members.into_iter().map(pair).collect_btree()
 }
 
 /// Adds a list of keys and values to a request.

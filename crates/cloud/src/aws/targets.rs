@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use small_code::CollectBTree;
+
 use super::Aws;
 use super::annotations::{DEFAULT_SUCCESS_CODES, PortSettings, Settings};
 use super::client::{Parameters, call_and_read};
@@ -131,7 +133,7 @@ impl Aws {
                     let port = text(one, &["Target", "Port"]).parse().unwrap_or(0);
                     (text(one, &["Target", "Id"]).to_owned(), port)
                 };
-                all.into_iter().filter(stays).map(target).collect()
+                all.into_iter().filter(stays).map(target).collect_btree()
             })
             .await?;
         let new: Vec<_> = wanted.difference(&there).collect();

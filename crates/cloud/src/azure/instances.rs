@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use serde_json::Value;
+use small_code::StableSort;
 
 use super::Azure;
 use super::resource_manager::versioned;
@@ -147,7 +148,7 @@ impl Azure {
                 }
             }
         }
-        addresses.sort();
+        addresses.stable_sort();
         addresses.dedup();
         Ok(addresses)
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use http::Method;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::Gce;
 use super::compute::path_of;
@@ -21,8 +22,11 @@ impl Gce {
     /// Nodes without an instance in the cluster's region and network cannot be backends, and are left out.
     pub(super) async fn backends(&self, spec: &LoadBalancerSpec) -> ProviderResult<Backends> {
         // Each Service takes another stable subset of a large cluster.
-        let ranked: BTreeMap<String, &NodeRef> =
-            spec.nodes.iter().map(|node| (digest(&[&spec.service.uid, &node.name], 32), node)).collect();
+        let ranked: BTreeMap<String, &NodeRef> = spec
+            .nodes
+            .iter()
+            .map(|node| (digest(&[&spec.service.uid, &node.name], 32), node))
+            .collect_btree();
         let nodes: Vec<&NodeRef> = ranked.into_values().take(MAX_BACKENDS).collect();
         let mut backends = Backends::new();
         for instance in self.instances_of(&nodes).await? {

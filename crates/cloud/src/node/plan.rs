@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeAddress};
 use serde_json::{Value, json};
+use small_code::{CollectBTree, StableSort};
 
 use crate::provider::{InstanceMetadata, NodeRef, ProviderError};
 
@@ -80,7 +81,7 @@ fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(Stri
             let what = format!("failed to get node address from cloud provider that matches ip: {provided}");
             return Err(ProviderError::Permanent(what));
         }
-        wanted.sort_by_key(|(_, address)| address != provided);
+        wanted.stable_sort_by_key(|(_, address)| address != provided);
     }
     // Kubelets know their host's name best.
     let names_host = |address: &&(String, String)| address.0 == "Hostname";
@@ -100,5 +101,5 @@ fn missing_labels(node: &Node, metadata: &InstanceMetadata) -> serde_json::Map<S
     let all = known.iter().flat_map(|(names, value)| names.iter().map(move |name| (*name, *value)));
     all.filter(|(name, value)| !value.is_empty() && there(name) != Some(*value))
         .map(|(name, value)| (name.to_owned(), value.clone().into()))
-        .collect()
+        .collect_btree()
 }

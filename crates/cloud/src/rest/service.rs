@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use small_code::StableSort;
 
 use super::{digest, is_name};
 use crate::provider::{Ingress, LoadBalancerSpec, ProviderError, ProviderResult, ServiceId};
@@ -60,7 +61,7 @@ pub(crate) fn check_protocols(spec: &LoadBalancerSpec) -> ProviderResult<()> {
 pub(crate) fn ports(spec: &LoadBalancerSpec, protocol: &str) -> Vec<u16> {
     let mut ports: Vec<u16> =
         spec.ports.iter().filter(|port| port.protocol == protocol).map(|port| port.port).collect();
-    ports.sort_unstable();
+    ports.stable_sort();
     ports
 }
 

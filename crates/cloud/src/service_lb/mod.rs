@@ -23,6 +23,7 @@ use kube::api::{Patch, PatchParams};
 use pod_rules::node_services::{has_service_lb_condition, ingress, is_serving};
 use retry::Backoff;
 use serde_json::Value;
+use small_code::CollectBTree;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -165,7 +166,7 @@ impl Controller {
             endpoints
                 .filter(|endpoint| is_serving(endpoint))
                 .filter_map(|endpoint| endpoint.node_name.clone())
-                .collect()
+                .collect_btree()
         };
         let reserved = &self.settings.reserved;
         plan::plan(managed, &Cluster { services, nodes: &nodes, reserved, endpoint_nodes: &endpoint_nodes })

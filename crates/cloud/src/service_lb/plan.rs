@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use pod_rules::node_services::{ingress, is_on_node_addresses};
+use small_code::{CollectBTree, StableSort};
 
 use super::settings::ReservedPort;
 
@@ -93,8 +94,9 @@ pub(super) struct Cluster<'a> {
 pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<ObjectKey, Assignment> {
     let mut requests: Vec<Request<'_>> =
         managed.iter().filter_map(|service| Request::of(service, cluster.nodes)).collect();
-    requests
-        .sort_by_key(|request| (request.service.metadata.creation_timestamp.clone(), request.key.clone()));
+    requests.stable_sort_by_key(|request| {
+        (request.service.metadata.creation_timestamp.clone(), request.key.clone())
+    });
     let mut claims = Claims::default();
     for reserved in cluster.reserved {
         let port = (reserved.protocol.to_owned(), reserved.port.into());
@@ -137,7 +139,7 @@ fn granted_ports(service: &Service) -> BTreeSet<Port> {
     entries
         .flat_map(|entry| entry.ports.iter().flatten())
         .map(|port| (port.protocol.clone(), port.port))
-        .collect()
+        .collect_btree()
 }
 
 fn protocol(name: Option<&String>) -> String {
@@ -176,13 +178,13 @@ impl<'a> Request<'a> {
                 .iter()
                 .flatten()
                 .map(|port| (protocol(port.protocol.as_ref()), port.port))
-                .collect(),
+                .collect_btree(),
             granted: BTreeSet::new(),
         })
     }
 
     fn node_names(&self) -> BTreeSet<&'a str> {
-        self.nodes.iter().map(|&node| node.name.as_str()).collect()
+        self.nodes.iter().map(|&node| node.name.as_str()).collect_btree()
     }
 
     /// For each of the Service's IP families, the nodes' external addresses if any has one, or else the internal ones.
@@ -257,7 +259,8 @@ impl<'a> Claims<'a> {
         let owner = || Owner::Service(ObjectKey::of(service));
         let is_external =
             |node: &&NodeFacts| spec.external_ips.iter().flatten().any(|address| node.has_address(address));
-        let on: BTreeSet<&str> = nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect();
+        let on: BTreeSet<&str> =
+            nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect_btree();
         for port in spec.ports.iter().flatten() {
             if let Some(node_port) = port.node_port {
                 self.add((protocol(port.protocol.as_ref()), node_port), owner(), None);

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 use super::plan::{self, ClaimStep};
 use super::{Controller, POLL_INTERVAL};
@@ -83,7 +84,7 @@ impl Controller {
         }
         if spec.zone.is_none() {
             let zone = |node: &Arc<Node>| node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned();
-            let of_nodes = self.nodes.list().iter().filter_map(zone).collect();
+            let of_nodes = self.nodes.list().iter().filter_map(zone).collect_btree();
             spec.zone = plan::fallback_zone(class, self.cloud()?.default_zone(), of_nodes);
         }
         let Progress::Done(made) = self.cloud()?.create(&spec).await? else {

@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use small_code::CollectBTree;
 
 use super::{entry, expiration};
 use crate::Informers;
@@ -96,7 +97,7 @@ pub(super) fn plan(
         .iter()
         .filter(|(key, _)| !key.starts_with(SIGNATURE))
         .map(|(k, v)| (k.clone(), v.clone()))
-        .collect();
+        .collect_btree();
     if let Some(kubeconfig) = kubeconfig {
         wanted.insert(KUBECONFIG.to_owned(), kubeconfig.to_owned());
     }

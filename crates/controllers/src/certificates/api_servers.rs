@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Endpoints;
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use super::names::normalize;
@@ -49,7 +50,7 @@ impl ApiServerNames {
         if let Some(ca) = &self.known.ca {
             self.probed.retain(|_, at| at.elapsed() < PROBE_INTERVAL);
             let mut urls: BTreeSet<String> =
-                sockets.iter().take(MAX_PROBES).map(|socket| format!("https://{socket}")).collect();
+                sockets.iter().take(MAX_PROBES).map(|socket| format!("https://{socket}")).collect_btree();
             urls.extend(self.known.url.clone());
             urls.retain(|url| !self.probed.contains_key(url));
             let probes: Vec<_> = urls.iter().map(|url| certified_names(url, ca)).collect();
@@ -62,7 +63,7 @@ impl ApiServerNames {
                 self.probed.insert(url, Instant::now());
             }
         }
-        self.known.names.iter().map(|name| normalize(name)).collect()
+        self.known.names.iter().map(|name| normalize(name)).collect_btree()
     }
 }
 

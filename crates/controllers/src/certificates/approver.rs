@@ -19,6 +19,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Endpoints, Node, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
+use small_code::CollectBTree;
 use tokio::sync::Mutex;
 
 use super::api_servers::{ApiServerNames, ApiServers};
@@ -79,7 +80,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         service_cidrs: informers.service_cidrs.clone(),
         endpoints: informers.endpoints.clone(),
         server_node: api_servers.node_name.clone(),
-        own_names: api_servers.names.iter().map(|name| normalize(name)).collect(),
+        own_names: api_servers.names.iter().map(|name| normalize(name)).collect_btree(),
         api_servers: Arc::new(Mutex::new(ApiServerNames::new(api_servers))),
         own_signer,
         events: Recorder::new(context, "certificate-controller", None),

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use pod_rules::labels;
+use small_code::StableSort;
 
 /// The desired rules, deduplicated and ordered by selector and role name; `None` if the role is not aggregated or is up to date.
 pub(crate) fn rules(
@@ -10,7 +11,7 @@ pub(crate) fn rules(
 ) -> Option<Vec<PolicyRule>> {
     let selectors = sum.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref().unwrap_or_default();
     let mut parts: Vec<_> = roles.into_iter().collect();
-    parts.sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
+    parts.stable_sort_by(|a, b| a.as_ref().metadata.name.cmp(&b.as_ref().metadata.name));
     let mut wanted: Vec<PolicyRule> = Vec::new();
     let others = || parts.iter().map(AsRef::as_ref).filter(|part| part.metadata.name != sum.metadata.name);
     for selector in selectors {

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use small_code::StableSort;
 
 use super::schedule::{self, ScheduleError};
 use crate::{controller_ref, job};
@@ -130,7 +131,7 @@ fn beyond_history_limits(cron: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
         let mut finished: Vec<_> =
             controlled.filter(|one| has_finished_as(one, condition_type)).cloned().collect();
         // A Job that never started counts as the newest.
-        finished.sort_by_cached_key(|one| {
+        finished.stable_sort_by_cached_key(|one| {
             let started = one.status.as_ref().and_then(|status| status.start_time.as_ref());
             (started.map_or(Timestamp::MAX, |time| time.0), name(one).to_owned())
         });

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::StableSort;
 
 use super::pod::{self, Eligibility, NodeConstraints};
 
@@ -70,7 +71,7 @@ impl<'a> Snapshot<'a> {
             }
         }
         for pods in by_node.values_mut() {
-            pods.sort_by_key(|pod| {
+            pods.stable_sort_by_key(|pod| {
                 let meta = &pod.metadata;
                 let created = meta.creation_timestamp.as_ref().map(|time| time.0);
                 (status::node_name(pod).is_empty(), created, meta.name.clone())

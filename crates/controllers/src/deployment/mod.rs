@@ -33,6 +33,7 @@ use kube::api::{DeleteParams, Preconditions};
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 use serde_json::json;
+use small_code::CollectBTree;
 
 use crate::batching::{Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
@@ -199,7 +200,7 @@ impl Controller {
         }
         let uids = sets.iter().filter_map(|set| set.metadata.uid.clone());
         let runs = |pod: &Arc<PartialPod>| !pod_rules::status::is_terminal(pod);
-        uids.filter(|uid| self.pods_by_owner.controlled(uid).iter().any(runs)).collect()
+        uids.filter(|uid| self.pods_by_owner.controlled(uid).iter().any(runs)).collect_btree()
     }
 
     async fn carry_out(&self, key: &ObjectKey, deployment: &Deployment, plan: Plan) -> Result<Next, Error> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
+use small_code::StableSort;
 
 use super::revision;
 use super::status::{self, Conditions};
@@ -169,7 +170,7 @@ fn beyond_history_limit(world: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
     let mut old: Vec<&Arc<ReplicaSet>> = world.old().filter_map(|index| world.before.get(index)).collect();
     old.retain(|set| set.metadata.deletion_timestamp.is_none());
-    old.sort_by_key(|set| (revision::of(&set.metadata), template_age(set)));
+    old.stable_sort_by_key(|set| (revision::of(&set.metadata), template_age(set)));
     let surplus = old.len().saturating_sub(limit);
     let unused = |set: &ReplicaSet| {
         let status = set.status.as_ref();

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use small_code::StableSort;
 
 use super::revision;
 use crate::controller_ref;
@@ -98,7 +99,7 @@ pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Opt
     let normal = LazyCell::new(|| normal_form(wanted));
     let equal = |template: &PodTemplateSpec| identical(template, wanted) || normal_form(template) == *normal;
     let mut order: Vec<usize> = (0..sets.len()).collect();
-    order.sort_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])));
+    order.stable_sort_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])));
     // Another notation of a quantity is no new generation, and starts no rollout.
     let equivalent = |template: &PodTemplateSpec| {
         normalize::is_equivalent(&normal_form(template), &normal, Some(POD_TEMPLATES.schema.view()))

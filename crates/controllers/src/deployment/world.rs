@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
+use small_code::StableSort;
 
 use super::bounds::{Bounds, Share, proportional};
 use super::revision;
@@ -64,7 +65,7 @@ pub(crate) fn updated(copy: ReplicaSet, before: &ReplicaSet) -> Option<ReplicaSe
 impl<'a> WorkingSets<'a> {
     pub(crate) fn new(deployment: &'a Deployment, sets: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
         let mut before = sets.to_vec();
-        before.sort_by(|a, b| template::age(a).cmp(&template::age(b)));
+        before.stable_sort_by(|a, b| template::age(a).cmp(&template::age(b)));
         Self {
             deployment,
             bounds: Bounds::of(deployment),
@@ -199,7 +200,7 @@ impl<'a> WorkingSets<'a> {
         if grows {
             active.reverse();
         }
-        active.sort_by_key(|index| -size(&self.sets[*index]));
+        active.stable_sort_by_key(|index| -size(&self.sets[*index]));
         let reported = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or(0);
         let share = |index: &usize| {
             let set = &self.sets[*index];

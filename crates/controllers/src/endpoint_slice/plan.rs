@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::StableSort;
 
 use super::topology::{self, NoHints, ZoneShares};
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
@@ -220,7 +221,9 @@ impl Family<'_> {
             missing.push((Ports::new(), Vec::new()));
         }
         // Reuse spare slices, empty ones first.
-        spare.sort_by_key(|slice| slice.endpoints.as_ref().is_some_and(|endpoints| !endpoints.is_empty()));
+        spare.stable_sort_by_key(|slice| {
+            slice.endpoints.as_ref().is_some_and(|endpoints| !endpoints.is_empty())
+        });
         let mut spare = spare.into_iter();
         let mut plan = Plan::default();
         for (ports, endpoints) in missing {
@@ -272,7 +275,7 @@ fn fill(
     let mut rest: Vec<Endpoint> = wanted.into_values().collect();
     // Slices that are written anyway come first, and the fullest of them.
     let mut written: Vec<&mut Draft> = drafts.iter_mut().filter(|draft| draft.changed).collect();
-    written.sort_by_key(|draft| draft.free(capacity));
+    written.stable_sort_by_key(|draft| draft.free(capacity));
     for draft in written {
         let fits = rest.len().min(draft.free(capacity));
         draft.endpoints.extend(rest.drain(..fits));

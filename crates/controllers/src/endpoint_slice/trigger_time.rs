@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::CollectBTree;
 
 use crate::slices::Plan;
 
@@ -31,15 +32,18 @@ pub(super) fn annotate(
         return;
     }
     let created = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let known: BTreeMap<&str, bool> =
-        before.iter().flat_map(|slice| slice.endpoints.iter().flatten()).filter_map(readiness).collect();
+    let known: BTreeMap<&str, bool> = before
+        .iter()
+        .flat_map(|slice| slice.endpoints.iter().flatten())
+        .filter_map(readiness)
+        .collect_btree();
     let transitions: BTreeMap<&str, Timestamp> = pods
         .iter()
         .filter_map(|pod| {
             let ready = status::condition(&**pod, "Ready")?;
             Some((pod.metadata.uid.as_deref()?, ready.last_transition_time.as_ref()?.0))
         })
-        .collect();
+        .collect_btree();
     for slice in plan.create.iter_mut().chain(&mut plan.update) {
         // A pod that is added before it is ready changes no rule.
         let changed = slice.endpoints.iter().flatten().filter_map(readiness);

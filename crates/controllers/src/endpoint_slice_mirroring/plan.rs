@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use small_code::StableSort;
 
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
 use crate::{controller_ref, services, subsets};
@@ -96,7 +97,7 @@ fn ports(subset: &EndpointSubset) -> Ports {
             (port.name.clone().unwrap_or_default(), protocol, Some(port.port), port.app_protocol.clone())
         })
         .collect();
-    ports.sort();
+    ports.stable_sort();
     ports
 }
 

@@ -11,6 +11,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::resources::{List, is_pod_level};
 use pod_rules::status;
 use pod_rules::view::{ContainerRole, ContainerView, PodView};
+use small_code::CollectBTree;
 
 use super::Settings;
 
@@ -125,7 +126,7 @@ impl Counted {
             return Err(NO_PODS.to_owned());
         }
         let mut values: BTreeMap<String, i64> =
-            readings.iter().map(|(pod, reading)| (pod.clone(), reading.value)).collect();
+            readings.iter().map(|(pod, reading)| (pod.clone(), reading.value)).collect_btree();
         let (mut ready, mut unready, mut missing) = (0, Vec::new(), Vec::new());
         for pod in pods {
             let name = pod.metadata.name.clone().unwrap_or_default();

@@ -10,6 +10,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::StableSort;
 
 use super::backoff::{FailureBackoff, end_of_backoff};
 use super::conditions::{self, Outcome};
@@ -176,7 +177,7 @@ impl Snapshot<'_> {
         let running: Indexes = self.active.iter().filter_map(|one| pod::index(one)).collect();
         let mut failed: Vec<_> =
             self.tally.finished.iter().filter(|one| tally::has_failed(self.job, one)).collect();
-        failed.sort_by_key(|one| (Failures::of(one).all(), pod::finished_at(one)));
+        failed.stable_sort_by_key(|one| (Failures::of(one).all(), pod::finished_at(one)));
         let by_index = failed.into_iter().filter_map(|one| Some((pod::index(one)?, one.clone())));
         by_index
             .filter(|(index, _)| !running.contains(index) && !self.tally.is_index_finished(*index))
@@ -248,7 +249,7 @@ impl Snapshot<'_> {
     fn surplus_pods(&self, wanted: usize) -> Vec<Arc<PartialPod>> {
         let is_indexed = tally::index_count(self.job).is_some();
         let mut ranked = self.active.clone();
-        ranked.sort_by_cached_key(|one| pod::Progress::of(one));
+        ranked.stable_sort_by_cached_key(|one| pod::Progress::of(one));
         let mut taken = Indexes::new();
         let mut kept = 0;
         let mut surplus = Vec::new();

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::core::ObjectMeta;
+use small_code::StableSort;
 
 /// The finalizer that stands for the content.
 pub const FINALIZER: &str = "kubernetes";
@@ -55,7 +56,7 @@ pub fn describe_stale_discovery(api_versions: &[String]) -> Option<String> {
         .iter()
         .map(|version| format!("{version}: stale GroupVersion discovery: {version}"))
         .collect();
-    causes.sort();
+    causes.stable_sort();
     Some(format!(
         "Discovery failed for some groups, {} failing: unable to retrieve the complete list of server APIs: {}",
         causes.len(),
@@ -140,7 +141,7 @@ fn condition_texts(content: &Content) -> [ConditionText; 5] {
         failed => {
             let count = failed.len();
             let mut sorted = failed.to_vec();
-            sorted.sort();
+            sorted.stable_sort();
             let all = sorted.join(", ");
             (
                 true,

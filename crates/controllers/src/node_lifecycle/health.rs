@@ -21,6 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;
 use serde_json::json;
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use super::plan::{self, Health, Permission};
@@ -181,7 +182,7 @@ impl Monitor {
         let now = Instant::now();
         let seen = self.seen();
         let silent = seen.iter().filter(|(_, beat)| now - beat.at >= MISSED_AFTER);
-        silent.map(|(name, _)| name.clone()).collect()
+        silent.map(|(name, _)| name.clone()).collect_btree()
     }
 
     /// Brings one node's conditions, taints and pods up to date.

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference,
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
+use small_code::StableSort;
 
 use crate::controller_ref::{self, Claims};
 use crate::pod_control::Failure;
@@ -86,7 +87,7 @@ fn deletion_order(
     pods_per_node: &BTreeMap<&str, usize>,
     now: Timestamp,
 ) -> Vec<Arc<PartialPod>> {
-    pods.sort_by_cached_key(|pod| DeletionRank::of(pod, pods_per_node, now));
+    pods.stable_sort_by_cached_key(|pod| DeletionRank::of(pod, pods_per_node, now));
     pods
 }
 

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
+use small_code::CollectBTree;
 
 /// The PVC finalizer.
 pub const CLAIM: &str = "kubernetes.io/pvc-protection";
@@ -39,7 +40,7 @@ pub fn is_bound(volume: &PersistentVolume) -> bool {
 /// The class whose attributes a volume has.
 pub fn attributes_of_volume(volume: &PersistentVolume) -> BTreeSet<String> {
     let class = volume.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.clone());
-    class.into_iter().filter(|name| !name.is_empty()).collect()
+    class.into_iter().filter(|name| !name.is_empty()).collect_btree()
 }
 
 /// The classes whose attributes a claim wants, has, and is about to get.
@@ -49,5 +50,5 @@ pub fn attributes_of_claim(claim: &PersistentVolumeClaim) -> BTreeSet<String> {
     let has = status.and_then(|status| status.current_volume_attributes_class_name.clone());
     let target = status.and_then(|status| status.modify_volume_status.as_ref());
     let target = target.and_then(|target| target.target_volume_attributes_class_name.clone());
-    [wanted, has, target].into_iter().flatten().filter(|name| !name.is_empty()).collect()
+    [wanted, has, target].into_iter().flatten().filter(|name| !name.is_empty()).collect_btree()
 }

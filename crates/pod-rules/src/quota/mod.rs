@@ -8,6 +8,7 @@ use api_machinery::meta;
 use api_machinery::quantity::Quantity;
 use jiff::Timestamp;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 pub use self::scope::Scope;
 pub use self::usage::{given_up_at, missing_requests};
@@ -72,7 +73,7 @@ impl Kind {
             Kind::ResourceClaim => usage::of_resource_claim(object),
             Kind::Other(count, plain) => {
                 let names = [Some(count.as_str()), *plain].into_iter().flatten();
-                names.map(|name| (name.to_owned(), usage::number(1))).collect()
+                names.map(|name| (name.to_owned(), usage::number(1))).collect_btree()
             }
         }
     }
@@ -126,7 +127,7 @@ impl Quota {
         now: Timestamp,
     ) -> Amounts {
         let names = self.wanted.keys().filter(|name| kind.counts(name));
-        let mut sum: Amounts = names.map(|name| (name.clone(), Quantity::ZERO)).collect();
+        let mut sum: Amounts = names.map(|name| (name.clone(), Quantity::ZERO)).collect_btree();
         for object in objects.filter(|object| self.has(kind, object)) {
             let mut usage = kind.usage(object, now);
             usage.retain(|name, _| sum.contains_key(name));

@@ -6,6 +6,7 @@ use api_machinery::meta;
 use api_machinery::quantity::{Notation, Quantity};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::amounts::{self, Amounts, Side};
 use crate::resource_claims::MAX_DEVICES;
@@ -123,7 +124,7 @@ pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>
         return None;
     }
     let basic = |name: &&str| matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
-    let required: BTreeSet<&str> = required.filter(basic).collect();
+    let required: BTreeSet<&str> = required.filter(basic).collect_btree();
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers = items(pod, "/spec/containers").chain(items(pod, "/spec/initContainers"));
     for container in containers {
@@ -156,7 +157,7 @@ pub(super) fn of_service(service: &Value) -> Amounts {
         _ => (0, 0),
     };
     let amounts = [1, node_ports, balancers, 1].map(number);
-    SERVICES.iter().zip(amounts).map(|(name, amount)| ((*name).to_owned(), amount)).collect()
+    SERVICES.iter().zip(amounts).map(|(name, amount)| ((*name).to_owned(), amount)).collect_btree()
 }
 
 pub(super) fn of_claim(claim: &Value) -> Amounts {

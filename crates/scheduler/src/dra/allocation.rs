@@ -7,6 +7,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pod_rules::resource_claims::covers_request;
+use small_code::CollectBTree;
 
 use super::pools::PublishedDevice;
 use super::requests::{Alternative, Requests, device_claim};
@@ -47,7 +48,7 @@ fn result(
     let (slice, device) = (selection.device.slice(), selection.device.device());
     let consumed = selection.share.as_ref().filter(|share| !share.is_empty());
     let consumed = consumed.map(|share| {
-        share.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect()
+        share.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
     });
     DeviceRequestAllocationResult {
         request: alternative.name.clone(),

@@ -15,6 +15,7 @@ use kube::api::PostParams;
 use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{self, FINALIZER};
 use pod_rules::status;
+use small_code::SpawnBoxed;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -92,7 +93,7 @@ impl Watches {
         let informers = (claims.clone(), classes.clone(), slices.clone());
         let taint_rules = Arc::new(OnceLock::new());
         let (own, cell) = (context.clone(), taint_rules.clone());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+        tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(async move {
             if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
                 let rules: &Informer<DeviceTaintRule> = cell.get_or_init(|| {
                     Informer::start(&own.tasks, own.shutdown, Api::all(own.client), Selection::default())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use pod_rules::device_taints;
+use small_code::StableSort;
 
 use super::Shortfall;
 use super::capacity::{self, Amounts, Counters, Draw, Groups};
@@ -115,7 +116,7 @@ impl<'a> NodeView<'a> {
             }
         }
         // Devices that are ready at once come first.
-        devices.sort_by_key(|one| {
+        devices.stable_sort_by_key(|one| {
             one.device.device().binding_conditions.as_ref().is_some_and(|all| !all.is_empty())
         });
         // A request for all devices needs at least one.

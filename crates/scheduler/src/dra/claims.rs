@@ -11,6 +11,7 @@ use std::time::Duration;
 use component::ObjectKey;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims::{allocation, results};
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use super::capacity::{self, Amounts};
@@ -76,7 +77,7 @@ impl User {
             .iter()
             .flatten()
             .map(|(name, amount)| (name.clone(), capacity::parse(amount)));
-        Self { claim: claim.clone(), share: result.share_id.is_some().then(|| consumed.collect()) }
+        Self { claim: claim.clone(), share: result.share_id.is_some().then(|| consumed.collect_btree()) }
     }
 }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::resource::v1::{
     CounterSet, Device, DeviceRequestAllocationResult, ResourceSlice, ResourceSliceSpec,
 };
 use pod_rules::affinity;
+use small_code::CollectBTree;
 
 /// Driver and pool name.
 type PoolId = (String, String);
@@ -169,7 +170,7 @@ impl Pools {
                 .as_ref()
                 .is_none_or(|selector| affinity::matches_selector(selector, node))
         });
-        let ids: BTreeSet<PoolId> = slices.map(|slice| pool_id(slice)).collect();
+        let ids: BTreeSet<PoolId> = slices.map(|slice| pool_id(slice)).collect_btree();
         let pools = ids.iter().filter_map(|id| self.pools.get_key_value(id));
         pools.map(|(id, known)| known.pool.get_or_init(|| Pool::new(id, &known.slices))).collect()
     }

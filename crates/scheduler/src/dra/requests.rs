@@ -9,6 +9,7 @@ use k8s_openapi::api::resource::v1::{
     ExactDeviceRequest, ResourceClaim,
 };
 use pod_rules::resource_claims::MAX_DEVICES;
+use small_code::CollectBTree;
 
 use super::capacity::{self, Amounts};
 use super::selector::Selector;
@@ -161,7 +162,7 @@ fn alternative(
         selectors: Selector::compile_all(&format!("claim {claim}"), request.selectors.as_deref()),
         count,
         admin_access: request.admin_access == Some(true),
-        capacity: amounts.into_iter().map(|(name, amount)| (name, capacity::parse(&amount))).collect(),
+        capacity: amounts.into_iter().map(|(name, amount)| (name, capacity::parse(&amount))).collect_btree(),
         tolerations: request.tolerations.unwrap_or_default(),
     })
 }

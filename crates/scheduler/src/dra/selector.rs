@@ -10,6 +10,7 @@ use cel::types::Type;
 use cel::value::{EvalError, Key, Map, Text, Value};
 use cel::{Environment, PER_CALL_LIMIT, Program, Variables};
 use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, DeviceSelector};
+use small_code::CollectBTree;
 
 /// The most domains that one expression may look up and a device not have.
 const MAX_ABSENT_DOMAINS: usize = 64;
@@ -101,7 +102,7 @@ fn insert<'a>(domains: &mut Domains<'a>, driver: &str, name: &str, value: Value<
 
 fn map<'a, 'k>(entries: impl IntoIterator<Item = (&'k str, Value<'a>)>) -> Value<'a> {
     let entries = entries.into_iter().map(|(key, value)| (Key::String(Text::Owned(key.into())), value));
-    Value::Map(Map::Owned(Rc::new(entries.collect())))
+    Value::Map(Map::Owned(Rc::new(entries.collect_btree())))
 }
 
 fn nested<'a>(domains: &Domains<'a>) -> Value<'a> {

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use small_code::CollectBTree;
 
 use super::{FILTERS, NAME, Plugin, Profile, Profiles, SCORES, Strategy, Weighted, bit};
 use crate::constraints::Spread;
@@ -424,8 +425,10 @@ fn fit(args: FitArgs, profile: &mut Profile) -> Result<(), ConfigError> {
         let problem = format!("Invalid value: {group:?}: resource group name can't contain '/'");
         return Err(wrong("ignoredResourceGroups", problem));
     }
-    profile.ignored =
-        groups.map(|group| format!("{group}/*")).chain(args.ignored_resources.iter().cloned()).collect();
+    profile.ignored = groups
+        .map(|group| format!("{group}/*"))
+        .chain(args.ignored_resources.iter().cloned())
+        .collect_btree();
     let strategy = args.scoring_strategy;
     let resources = weighted("scoringStrategy.resources", strategy.resources)?;
     if !resources.is_empty() {

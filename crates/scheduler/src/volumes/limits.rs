@@ -6,6 +6,7 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use pod_rules::volumes;
+use small_code::CollectBTree;
 
 use super::Volumes;
 use crate::pod_info::{PendingPod, PvcReference};
@@ -41,7 +42,7 @@ impl Volumes {
         let limits = drivers.filter_map(|driver| {
             Some((driver.name.clone(), usize::try_from(driver.allocatable.as_ref()?.count?).ok()?))
         });
-        let limits: BTreeMap<_, _> = limits.collect();
+        let limits: BTreeMap<_, _> = limits.collect_btree();
         let before = self.attach.limits.remove(name).unwrap_or_default();
         self.moved |= before != limits;
         if !limits.is_empty() {
@@ -79,16 +80,17 @@ impl Volumes {
     ) -> bool {
         let Some(limits) = self.attach.limits.get(node) else { return false };
         let wanted = pending.usage.claims.iter().filter_map(|claim| self.counted_volume(&claim.key));
-        let wanted: BTreeSet<_> = wanted.filter(|(driver, _)| limits.contains_key(*driver)).collect();
+        let wanted: BTreeSet<_> = wanted.filter(|(driver, _)| limits.contains_key(*driver)).collect_btree();
         if wanted.is_empty() {
             return false;
         }
-        let mut all: BTreeSet<_> = on_node.filter_map(|claim| self.counted_volume(&claim.key)).collect();
+        let mut all: BTreeSet<_> =
+            on_node.filter_map(|claim| self.counted_volume(&claim.key)).collect_btree();
         // The volume of a pod that is gone counts until it is detached.
         let attached = self.attach.attached.get(node).into_iter().flat_map(BTreeMap::values);
         all.extend(attached.filter_map(|name| driver_and_id(self.volumes.get(name)?)));
         let added: BTreeSet<&str> =
-            wanted.into_iter().filter(|volume| all.insert(*volume)).map(|(driver, _)| driver).collect();
+            wanted.into_iter().filter(|volume| all.insert(*volume)).map(|(driver, _)| driver).collect_btree();
         added.into_iter().any(|driver| all.iter().filter(|(of, _)| *of == driver).count() > limits[driver])
     }
 

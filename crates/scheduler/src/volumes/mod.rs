@@ -16,6 +16,7 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pod_rules::volumes::{self, annotation};
+use small_code::{CollectBTree, StableSort};
 
 use crate::pod_info::{PendingPod, PvcReference};
 use crate::profile::Plugin;
@@ -263,7 +264,7 @@ impl Volumes {
             }
         }
         // The smallest request chooses first, as upstream's does.
-        unbound.sort_by_key(|(_, claim)| volumes::requested(claim).map(Quantity::nanos));
+        unbound.stable_sort_by_key(|(_, claim)| volumes::requested(claim).map(Quantity::nanos));
         let mut choices = Vec::new();
         let mut taken = BTreeSet::new();
         for (key, claim) in unbound {
@@ -293,8 +294,12 @@ impl Volumes {
             return self.volumes.get(known).cloned().map(Some).ok_or(Conflict::NoVolume);
         }
         if selected.is_none() {
-            let chosen: BTreeSet<&String> =
-                self.assumed.values().filter_map(|assumed| assumed.volume.as_ref()).chain(taken).collect();
+            let chosen: BTreeSet<&String> = self
+                .assumed
+                .values()
+                .filter_map(|assumed| assumed.volume.as_ref())
+                .chain(taken)
+                .collect_btree();
             let offers = volumes::offers_for(claim);
             let offered = offers.iter().filter_map(|offer| self.offers.get(offer)).flatten();
             let free = offered.filter(|(name, _)| !chosen.contains(name)).map(|(_, volume)| volume);

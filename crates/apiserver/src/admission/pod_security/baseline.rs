@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::meta;
 use serde_json::Value;
+use small_code::{CollectBTree, StableSort};
 
 use super::violation::{
     self, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
@@ -77,7 +78,7 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
         })
         .map(|(key, value)| format!("{key}={value:?}"))
         .collect();
-    reported.sort();
+    reported.stable_sort();
     let by_field = setters(pod, |holder| is_other(holder, field, &PROFILES));
     let by_annotation =
         (!reported.is_empty()).then(|| plural(reported.len(), "annotation", "annotations").to_owned());
@@ -122,7 +123,7 @@ fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
     if bad.is_empty() {
         return None;
     }
-    let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect();
+    let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect_btree();
     let (uses, word) = (plural(bad.len(), "uses", "use"), plural(all.len(), "hostPort", "hostPorts"));
     let list = all.into_iter().collect::<Vec<_>>().join(", ");
     Some(Violation::new("hostPort", format!("{} {uses} {word} {list}", named(&bad))))
@@ -137,11 +138,12 @@ fn probes(pod: &Value, _: u32) -> Option<Violation> {
             handlers.flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")]);
         hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
     };
-    let bad: BTreeSet<&str> = which(pod, |container| !hosts(container).is_empty()).into_iter().collect();
+    let bad: BTreeSet<&str> =
+        which(pod, |container| !hosts(container).is_empty()).into_iter().collect_btree();
     if bad.is_empty() {
         return None;
     }
-    let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect();
+    let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect_btree();
     let (uses, reason) = (plural(bad.len(), "uses", "use"), "probe or lifecycle host");
     let word = plural(all.len(), reason, "probe or lifecycle hosts");
     let who = named(&bad.into_iter().collect::<Vec<_>>());
@@ -204,7 +206,7 @@ fn seccomp_annotations(pod: &Value) -> Option<Violation> {
             !(value == "runtime/default" || value == "docker/default" || value.starts_with("localhost/"))
         })
         .map(|(value, key)| format!("{key}={value:?}"))
-        .collect();
+        .collect_btree();
     let word = plural(bad.len(), "annotation", "annotations");
     let list = bad.iter().cloned().collect::<Vec<_>>().join(", ");
     (!bad.is_empty()).then(|| Violation::new("seccompProfile", format!("forbidden {word} {list}")))
@@ -243,7 +245,7 @@ pub(super) fn added(pod: &Value, allowed: &[&str]) -> Option<String> {
         others.map(str::to_owned).collect()
     };
     let bad = which(pod, |container| !others(container).is_empty());
-    let all: BTreeSet<String> = containers(pod).flat_map(others).collect();
+    let all: BTreeSet<String> = containers(pod).flat_map(others).collect_btree();
     let list = quoted(all.iter().map(String::as_str));
     (!bad.is_empty())
         .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&bad)))

@@ -16,6 +16,7 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
+use small_code::StableSort;
 
 use self::configuration::PodSecuritySettings;
 use self::levels::{Level, Policy, Standard};
@@ -248,7 +249,7 @@ fn existing(
             }
         })
         .collect();
-    lines.sort();
+    lines.stable_sort();
     warnings.extend(lines);
     Ok(warnings)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::baseline::{added, masked_proc, seccomp_fields};
 use super::violation::{Violation, has_own_users, named, plural, quoted, security, setters, which};
@@ -80,7 +81,7 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
     if bad.is_empty() {
         return None;
     }
-    let kinds: BTreeSet<String> = bad.iter().map(|volume| kind(volume)).collect();
+    let kinds: BTreeSet<String> = bad.iter().map(|volume| kind(volume)).collect_btree();
     let (word, uses) = (plural(bad.len(), "volume", "volumes"), plural(bad.len(), "uses", "use"));
     let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
     let names = quoted(bad.iter().map(|volume| text(volume, "/name")));

@@ -1,6 +1,7 @@
 //! The wording of violations, and helpers that the checks share.
 
 use serde_json::Value;
+use small_code::StableSort;
 
 use crate::references::{containers, text};
 
@@ -69,7 +70,7 @@ pub(super) fn values<'a>(pod: &'a Value, field: &str, allowed: &[&str]) -> Vec<&
     let holders = pod.get("spec").into_iter().chain(containers(pod));
     let found = holders.filter_map(|holder| security(holder, field)).filter_map(Value::as_str);
     let mut bad: Vec<&str> = found.filter(|value| !allowed.contains(value)).collect();
-    bad.sort_unstable();
+    bad.stable_sort();
     bad.dedup();
     bad
 }

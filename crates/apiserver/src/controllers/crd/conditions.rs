@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use api_machinery::field::go_quote;
 use api_machinery::meta;
 use serde_json::{Value, json};
+use small_code::CollectBTree;
 
 /// The finalizer that holds a CRD while its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -119,7 +120,7 @@ fn names<'a>(
     let resources_of = |names: &'a Value| texts(names, &["plural", "singular", "shortNames"]);
     let kinds_of = |names: &'a Value| texts(names, &["kind", "listKind"]);
     let requested: BTreeSet<&str> =
-        texts(&summary.wanted, &["plural", "singular", "shortNames", "kind", "listKind"]).collect();
+        texts(&summary.wanted, &["plural", "singular", "shortNames", "kind", "listKind"]).collect_btree();
     let (mut resources, mut kinds) = (BTreeSet::new(), BTreeSet::new());
     for taken in others.map(|other| &other.accepted) {
         resources.extend(resources_of(taken).filter(|name| requested.contains(name)));

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use small_code::CollectBTree;
+
 use super::conditions::{self, CrdStatus, CrdSummary};
 use crate::watch::Cached;
 
@@ -22,7 +24,7 @@ pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
 
 impl CrdIndex {
     pub fn read(&mut self, all: &[Arc<Cached>]) {
-        let names: BTreeSet<&str> = all.iter().map(|one| one.name()).collect();
+        let names: BTreeSet<&str> = all.iter().map(|one| one.name()).collect_btree();
         let mut groups = BTreeSet::new();
         self.0.retain(|name, known| {
             let stays = names.contains(name.as_str());

@@ -16,6 +16,7 @@ use api_machinery::status::ApiError;
 use http::{HeaderMap, Method, Uri};
 use retry::Backoff;
 use serde_json::Value;
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use self::conditions::CLEANUP_FINALIZER;
@@ -93,7 +94,7 @@ impl Controller {
     /// Writes every outdated status. Returns whether anything was written.
     async fn step(&mut self, all: &[Arc<Cached>]) -> Result<bool, SyncError> {
         let now = rfc3339(self.context.clock.now());
-        let by_name: BTreeMap<&str, &Arc<Cached>> = all.iter().map(|one| (one.name(), one)).collect();
+        let by_name: BTreeMap<&str, &Arc<Cached>> = all.iter().map(|one| (one.name(), one)).collect_btree();
         for one in all {
             if self.crds.needs_cleanup(one.name()) {
                 self.clear(one);

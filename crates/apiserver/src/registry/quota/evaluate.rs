@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use pod_rules::amounts::{self, Amounts};
 use pod_rules::quota::{Kind, Quota, missing_requests};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 /// The resources that a write consumes.
 pub(super) struct Cost {
@@ -26,7 +27,7 @@ impl Cost {
             (name.clone(), if more.is_negative() { Quantity::ZERO } else { more })
         };
         Cost {
-            more: whole.iter().map(more).collect(),
+            more: whole.iter().map(more).collect_btree(),
             object: object.clone(),
             kind,
             old: old.cloned(),

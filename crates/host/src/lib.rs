@@ -4,7 +4,6 @@
 //! object. Whatever callers need to fake is behind a trait.
 
 pub mod access;
-pub mod allocator;
 pub mod arp;
 pub mod cgroup;
 pub mod dbus;

@@ -1,7 +1,9 @@
-//! Returning free memory to the kernel, and the memory limit of the process.
+//! The allocator, returning free memory to the kernel, and the memory limit of the process.
 //!
-//! Freed memory is returned within seconds, so a process shrinks again after a peak of clients.
+//! The API server allocates trees of many small objects, for which libc's allocator is a fifth slower. Freed memory is
+//! returned within seconds, so a process shrinks again after a peak of clients.
 
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::ffi::c_void;
@@ -11,12 +13,53 @@ use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use mimalloc::MiMalloc;
 use rustix::mm::Advice;
 
-use crate::allocator;
+/// For `#[global_allocator]` of the program.
+#[derive(Debug)]
+pub struct Allocator;
+
+#[expect(unsafe_code, reason = "an allocator cannot be written without it")]
+// SAFETY: every block comes from mimalloc, which aligns all of them to at least a word.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // `MiMalloc` takes the slower path of aligned allocations for all of them.
+        if layout.align() <= size_of::<usize>() {
+            return mi_malloc(layout.size()).cast();
+        }
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller's contract is the same, and mimalloc frees aligned and other blocks alike.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: as for `dealloc`.
+        unsafe { MiMalloc.realloc(block, layout, size) }
+    }
+}
 
 /// Mappings of at least this size are the allocator's arenas.
 const MIN_ARENA_BYTES: usize = 64 << 20;
+
+#[expect(unsafe_code, reason = "the allocator's own functions, as mimalloc.h declares them")]
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+    safe fn mi_malloc(size: usize) -> *mut c_void;
+}
 
 /// Configures the allocator. Call it before starting threads.
 pub fn settle() {
@@ -29,15 +72,15 @@ pub fn settle() {
 /// How often a thread releases its free pages. They are cached for the next request, but the allocator itself only
 /// purges them when the thread allocates again.
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
-/// The current purge round. It starts at 1, so that a thread's first rest enables its cache, and orders no other memory access.
-static PURGE_ROUND: AtomicU32 = AtomicU32::new(1);
+/// The current purge round. It orders no other memory access.
+static PURGE_ROUND: AtomicU32 = AtomicU32::new(0);
 
 /// Releases this thread's free pages, at most once a round. Call it when the thread is idle.
 pub fn rest() {
     thread_local!(static DONE: Cell<u32> = const { Cell::new(0) });
     let round = PURGE_ROUND.load(Ordering::Relaxed);
     if DONE.replace(round) != round {
-        allocator::release();
+        mi_collect(true);
     }
 }
 
@@ -109,6 +152,9 @@ fn arena(line: &str) -> Option<(usize, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[global_allocator]
+    static ALLOCATOR: Allocator = Allocator;
 
     #[test]
     fn only_large_anonymous_mappings_are_arenas() {

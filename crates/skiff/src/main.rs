@@ -29,7 +29,7 @@ use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
-static ALLOCATOR: host::allocator::Allocator = host::allocator::Allocator;
+static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());
@@ -52,9 +52,6 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
         Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    // A woken task waits its turn, so a connection batches several responses into one write.
-    #[cfg(tokio_unstable)]
-    runtime.disable_lifo_slot();
     runtime
         .worker_threads(std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)))
         .on_thread_park(host::memory::rest)

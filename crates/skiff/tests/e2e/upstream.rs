@@ -1,10 +1,11 @@
 //! Compares the API server's responses with those of the stock Go one: validation errors, and the results of objects
 //! and requests of all sorts. Intended differences are listed in `upstream.txt`, each below its reason. The generator
-//! in `differential/` looks for others; see docs/testing.md.
+//! in `differential/` looks for others, and the one in `control_loops/` compares controllers and schedulers; see
+//! docs/testing.md.
 
 use std::path::{Path, PathBuf};
 
-use crate::machine::{Cluster, Form, NODE, installed, times, until};
+use crate::machine::{Cluster, Form, NODE, binary, installed, times, until};
 
 const DIRECTORY: &str = "crates/skiff/tests/e2e";
 const STOCK: &str = "out/upstream/bin/kube-apiserver";
@@ -18,6 +19,10 @@ const FEATURE_GATES: &str = "ClusterTrustBundleProjection ContainerRestartRules 
     HPAConfigurableTolerance HPAScaleToZero HostnameOverride ImageVolume MaxUnavailableStatefulSet \
     MutableCSINodeAllocatableCount PodCertificateRequest RelaxedServiceNameValidation ResourceHealthStatus \
     SELinuxMount StrictIPCIDRValidation";
+
+/// Those that the generated scenarios of controllers and schedulers reach.
+const CONTROL_LOOP_GATES: &str =
+    "DeploymentReplicaSetTerminatingReplicas MaxUnavailableStatefulSet PodTopologyLabelsAdmission";
 
 /// Whether there is a stock server; see [`installed`].
 pub fn is_there() -> bool {
@@ -74,13 +79,13 @@ pub fn start_ours(cluster: &Cluster, storage: &str) -> PathBuf {
 }
 
 /// Both servers on a new machine, and the kubeconfig of ours.
-fn start_both(name: &str) -> Option<(Cluster, PathBuf)> {
+fn start_both(name: &str, stock_gates: &str) -> Option<(Cluster, PathBuf)> {
     if !is_there() {
         return None;
     }
     let cluster = Cluster::machine(name, Form::Components)?;
     cluster.prepare();
-    let gates: Vec<String> = FEATURE_GATES.split(' ').map(|gate| format!("{gate}=true")).collect();
+    let gates: Vec<String> = stock_gates.split(' ').map(|gate| format!("{gate}=true")).collect();
     // Two of the gates need their APIs.
     let apis = "certificates.k8s.io/v1alpha1=true,coordination.k8s.io/v1beta1=true";
     start_stock_with(&cluster, &format!("--feature-gates={} --runtime-config={apis}", gates.join(",")));
@@ -90,7 +95,7 @@ fn start_both(name: &str) -> Option<(Cluster, PathBuf)> {
 
 #[test]
 fn nothing_differs_from_the_stock_server_without_a_reason() {
-    let Some((cluster, ours)) = start_both("upstream") else { return };
+    let Some((cluster, ours)) = start_both("upstream", FEATURE_GATES) else { return };
     let said = cluster.inside(&format!(
         "out/clients/bin/python {DIRECTORY}/upstream.py {DIRECTORY}/upstream.txt {} {} \
          crates/api-catalog/tests/fixtures/invalid {DIRECTORY}/upstream",
@@ -100,12 +105,13 @@ fn nothing_differs_from_the_stock_server_without_a_reason() {
     eprintln!("{said}");
 }
 
+fn setting(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |value| value.parse().expect("the variable is a number"))
+}
+
 #[test]
 fn generated_requests_show_only_known_differences() {
-    let Some((cluster, ours)) = start_both("differential") else { return };
-    let setting = |name: &str, default: u64| {
-        std::env::var(name).map_or(default, |value| value.parse().expect("the variable is a number"))
-    };
+    let Some((cluster, ours)) = start_both("differential", FEATURE_GATES) else { return };
     let (seed, sequences) = (setting("SKIFF_SEED", 0), setting("SKIFF_SEQUENCES", times(180, 100_000)));
     let report = cluster.inside(&format!(
         "PYTHONPATH={DIRECTORY} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
@@ -113,6 +119,23 @@ fn generated_requests_show_only_known_differences() {
         ours.display(),
         cluster.kubeconfig().display(),
         times(2, 4),
+    ));
+    eprintln!("{report}");
+}
+
+#[test]
+fn generated_scenarios_show_only_known_differences() {
+    let Some((cluster, ours)) = start_both("control-loops", CONTROL_LOOP_GATES) else { return };
+    let seed = setting("SKIFF_SEED", 0);
+    let scenarios = setting("SKIFF_SCENARIOS", times(22, 5_000));
+    let report = cluster.inside(&format!(
+        "PYTHONPATH={DIRECTORY} out/clients/bin/python -B -m control_loops --skiff {} --stock {} --skiff-binary {} \
+         --stock-binaries out/upstream/bin --logs {} --seed {seed} --scenarios {scenarios} --concurrency {}",
+        ours.display(),
+        cluster.kubeconfig().display(),
+        binary().display(),
+        cluster.state().display(),
+        times(11, 40),
     ));
     eprintln!("{report}");
 }

@@ -15,7 +15,7 @@ use crate::catalog::Catalog;
 use crate::config::Serving;
 use crate::gate::Methods;
 use crate::limits::Limits;
-use crate::tokens::{EXTENDED_SECONDS, POD_TOKEN_SECONDS, TokenOptions, Tokens};
+use crate::tokens::{TokenOptions, Tokens};
 
 /// More requests than a server can hold in flight.
 pub(super) const UNLIMITED_REQUESTS: usize = Limits::UNLIMITED;
@@ -80,7 +80,7 @@ pub struct ApiserverSettings {
     /// Maximum lifetime of requested service account tokens, at least 1h; 0s for no limit
     #[arg(long, default_value = "0s", value_parser = parse_setting)]
     pub service_account_max_token_expiration: Duration,
-    /// Keep the tokens that are mounted into pods by default valid for a year, whatever the maximum lifetime
+    /// Keep the tokens that are mounted into pods by default valid for a year, or for the maximum lifetime
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub service_account_extend_token_expiration: bool,
     /// Audiences of this server, for which tokens are issued by default; defaults to the issuers
@@ -213,13 +213,6 @@ impl ApiserverSettings {
             self.service_account_max_token_expiration.is_zero() || (3600..=1 << 32).contains(&longest),
             "--service-account-max-token-expiration must be between 1h and 2^32 seconds"
         );
-        let is_exceeded = (POD_TOKEN_SECONDS..EXTENDED_SECONDS).contains(&longest.cast_signed());
-        if is_exceeded && self.service_account_extend_token_expiration {
-            tracing::warn!(
-                "the tokens of pods are valid for a year despite --service-account-max-token-expiration; \
-                 set --service-account-extend-token-expiration=false to prevent that"
-            );
-        }
         let jwks_uri = self.service_account_jwks_uri.clone().filter(|uri| !uri.is_empty());
         ensure!(
             jwks_uri

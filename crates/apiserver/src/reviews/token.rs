@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::references::{node_name, text};
-use crate::tokens::{Bound, Claims, EXTENDED_SECONDS, Reference, Tokens};
+use crate::tokens::{Bound, Claims, Reference, Tokens};
 use crate::types::Lookup;
 
 const DEFAULT_SECONDS: i64 = 3600;
@@ -44,7 +44,7 @@ pub async fn request(
     let mut valid_until = expiry.as_second();
     if kubernetes.pod.is_some() && tokens.extends_pod_token(seconds, &audiences) {
         kubernetes.warnafter = Some(expiry.as_second());
-        valid_until = now.as_second() + EXTENDED_SECONDS;
+        valid_until = now.as_second() + tokens.extended_seconds();
     }
     let token = tokens.sign(Claims {
         aud: audiences.clone(),

@@ -27,7 +27,7 @@ pub const LEEWAY: i64 = 60;
 /// The lifetime that the ServiceAccount plugin requests for pods: one hour, and seven seconds to recognize it by.
 pub const POD_TOKEN_SECONDS: i64 = 3607;
 /// How long such a token is valid if its lifetime is extended.
-pub const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
+const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
 
 /// An unusable key or a rejected token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -252,8 +252,13 @@ impl Tokens {
         seconds.min(self.max_seconds.unwrap_or(i64::MAX))
     }
 
-    /// Whether a token that is bound to a pod gets [`EXTENDED_SECONDS`] instead of its lifetime, for programs that read
-    /// it only once. Only this server accepts such a token, and it checks that the pod still exists.
+    /// The lifetime of an extended token. Upstream exceeds the maximum here, but an administrator who set one relies on it.
+    pub fn extended_seconds(&self) -> i64 {
+        self.max_seconds.map_or(EXTENDED_SECONDS, |max| max.min(EXTENDED_SECONDS))
+    }
+
+    /// Whether a token that is bound to a pod gets [`Tokens::extended_seconds`], for programs that read it
+    /// only once. Only this server accepts such a token, and it checks that the pod still exists.
     pub fn extends_pod_token(&self, seconds: i64, audiences: &[String]) -> bool {
         self.extends_pod_tokens
             && seconds == POD_TOKEN_SECONDS
@@ -385,6 +390,15 @@ mod tests {
     use super::*;
 
     const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+
+    #[test]
+    fn an_extended_token_keeps_the_maximum_lifetime() {
+        for (max_seconds, expected) in [(None, EXTENDED_SECONDS), (Some(7200), 7200)] {
+            let options = TokenOptions { max_seconds, ..TokenOptions::default() };
+            let tokens = Tokens::ephemeral(ISSUER, Entropy::seeded(1)).expect("a key");
+            assert_eq!(tokens.with_options(&options).expect("valid").extended_seconds(), expected);
+        }
+    }
 
     fn claims() -> Claims {
         Claims {

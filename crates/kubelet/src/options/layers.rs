@@ -32,7 +32,7 @@ pub(super) fn load(
     }
     let is_layered = !drop_ins.is_empty() || !flags.is_empty();
     for Override { flag, document } in flags {
-        validate_flag(&document).context(flag)?;
+        serde_json::from_value::<KubeletConfiguration>(document.clone()).context(flag)?;
         merged = merge::apply(&merged, &document);
     }
     // A file alone keeps its unquoted scalars as they are written, such as a taint's value `yes`.
@@ -47,14 +47,6 @@ pub(super) fn load(
             files.map(|path| path.display().to_string()).chain(["flags".to_owned()]).collect();
         format!("invalid kubelet configuration (from {})", sources.join(", "))
     })
-}
-
-/// Read as YAML like the files, so that the configuration's decoder is compiled once.
-fn validate_flag(document: &Value) -> Result<()> {
-    match yaml::from_str::<KubeletConfiguration>(&document.to_string()) {
-        Ok(_) => Ok(()),
-        Err(error) => anyhow::bail!("{}", error.to_string().trim_start_matches("yaml: line 1: ")),
-    }
 }
 
 fn read(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {

@@ -71,10 +71,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
-    components.spawn_boxed(async move {
-        serving.await;
-        Ok(())
-    });
+    components.spawn_boxed(futures::FutureExt::map(serving, Ok));
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
@@ -85,13 +82,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
-    components.spawn_boxed(rotation::run(
-        certificates,
-        context.clone(),
-        datastore.store(),
-        server.clone(),
-        accept,
-    ));
+    let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
+    components.spawn_boxed(renewal);
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
     components.spawn_boxed(addons::run(Context { client, ..context.clone() }, addons));
@@ -104,11 +96,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
         components.spawn_boxed(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
         components.spawn_boxed(node_process::supervise(agent, server, shutdown.clone()));
-        components.spawn_boxed(flags.node.registration.clone().apply(
-            context,
-            flags.node.name()?,
-            Writer::Server,
-        ));
+        let registration = flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server);
+        components.spawn_boxed(registration);
     } else {
         installer::processes::stop_outdated_agent(&plan.directory.join("agent/agent.lock"), "none").await?;
     }

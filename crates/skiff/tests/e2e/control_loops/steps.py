@@ -126,7 +126,8 @@ def node_mishap(random: Random, scenario: str, nodes: int) -> list[Step]:
     """Something happens to a node, and may be undone."""
     number = random.choice([0, random.randrange(nodes)])
     name = node_name(scenario, number)
-    lost = set_node_ready(scenario, number, random.choice(["False", "Unknown"]))
+    # Not Unknown: the stock controller acts on that only if it has set it itself, after missed heartbeats.
+    lost = set_node_ready(scenario, number, "False")
     out_of_service = set_taint(scenario, number, "node.kubernetes.io/out-of-service", "NoExecute")
     choices = [
         (4, [set_taint(scenario, number, TAINT_KEY, "NoSchedule")]),

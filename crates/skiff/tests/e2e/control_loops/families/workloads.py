@@ -1,6 +1,7 @@
 """Deployments, StatefulSets and DaemonSets through rollouts, mishaps and deletion."""
 
 import math
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
@@ -15,6 +16,8 @@ from .accounting import random_budget
 APP = "app"
 #: Revisions are ordered by their creation time, which has whole seconds.
 REVISION_SPACING_SECONDS = 1.1
+#: How long a change of a node may take to become a taint and reach the other controllers.
+TAINT_SECONDS = 2.5
 #: There are few images, so that some rollouts return to an earlier revision.
 WORKING_IMAGES = ["ready:1", "ready:2", "ready:3", "ready:4"]
 BROKEN_IMAGES = ["unready:1", "hanging:1"]
@@ -161,6 +164,19 @@ def _edit_stateful_set(random: Random) -> Step:
     )
 
 
+def _then_refresh_status(step: Step) -> Step:
+    """The stock controller leaves a DaemonSet's status stale after a node change that starts or stops no pod."""
+
+    def action(scope: Scope) -> object:
+        result = step.action(scope)
+        time.sleep(TAINT_SECONDS)
+        for value in ("now", None):
+            steps.outcome(scope.patch(DAEMON_SET, APP, {"metadata": {"labels": {"refresh": value}}}))
+        return result
+
+    return step if step is RESTART else replace(step, action=action)
+
+
 def daemon_set(random: Random, scenario: str) -> Iterator[Step]:
     nodes = 3
     amount: Json = random.choice([1, 1, 2, "50%"])
@@ -189,7 +205,7 @@ def daemon_set(random: Random, scenario: str) -> Iterator[Step]:
             nodes = manifests.MAX_NODES
             yield steps.add_node(scenario, nodes - 1, {"pool": "a"})
         else:
-            yield from _mishap(random, scenario, nodes, may_hang=False)
+            yield from map(_then_refresh_status, _mishap(random, scenario, nodes, may_hang=False))
     # A rollout goes through the nodes in no particular order, so one that gets stuck comes last.
     ending = [roll_out(BROKEN_IMAGES), roll_out(IMAGES)][: random.randrange(3)]
     ending += _tear_down(random, scenario, DAEMON_SET, create)

@@ -1,5 +1,4 @@
 #!/bin/sh
 # The last that the machine does: it says how many tests it was to run.
-touch /run/pods
-echo "done $(cat /run/tests /run/pods | wc -l)" >"$report"
+echo "done $(wc -l </run/tests)" >"$report"
 reboot -f

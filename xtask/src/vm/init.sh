@@ -1,6 +1,6 @@
 #!/usr/bin/busybox sh
-# The first process of the virtual machine: prepares it as a node would be, runs every test in a process of its own and
-# reports on the second serial line, a line a fact: `pass PACKAGE TEST SECONDS`, `fail PACKAGE TEST CODE` after the
+# The first process of the virtual machine: prepares it as a node would be, runs every test of $workload in a process of
+# its own and reports on the second serial line, a line a fact: `pass PACKAGE TEST SECONDS`, `fail PACKAGE TEST CODE` after the
 # output (lines that begin with `| `), and `done COUNT` at the end. The first serial line is the kernel's.
 set -eu
 mount() { /usr/bin/busybox mount "$@"; }
@@ -26,6 +26,15 @@ hostname vm
 stty -F $report raw -echo
 . /options
 export bound pod_bound
+if [ $workload != tests ]; then
+  echo "pod $workload" >/run/tests
+  if [ $workload = systemd ]; then
+    env >/run/environment
+    exec /usr/lib/systemd/systemd --unit=pod.service --show-status=no
+  fi
+  /run-test pod cgroupfs || true
+  exec /finish
+fi
 for binary in /tests/*; do
   [ -x "$binary" ] || continue
   package=${binary##*/}
@@ -36,13 +45,5 @@ for binary in /tests/*; do
   grep -vxFf /run/ignored /run/all | sed -n "s/: test\$//p" | sed "s/^/$package /"
 done >/run/tests
 xargs -r -n 2 -P $jobs /run-test </run/tests || true
-if [ -x /pod ]; then
-  # A node has the machine to itself: once as it is, and once with systemd as the first process, which ends the machine.
-  printf "pod cgroupfs\npod systemd\n" >/run/pods
-  /run-test pod cgroupfs || true
-  kill -9 -1
-  env >/run/environment
-  exec /usr/lib/systemd/systemd --unit=pod.service --show-status=no
-fi
 exec /finish
 '

@@ -1,13 +1,15 @@
-//! Runs the virtual machine and evaluates its report. It passes only if tests ran, none failed, and it reported
+//! Runs the virtual machines and evaluates their reports. One passes only if tests ran, none failed, and it reported
 //! completion.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
 use super::text;
 
@@ -18,6 +20,38 @@ const CONSOLE_LINES: usize = 60;
 /// emulation: mitigations flush the emulated TLB, and code at random addresses is translated again for each process.
 const KERNEL_ARGUMENTS: &str =
     "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on mitigations=off norandmaps init_on_alloc=0";
+
+/// What one machine runs.
+#[derive(Clone, Copy)]
+pub enum Workload {
+    /// The packages' test binaries.
+    Tests,
+    /// A node that creates its cgroups itself.
+    CgroupfsNode,
+    /// A node whose cgroups are made by systemd.
+    SystemdNode,
+}
+
+impl Workload {
+    /// As `init.sh` knows it.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tests => "tests",
+            Self::CgroupfsNode => "cgroupfs",
+            Self::SystemdNode => "systemd",
+        }
+    }
+}
+
+/// What all machines boot from.
+pub struct Template<'a> {
+    pub kernel: &'a Path,
+    pub initramfs: &'a Path,
+    /// Receives each machine's kernel log.
+    pub log_directory: &'a Path,
+    /// How long a machine may run.
+    pub timeout: Duration,
+}
 
 /// The test results that the VM reported.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -53,27 +87,44 @@ impl Report {
     }
 }
 
-/// Boots the VM, prints its report as it arrives, and fails unless all tests passed.
-pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> Result<()> {
-    let serial = format!("file:{}", text(console)?);
-    let limit = limit.as_secs().to_string();
+/// Runs each workload in a machine of its own, as many at once as the host has processors. Fails unless all tests passed.
+pub fn run_all(template: &Template, workloads: &[Workload]) -> Result<()> {
+    let next_index = AtomicUsize::new(0);
+    let run_remaining = || -> Result<()> {
+        while let Some(&workload) = workloads.get(next_index.fetch_add(1, Ordering::Relaxed)) {
+            run(template, workload).with_context(|| format!("in the machine `{}`", workload.name()))?;
+        }
+        Ok(())
+    };
+    let processors = thread::available_parallelism().context("cannot count the processors")?;
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..processors.get()).map(|_| scope.spawn(run_remaining)).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
+    })
+}
+
+/// Boots one machine, and prints its report as it arrives.
+fn run(template: &Template, workload: Workload) -> Result<()> {
+    let console = template.log_directory.join(format!("{}.console", workload.name()));
+    let serial = format!("file:{}", text(&console)?);
+    let limit = template.timeout.as_secs().to_string();
+    // The kernel passes a parameter that it does not know to the first process, as an environment variable.
+    let arguments = format!("{KERNEL_ARGUMENTS} workload={}", workload.name());
     #[expect(clippy::disallowed_methods, reason = "a build chore, not a part of the product")]
     let mut machine = Command::new("timeout")
         .args(["--foreground", "--kill-after=10", &limit, "qemu-system-x86_64"])
-        .args([
-            "-accel",
-            "tcg,thread=multi",
-            "-machine",
-            "q35",
-            "-cpu",
-            "max,la57=off",
-            "-smp",
-            "2",
-            "-m",
-            "2048",
-        ])
+        // With two emulated processors, Debian 12's qemu sometimes freezes while the guest creates and removes cgroups.
+        .args(["-accel", "tcg", "-smp", "1"])
+        .args(["-machine", "q35", "-cpu", "max,la57=off", "-m", "2048"])
         .args(["-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot"])
-        .args(["-kernel", text(kernel)?, "-initrd", text(initramfs)?, "-append", KERNEL_ARGUMENTS])
+        .args([
+            "-kernel",
+            text(template.kernel)?,
+            "-initrd",
+            text(template.initramfs)?,
+            "-append",
+            &arguments,
+        ])
         .args(["-serial", &serial, "-serial", "stdio"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -91,10 +142,10 @@ pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> 
     let outcome = match status.code() {
         Some(0) => report.evaluate(),
         Some(124) => report.evaluate().context(format!("stopped after {limit} s")),
-        _ => Err(anyhow::anyhow!("qemu-system-x86_64: {status}")),
+        _ => Err(anyhow!("qemu-system-x86_64: {status}")),
     };
     if outcome.is_err() {
-        eprintln!("last lines of the kernel log:\n{}", tail(console)?);
+        eprintln!("last lines of the kernel log:\n{}", tail(&console)?);
     }
     outcome
 }

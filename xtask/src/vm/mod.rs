@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
+use machine::{Template, Workload};
 use root::Root;
 
 /// Packages whose kernel tests run when none is named.
@@ -82,7 +83,7 @@ pub struct Options {
     /// Build the whole workspace, as `cargo nextest run --workspace` does, so that nothing is compiled twice after it
     #[arg(long)]
     workspace: bool,
-    /// Tests that run at the same time; the machine has two processors
+    /// Tests that run at the same time in one machine
     #[arg(long, default_value_t = 2)]
     jobs: u8,
     /// Seconds after which a test has failed
@@ -91,15 +92,15 @@ pub struct Options {
     /// Seconds after which what is done with a whole node has failed
     #[arg(long, default_value_t = 1200)]
     pod_seconds: u32,
-    /// Seconds after which the machine is stopped
-    #[arg(long, default_value_t = 2700)]
+    /// Seconds after which a machine is stopped
+    #[arg(long, default_value_t = 1500)]
     seconds: u32,
     /// Further flags for `cargo test`, such as a profile
     #[arg(last = true)]
     cargo_flags: Vec<String>,
 }
 
-/// Builds and runs the VM, and evaluates its report.
+/// Builds and runs the VMs, and evaluates their reports.
 pub fn run(repository: &Path, options: &Options) -> Result<()> {
     let mut packages = match options.packages.as_slice() {
         [] if options.pod => Vec::new(),
@@ -141,8 +142,20 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     root.file("options", &settings(options))?;
     let initramfs = scratch.0.join("initramfs");
     root.pack(&initramfs)?;
-    let limit = Duration::from_secs(options.seconds.into());
-    machine::run(&kernel.image, &initramfs, &scratch.0.join("console"), limit)
+    let mut workloads = Vec::new();
+    if !options.pod {
+        workloads.push(Workload::Tests);
+    }
+    if pod {
+        workloads.extend([Workload::CgroupfsNode, Workload::SystemdNode]);
+    }
+    let template = Template {
+        kernel: &kernel.image,
+        initramfs: &initramfs,
+        log_directory: &scratch.0,
+        timeout: Duration::from_secs(options.seconds.into()),
+    };
+    machine::run_all(&template, &workloads)
 }
 
 /// Adds the programs and images needed to run a pod.

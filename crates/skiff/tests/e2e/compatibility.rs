@@ -1,16 +1,17 @@
-//! Data written by the first release opens whole, and its commands and flags still exist. See `../fixtures/README.md`.
+//! Data written by earlier releases opens whole, their pods keep running, and their commands and flags still exist. See
+//! `../fixtures/README.md`.
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::machine::{Cluster, Form, NODE, binary, until};
 
-const FIXTURES: &str = "crates/skiff/tests/fixtures/format-1";
+const FIXTURES: &str = "crates/skiff/tests/fixtures";
 
 /// A machine with the archive unpacked at `/mnt`, where it was written: PersistentVolumes record absolute paths.
 fn unpack(archive: &str) -> Option<Cluster> {
-    let cluster = Cluster::machine(&format!("format-1-{archive}"), Form::Server)?;
+    let cluster = Cluster::machine(&archive.replace('/', "-"), Form::Server)?;
     let state = cluster.state().display();
     cluster.inside(&format!("tar -xzf {FIXTURES}/{archive}.tar.gz -C {state} && mount --bind {state} /mnt"));
     Some(cluster)
@@ -70,7 +71,7 @@ fn open_twice(cluster: &Cluster, flags: &str) {
 
 #[test]
 fn a_format_1_data_directory_opens_whole() {
-    let Some(cluster) = unpack("embedded") else { return };
+    let Some(cluster) = unpack("format-1/embedded") else { return };
     cluster.prepare();
     open_twice(&cluster, "");
     until(90, "the pod runs again, with the files of its PVC and its emptyDir", || {
@@ -81,10 +82,40 @@ fn a_format_1_data_directory_opens_whole() {
 
 #[test]
 fn a_format_1_etcd_opens_whole() {
-    let Some(cluster) = unpack("etcd") else { return };
+    let Some(cluster) = unpack("format-1/etcd") else { return };
     cluster.inside("etcdctl snapshot restore /mnt/etcd.snapshot --data-dir /mnt/etcd");
     cluster.start_program("etcd.log", "exec etcd --data-dir /mnt/etcd");
     open_twice(&cluster, "--disable-agent --datastore-endpoint http://127.0.0.1:2379");
+}
+
+#[test]
+fn an_upgrade_of_the_controllers_replaces_no_pod() {
+    let Some(cluster) = unpack("workloads-c492e6c9") else { return };
+    // The nodes send no heartbeats any more.
+    start(&cluster, "--disable-agent --kube-controller-manager-arg node-monitor-grace-period=24h");
+
+    // An edit outside the template shows when a controller has reconciled. It acts before it reports, and the second round
+    // covers what the first one has set off.
+    let kinds = "deployments,statefulsets,daemonsets";
+    for limit in [20, 21] {
+        for workload in cluster.kubectl(&format!("get {kinds} -o name")).lines() {
+            let patch = json!({"spec": {"revisionHistoryLimit": limit}});
+            cluster.kubectl(&format!("patch {workload} --type merge --patch '{patch}'"));
+        }
+        until(60, "all workloads are reconciled", || {
+            let workloads = cluster.get(kinds);
+            let is_reconciled = |workload: &Value| {
+                workload["status"]["observedGeneration"] == workload["metadata"]["generation"]
+            };
+            workloads["items"].as_array().unwrap().iter().all(is_reconciled)
+        });
+    }
+
+    let line = r#"{.kind} {.metadata.name} {.metadata.uid}{.metadata.deletionTimestamp}{"\n"}"#;
+    let dependents = cluster.kubectl(&format!(
+        "get pods,replicasets,controllerrevisions -o jsonpath='{{range .items[*]}}{line}{{end}}'"
+    ));
+    assert_eq!(dependents.trim(), cluster.inside("cat /mnt/dependents.txt").trim());
 }
 
 #[test]

@@ -10,8 +10,8 @@ from .cluster import Cluster
 from .families import FAMILIES, family_of
 from .runner import Outcome, Runner
 
-#: Features of Skiff's controllers that are off by default in the stock version. The stock API server needs them too.
-STOCK_FEATURE_GATES = "--feature-gates=MaxUnavailableStatefulSet=true,DeploymentReplicaSetTerminatingReplicas=true"
+#: A feature of Skiff's controllers that is off by default in the stock version. The stock API server needs it too.
+STOCK_FEATURE_GATES = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true"
 
 
 def parse_options() -> argparse.Namespace:
@@ -52,8 +52,11 @@ def run_scenarios(runner: Runner, seeds: list[int], options: argparse.Namespace,
     steps = 0
     pool = ThreadPoolExecutor(options.concurrency)
     try:
-        for future in as_completed([pool.submit(runner.run, seed) for seed in seeds]):
+        futures = [pool.submit(runner.run, seed) for seed in seeds]
+        for finished, future in enumerate(as_completed(futures), start=1):
             outcome = future.result()
+            if finished % 100 == 0:
+                print(f"{finished} of {len(seeds)} scenarios have run", flush=True)
             signatures = {difference.signature for difference in outcome.differences}
             if shown := signatures if options.show_known else signatures - known:
                 print_outcome(outcome, shown)
@@ -79,10 +82,13 @@ def main(options: argparse.Namespace) -> bool:
     stock_commands = {
         component: [str(options.stock_binaries / program), STOCK_FEATURE_GATES] for component, program in programs.items()
     }
+    # With its two workers, the stock DaemonSet controller falls behind the other scenarios' node changes.
+    stock_commands["controllers"].append("--concurrent-daemonset-syncs=10")
     skiff = Cluster("skiff", options.skiff, skiff_commands, options.logs)
     stock = Cluster("stock", options.stock, stock_commands, options.logs)
     known = read_known_signatures()
-    runner = Runner(skiff, stock, known)
+    # A restart costs the stock programs several seconds of CPU time, so the scenarios that run at once share one.
+    runner = Runner(skiff, stock, known, restart_interval_seconds=1.5 * options.concurrency)
     try:
         skiff.prepare()
         stock.prepare()

@@ -33,7 +33,7 @@ def sync_pod(api: Api, view: View, name: str) -> None:
         return
     if is_terminating(pod):
         if not view.holds_terminations:
-            _terminate(api, pod)
+            terminate(api, pod)
         return
     behaviour = image_of(pod).split(":")[0]
     if is_finished(pod) or behaviour == "hanging":
@@ -50,7 +50,7 @@ def finish_pod(api: Api, pod: Json, exit_code: int) -> None:
     _report_status(api, pod, "Failed" if exit_code else "Succeeded", False, {"terminated": terminated})
 
 
-def _terminate(api: Api, pod: Json) -> None:
+def terminate(api: Api, pod: Json) -> None:
     if not is_finished(pod):
         finish_pod(api, pod, exit_code=143)
     if pod["metadata"].get("deletionGracePeriodSeconds"):
@@ -71,6 +71,9 @@ def _report_status(api: Api, pod: Json, phase: str, ready: bool, state: Json) ->
         "podIP": address,
         "podIPs": [{"ip": address}],
     }
+    if phase != "Running" and not is_ready(pod):
+        # The stock endpoint controllers overlook that an unready pod has stopped, unless its address changes too.
+        status |= {"podIP": None, "podIPs": None}
     # With the version, a report that was made from a stale copy cannot undo a later one.
     patch = {"metadata": {"resourceVersion": pod["metadata"]["resourceVersion"]}, "status": status}
     path = POD.path(pod["metadata"]["namespace"], name_of(pod))

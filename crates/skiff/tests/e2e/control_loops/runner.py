@@ -9,14 +9,16 @@ from . import families, steps
 from .api import wait_until
 from .cluster import Cluster
 from .compare import Difference, compare_objects, compare_safety
-from .kinds import COMPARED, NAMESPACE, NODE, POD, SERVICE_ACCOUNT, STORAGE_CLASS, VOLUME, name_of
+from .kinds import BUDGET, COMPARED, DAEMON_SET, EVENT, NAMESPACE, NODE, SERVICE_ACCOUNT, STORAGE_CLASS, VOLUME, name_of
 from .scenario import RESTART, Scope, Step
 from .summary import summarize
 from .view import View
 
 POLL_SECONDS = 0.1
-#: A restart costs the stock programs several seconds of CPU time, so scenarios share one.
-RESTART_INTERVAL_SECONDS = 30
+#: The stock controllers overlook a pod that leaves a budget, the scaling of its owner, and a node change that starts or stops no pod.
+KINDS_WITH_STALE_STATUS = (BUDGET, DAEMON_SET)
+#: The stock namespace controller starts on a deleted namespace after this time.
+NAMESPACE_CONTROLLER_DELAY_SECONDS = 5
 
 
 @dataclass(frozen=True)
@@ -43,10 +45,11 @@ class Outcome:
 
 
 class Runner:
-    def __init__(self, skiff: Cluster, stock: Cluster, known: Container[str]) -> None:
+    def __init__(self, skiff: Cluster, stock: Cluster, known: Container[str], restart_interval_seconds: float) -> None:
         """A scenario goes on after a known difference in a field, and ends with any other."""
         self._clusters = [skiff, stock]
         self._known = known
+        self._restart_interval_seconds = restart_interval_seconds
         self._restart_lock = threading.Lock()
         self._restarts_begun = 0
         self._is_restarting = False
@@ -60,7 +63,7 @@ class Runner:
             if self._restarts_begun > begun_before:
                 return
             if self._restarts_begun:
-                time.sleep(max(0, self._restarted_at + RESTART_INTERVAL_SECONDS - time.monotonic()))
+                time.sleep(max(0, self._restarted_at + self._restart_interval_seconds - time.monotonic()))
             self._restarts_begun += 1
             self._is_restarting = True
             for cluster in self._clusters:
@@ -109,11 +112,13 @@ class Runner:
         if step is RESTART:
             self.restart_controllers()
         skiff, stock = scopes
-        skiff_result = step.action(skiff)
-        stock_result = step.action(stock)
+        skiff_result = _result_of(step, skiff)
+        stock_result = _result_of(step, stock)
         if skiff_result != stock_result:
             return [Difference(f"result of {' '.join(step.description.split()[:2])}", str(skiff_result), str(stock_result))]
         differences = self._settle(step, skiff.view, stock.view, pace)
+        if _refresh_stale_statuses(stock, differences):
+            differences = self._settle(step, skiff.view, stock.view, pace)
         return differences + list(compare_safety(step, skiff.view.trace, stock.view.trace))
 
     def _settle(self, step: Step, skiff: View, stock: View, pace: Pace) -> list[Difference]:
@@ -138,6 +143,25 @@ class Runner:
         return [Difference("never settles", *last_changes)]
 
 
+def _result_of(step: Step, scope: Scope) -> object:
+    try:
+        return step.action(scope)
+    except TimeoutError as error:
+        # It names the cluster, so that two timeouts are a difference too.
+        return f"{scope.cluster.name} {error}"
+
+
+def _refresh_stale_statuses(stock: Scope, differences: list[Difference]) -> bool:
+    """Touches the stock objects whose status may be stale, and returns whether there were any. Skiff's get no such help."""
+    signatures = [difference.signature for difference in differences]
+    kinds = [kind for kind in KINDS_WITH_STALE_STATUS if any(each.startswith(f"field {kind.name} status") for each in signatures)]
+    for kind in kinds:
+        for thing in stock.view.all(kind):
+            for value in ("now", None):
+                steps.outcome(stock.patch(kind, name_of(thing), {"metadata": {"labels": {"refresh": value}}}))
+    return bool(kinds)
+
+
 def _create_namespace(scope: Scope) -> None:
     scope.cluster.views[scope.name] = scope.view
     steps.outcome(scope.create(NAMESPACE, {"metadata": {"name": scope.name}}))
@@ -145,14 +169,32 @@ def _create_namespace(scope: Scope) -> None:
 
 
 def _clean_up(scope: Scope) -> None:
-    """Starts the deletion of all that the scenario has made, and removes what would hold it up."""
+    """Deletes all that the scenario has made.
+
+    Leaving that to the stock namespace controller would cost more than the scenario, and it would fall behind.
+    """
+    api = scope.cluster.api
     scope.view.holds_terminations = False
     scope.delete(NAMESPACE, scope.name)
-    for kind in COMPARED:
-        for thing in scope.view.all(kind):
+    # Owners go first, so that they do not replace their dependents.
+    for kind in reversed(COMPARED):
+        things = scope.view.all(kind)
+        for thing in things:
             steps.remove_hold(kind, name_of(thing)).action(scope)
             if kind in (NODE, VOLUME, STORAGE_CLASS):
                 scope.delete(kind, name_of(thing))
-    # The pod garbage collector deletes pods that are created from now on, because their nodes are gone.
-    scope.cluster.api.send("DELETE", POD.path(scope.name), {"gracePeriodSeconds": 0})
+        if things and kind.namespaced:
+            api.send("DELETE", kind.path(scope.name), {"gracePeriodSeconds": 0, "propagationPolicy": "Background"})
+    api.send("DELETE", EVENT.path(scope.name))
+    if _becomes_empty(scope.view):
+        api.send("PUT", f"{NAMESPACE.path(name=scope.name)}/finalize", {"metadata": {"name": scope.name}, "spec": {}})
     del scope.cluster.views[scope.name]
+
+
+def _becomes_empty(view: View) -> bool:
+    deadline = time.monotonic() + NAMESPACE_CONTROLLER_DELAY_SECONDS
+    while any(view.all(kind) for kind in COMPARED if kind.namespaced):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True

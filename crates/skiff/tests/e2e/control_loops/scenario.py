@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from .api import MERGE_PATCH, Response
 from .cluster import Cluster
 from .kinds import POD, SCENARIO_LABEL, Json, Kind, is_finished, is_terminating
-from .summary import fields_of, sort_key
+from .summary import fields_of, identity, sort_key
 from .view import View
 
 
@@ -35,7 +35,7 @@ class Scope:
         """The scheduled pods that have not stopped, in an order that is the same in clusters that are alike."""
         pods = [pod for pod in self.view.all(POD) if pod["spec"].get("nodeName")]
         live = [pod for pod in pods if not is_terminating(pod) and not is_finished(pod)]
-        return sorted(live, key=lambda pod: sort_key(fields_of(self.view, POD, pod)))
+        return sorted(live, key=lambda pod: (sort_key(fields_of(self.view, POD, pod)), identity(POD, pod)))
 
 
 @dataclass(frozen=True)

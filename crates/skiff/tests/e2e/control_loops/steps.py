@@ -175,16 +175,18 @@ def evict_pod(random: Random) -> Step:
 
 
 def finish_pod(random: Random, exit_code: int) -> Step:
+    def report_until_finished(scope: Scope, pod: Json) -> bool:
+        current = scope.view.get(POD, name_of(pod))
+        if current is None or uid_of(current) != uid_of(pod) or is_finished(current):
+            return True
+        # This has no effect if the pod has changed meanwhile.
+        kubelet.finish_pod(scope.cluster.api, current, exit_code)
+        return False
+
     def action(scope: Scope, pod: Json) -> None:
-        kubelet.finish_pod(scope.cluster.api, pod, exit_code)
-        wait_until("the pod has finished", lambda: _has_finished(scope, pod))
+        wait_until("the pod has finished", lambda: report_until_finished(scope, pod))
 
     return on_pod(random, f"a pod exits with {exit_code}", action)
-
-
-def _has_finished(scope: Scope, pod: Json) -> bool:
-    current = scope.view.get(POD, name_of(pod))
-    return current is None or uid_of(current) != uid_of(pod) or is_finished(current)
 
 
 def make_pod_unready(random: Random) -> Step:

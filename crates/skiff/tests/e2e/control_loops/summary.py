@@ -26,9 +26,11 @@ PROGRESS_REASONS = ("NewReplicaSetCreated", "FoundNewReplicaSet", "ReplicaSetUpd
 
 def summarize(view: View, with_nodes: bool) -> Summary:
     summary: Summary = {}
+    # The stock controller keeps recreating the revisions that the garbage collector deletes for a terminating StatefulSet.
+    has_stable_revisions = not any(map(is_terminating, view.all(kinds.STATEFUL_SET)))
     for kind in kinds.COMPARED:
         for thing in view.all(kind):
-            if kind is not kinds.ENDPOINT_SLICE:
+            if kind is not kinds.ENDPOINT_SLICE and (kind is not kinds.REVISION or has_stable_revisions):
                 summary.setdefault((kind.name, identity(kind, thing)), []).append(fields_of(view, kind, thing))
     # How endpoints are divided among slices is each controller's choice.
     for endpoint_slice in view.all(kinds.ENDPOINT_SLICE):
@@ -131,7 +133,9 @@ def _status_of(view: View, kind: Kind, thing: Json) -> Json:
     if conditions.get("Progressing", {}).get("reason") in PROGRESS_REASONS:
         conditions["Progressing"]["reason"] = "in progress"
     for name in ("currentRevision", "updateRevision"):
-        if revision := view.get(kinds.REVISION, status.get(name, "")):
+        if is_terminating(thing):
+            status.pop(name, None)
+        elif revision := view.get(kinds.REVISION, status.get(name, "")):
             status[name] = identity(kinds.REVISION, revision)
         elif name in status:
             status[name] = "absent"

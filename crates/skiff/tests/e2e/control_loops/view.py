@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from dataclasses import dataclass, field
 
-from .kinds import COMPARED, POD, Json, Kind, is_finished, is_ready, is_terminating, name_of, uid_of
+from .kinds import COMPARED, POD, Json, Kind, condition_of, is_finished, is_ready, is_terminating, name_of, uid_of
 
 
 @dataclass
@@ -21,6 +21,19 @@ class StepTrace:
     pod_operations: list[str] = field(default_factory=list)
     #: How many objects of each kind that were there before the step began to terminate.
     deletions: Counter[str] = field(default_factory=Counter)
+
+
+def _is_same_but_for_messages(old: Json, new: Json) -> bool:
+    """An unschedulable pod's message counts the nodes of all scenarios, so it may change for ever."""
+    if old is None or condition_of(new, "PodScheduled").get("reason") != "Unschedulable":
+        return False
+
+    def without_messages(pod: Json) -> Json:
+        metadata = pod["metadata"] | {"resourceVersion": None, "managedFields": None}
+        conditions = [condition | {"message": None} for condition in pod["status"].get("conditions") or []]
+        return [metadata, pod["spec"], pod["status"] | {"conditions": conditions}]
+
+    return bool(without_messages(old) == without_messages(new))
 
 
 class View:
@@ -65,7 +78,8 @@ class View:
                 active = self._active_pods()
                 self.trace.fewest_available = min(self.trace.fewest_available, sum(map(is_ready, active)))
                 self.trace.most_active = max(self.trace.most_active, len(active))
-            self.changed_at = time.monotonic()
+            if event_type != "MODIFIED" or not _is_same_but_for_messages(previous, thing):
+                self.changed_at = time.monotonic()
 
     def _active_pods(self) -> list[Json]:
         return [pod for pod in self._objects[POD].values() if not is_terminating(pod) and not is_finished(pod)]

@@ -1,19 +1,21 @@
 """Which nodes are feasible for a pod, whether it is retried when that changes, and whom it preempts."""
 
 import json
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
 
 from .. import kubelet, manifests, steps
 from ..api import wait_until
-from ..kinds import BUDGET, NODE, POD, Json, condition_of
+from ..kinds import BUDGET, NODE, POD, Json, condition_of, is_terminating, name_of
 from ..scenario import Scope, Step
 from ..steps import choose, some_of
 from .accounting import random_budget
 
 NODES = manifests.MAX_NODES
 APPS = ["red", "green", "blue"]
+MAX_RESIDENTS = 13
 GPU = "test.example/gpu"
 #: A retry of an unschedulable pod waits for its backoff, of which the scheduler looks at the end once a second.
 RETRY_SECONDS = 2.5
@@ -168,13 +170,32 @@ def feasibility(random: Random, scenario: str) -> Iterator[Step]:
         yield _change_cluster(random, scenario)
 
 
+def _stop_next_terminating_pod(scope: Scope) -> bool:
+    """Returns whether there was one."""
+    pod = min(filter(is_terminating, scope.view.all(POD)), key=name_of, default=None)
+    if pod is not None:
+        kubelet.terminate(scope.cluster.api, pod)
+    return pod is not None
+
+
+def _stop_terminating_pods() -> Step:
+    """One at a time: if several stop while the waiting pods are retried, a race decides which of those gets the capacity."""
+
+    def action(scope: Scope) -> None:
+        for _ in range(MAX_RESIDENTS):
+            if not _stop_next_terminating_pod(scope):
+                return
+            time.sleep(RETRY_SECONDS)
+
+    return Step("the terminating pods stop, one at a time", action)
+
+
 def preemption(random: Random, scenario: str) -> Iterator[Step]:
     yield _add_nodes(random, scenario, restricted=False)
-    yield _add_residents(random, scenario, random.randint(8, 13), with_priorities=True)
+    yield _add_residents(random, scenario, random.randint(8, MAX_RESIDENTS), with_priorities=True)
     if random.random() < 0.5:
         yield steps.create(BUDGET, random_budget(random, random.choice(APPS)))
-    if random.random() < 0.4:
-        yield steps.hold_terminations(True)
+    yield steps.hold_terminations(True)
     # Preemptors of the same priority would be equally good victims, and wait for the same room.
     for number, priority in enumerate(random.sample(["medium", "high", "top", "patient"], random.randint(1, 3))):
         template = _random_template(random, scenario, probability=0.15)
@@ -183,4 +204,6 @@ def preemption(random: Random, scenario: str) -> Iterator[Step]:
         yield replace(steps.create(POD, manifests.pod(f"preemptor{number}", template)), min_seconds=RETRY_SECONDS)
         if random.random() < 0.3:
             yield _change_cluster(random, scenario)
-    yield replace(steps.hold_terminations(False), min_seconds=RETRY_SECONDS)
+        if random.random() < 0.5:
+            yield _stop_terminating_pods()
+    yield _stop_terminating_pods()

@@ -51,7 +51,8 @@ def service(random: Random, scenario: str) -> Iterator[Step]:
             (5, steps.pod_mishap(random)),
             (2, _create_pod(random, scenario, number)),
             (4, steps.patch(SERVICE, APP, random.choice(edits))),
-            (1, steps.delete(SERVICE, APP, random.choice(steps.DELETION_POLICIES))),
+            # Not Orphan: the stock controller deletes orphaned slices if it looks before the Service is gone.
+            (1, steps.delete(SERVICE, APP, random.choice(["Background", "Foreground"]))),
             (0.5, steps.delete(ENDPOINTS, APP)),
             (0.5, create),
             (0.1, RESTART),

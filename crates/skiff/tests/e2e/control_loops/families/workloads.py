@@ -1,7 +1,6 @@
 """Deployments, StatefulSets and DaemonSets through rollouts, mishaps and deletion."""
 
 import math
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
@@ -16,8 +15,6 @@ from .accounting import random_budget
 APP = "app"
 #: Revisions are ordered by their creation time, which has whole seconds.
 REVISION_SPACING_SECONDS = 1.1
-#: How long a change of a node may take to become a taint and reach the other controllers.
-TAINT_SECONDS = 2.5
 #: There are few images, so that some rollouts return to an earlier revision.
 WORKING_IMAGES = ["ready:1", "ready:2", "ready:3", "ready:4"]
 BROKEN_IMAGES = ["unready:1", "hanging:1"]
@@ -119,8 +116,7 @@ def stateful_set(random: Random, scenario: str) -> Iterator[Step]:
     nodes = 2
     replicas = random.randint(1, 4)
     policy = random.choice(["OrderedReady", "OrderedReady", "Parallel"])
-    unavailable: Json = random.choice([1, 1, 2, "50%"])
-    rolling = {"rollingUpdate": {"partition": random.choice([0, 0, 1, 2]), "maxUnavailable": unavailable}}
+    rolling = {"rollingUpdate": {"partition": random.choice([0, 0, 1, 2])}}
     strategy = choose(random, [(5, rolling), (1, {"type": "OnDelete"})])
     spec = _common_spec(random) | some_of(random, 0.2, ordinals={"start": random.randint(1, 2)})
     spec |= {"replicas": replicas, "serviceName": APP, "podManagementPolicy": policy, "updateStrategy": strategy}
@@ -129,52 +125,54 @@ def stateful_set(random: Random, scenario: str) -> Iterator[Step]:
         spec["volumeClaimTemplates"] = [{"metadata": metadata, "spec": manifests.pvc_spec(scenario)}]
         spec["persistentVolumeClaimRetentionPolicy"] = _retention_policy(random)
         yield steps.create_provisioning_class(scenario)
-    create = steps.create(STATEFUL_SET, manifests.workload(APP, _template(random, scenario), **spec))
+    template = _template(random, scenario)
+    create = steps.create(STATEFUL_SET, manifests.workload(APP, template, **spec))
     is_ordered = policy == "OrderedReady"
     yield from _set_up(random, scenario, nodes, replace(create, ordered=is_ordered))
     for _ in range(random.randint(3, 7)):
         kind_of_step = choose(random, [(4, "roll out"), (2, "scale"), (3, "edit"), (4, "mishap")])
         if kind_of_step == "roll out":
-            max_unavailable = max(1, _scaled(unavailable, replicas, round_up=False))
-            roll_out = _roll_out(random, STATEFUL_SET, IMAGES, RolloutLimits(replicas - max_unavailable, max_active=replicas))
-            yield replace(roll_out, ordered=is_ordered and unavailable == 1)
+            roll_out = _roll_out(random, STATEFUL_SET, IMAGES, RolloutLimits(replicas - 1, max_active=replicas))
+            yield replace(roll_out, ordered=is_ordered)
         elif kind_of_step == "scale":
             replicas = random.randint(0, 5)
             scale = steps.patch(STATEFUL_SET, APP, {"spec": {"replicas": replicas}})
-            yield replace(scale, ordered=is_ordered and unavailable == 1)
+            yield replace(scale, ordered=is_ordered)
         elif kind_of_step == "edit":
             yield _edit_stateful_set(random)
         else:
             yield from _mishap(random, scenario, nodes)
-    yield from _tear_down(random, scenario, STATEFUL_SET, create)
+    if is_ordered:
+        # The stock controller would not adopt the PVC of a pod that is not available.
+        spec.pop("persistentVolumeClaimRetentionPolicy", None)
+    create_again = steps.create(STATEFUL_SET, manifests.workload(APP, template, **spec))
+    yield from _tear_down(random, scenario, STATEFUL_SET, create_again)
+
+
+def _change_retention(random: Random) -> Step:
+    """Only while all pods are available: the stock controller leaves the old policy on the PVC of one that is not."""
+    patch = steps.patch(STATEFUL_SET, APP, {"spec": {"persistentVolumeClaimRetentionPolicy": _retention_policy(random)}})
+
+    def action(scope: Scope) -> object:
+        current = scope.view.get(STATEFUL_SET, APP)
+        is_available = current["status"].get("availableReplicas", 0) == current["spec"]["replicas"]
+        return patch.action(scope) if is_available else None
+
+    return Step(f"if all pods are available, {patch.description}", action)
 
 
 def _edit_stateful_set(random: Random) -> Step:
     partition = {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": random.randrange(4)}}}
-    retention = {"persistentVolumeClaimRetentionPolicy": _retention_policy(random)}
     return choose(
         random,
         [
             (3, steps.patch(STATEFUL_SET, APP, {"spec": partition})),
-            (2, steps.patch(STATEFUL_SET, APP, {"spec": retention})),
+            (2, _change_retention(random)),
             (1, steps.patch(STATEFUL_SET, APP, {"spec": {"ordinals": {"start": random.randrange(3)}}})),
             (1, steps.relabel_pod(random, {"statefulset.kubernetes.io/pod-name": None})),
             (1, steps.delete(PVC, f"data-{APP}-{random.randrange(2)}")),
         ],
     )
-
-
-def _then_refresh_status(step: Step) -> Step:
-    """The stock controller leaves a DaemonSet's status stale after a node change that starts or stops no pod."""
-
-    def action(scope: Scope) -> object:
-        result = step.action(scope)
-        time.sleep(TAINT_SECONDS)
-        for value in ("now", None):
-            steps.outcome(scope.patch(DAEMON_SET, APP, {"metadata": {"labels": {"refresh": value}}}))
-        return result
-
-    return step if step is RESTART else replace(step, action=action)
 
 
 def daemon_set(random: Random, scenario: str) -> Iterator[Step]:
@@ -205,7 +203,7 @@ def daemon_set(random: Random, scenario: str) -> Iterator[Step]:
             nodes = manifests.MAX_NODES
             yield steps.add_node(scenario, nodes - 1, {"pool": "a"})
         else:
-            yield from map(_then_refresh_status, _mishap(random, scenario, nodes, may_hang=False))
+            yield from _mishap(random, scenario, nodes, may_hang=False)
     # A rollout goes through the nodes in no particular order, so one that gets stuck comes last.
     ending = [roll_out(BROKEN_IMAGES), roll_out(IMAGES)][: random.randrange(3)]
     ending += _tear_down(random, scenario, DAEMON_SET, create)

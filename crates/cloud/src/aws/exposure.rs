@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::range::Range;
+use small_code::CollectBTree;
 
 use super::annotations::{self, PREFIX, SUPPORTED, annotation};
 use crate::provider::LoadBalancerSpec;
@@ -51,7 +52,7 @@ pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>
     if admits_all && !has_firewall {
         return None;
     }
-    Some(ranges().filter(|range| range.prefix() > 0).map(|range| range.to_string()).collect())
+    Some(ranges().filter(|range| range.prefix() > 0).map(|range| range.to_string()).collect_btree())
 }
 
 /// Describes the settings that are not applied as written.

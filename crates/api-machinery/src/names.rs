@@ -218,10 +218,13 @@ pub fn path_segment_name(name: &str, prefix: bool) -> Vec<String> {
     if prefix { path_segment_prefix(name) } else { is_path_segment(name) }
 }
 
-/// A prefix may end in a dash, which counts as a letter.
+/// A prefix may end in a dash. As upstream, one letter stands in for the dash and the character before it, so such a
+/// prefix may be one character longer than a name.
 fn unprefixed(name: &str, prefix: bool) -> String {
     match name.strip_suffix('-') {
-        Some(stem) if prefix && name.len() > 1 => format!("{stem}a"),
+        Some(stem) if prefix && !stem.is_empty() => {
+            format!("{}a", stem.strip_suffix(|last: char| last.is_ascii()).unwrap_or(stem))
+        }
         _ => name.to_owned(),
     }
 }
@@ -343,6 +346,9 @@ mod tests {
     fn prefixes_may_end_in_a_dash() {
         assert!(dns_subdomain_name("a-", true).is_empty());
         assert!(!dns_subdomain_name("a-", false).is_empty());
+        assert!(dns_subdomain_name(&format!("{}-", "a".repeat(253)), true).is_empty());
+        assert!(!dns_subdomain_name(&format!("{}-", "a".repeat(254)), true).is_empty());
+        assert!(!dns_subdomain_name("é-", true).is_empty());
         assert!(!dns_label_name("-", true).is_empty());
         assert!(path_segment_name("..", true).is_empty());
     }

@@ -1,6 +1,8 @@
 //! JSON patch (RFC 6902), with upstream's limits: 10,000 operations, and copies that total at most the body size limit.
 //!
-//! As in upstream's library, whose messages these are, negative indices count from the end.
+//! Upstream's library, whose messages these are, is more lenient than the RFC, and users and webhooks rely on that: negative
+//! indices count from the end, an absent field of an existing object reads as null and can be replaced, and an operation
+//! without a `value` has the value null.
 
 use std::sync::LazyLock;
 
@@ -91,8 +93,11 @@ struct Pointer {
 
 impl Pointer {
     fn parse(text: &str) -> Option<Pointer> {
-        let steps = match text.strip_prefix('/') {
-            Some(rest) => rest.split('/').map(|step| step.replace("~1", "/").replace("~0", "~")).collect(),
+        // Upstream ignores whatever precedes the first slash.
+        let steps = match text.split_once('/') {
+            Some((_, rest)) => {
+                rest.split('/').map(|step| step.replace("~1", "/").replace("~0", "~")).collect()
+            }
             None if text.is_empty() => Vec::new(),
             None => return None,
         };
@@ -186,7 +191,7 @@ impl Operation {
             "add" | "replace" | "test" => {}
             _ => return Err(PatchError::UnknownOperation(name).into()),
         }
-        let value = fields.remove("value").ok_or_else(|| bad(format!("operation {name:?} needs a value")))?;
+        let value = fields.remove("value").unwrap_or_default();
         Ok(match name.as_str() {
             "add" => Operation::Add(path, value),
             "replace" => Operation::Replace(path, value),
@@ -208,17 +213,11 @@ impl Document {
             Operation::Remove(path) => self.remove("remove", path, "path").map(drop),
             Operation::Replace(path, value) => self.replace(path, value),
             Operation::Test(path, value) => {
-                let found = get(&self.root, &path.steps)?;
-                // An absent field is null to a test, as it is upstream.
-                if equal(found.unwrap_or(&Value::Null), value) {
-                    Ok(())
-                } else {
-                    Err(PatchError::TestFailed(path.text.clone()))
-                }
+                let found = read(&self.root, path)?.ok_or_else(|| missing("test", "path", path))?;
+                if equal(found, value) { Ok(()) } else { Err(PatchError::TestFailed(path.text.clone())) }
             }
             Operation::Copy { from, to } => {
-                let found =
-                    get(&self.root, &from.steps)?.ok_or_else(|| missing("copy", "from path", from))?;
+                let found = read(&self.root, from)?.ok_or_else(|| missing("copy", "from path", from))?;
                 let value = charge(&mut self.copied, found).map(|()| found.clone())?;
                 self.add("copy", to, value)
             }
@@ -263,9 +262,12 @@ impl Document {
         if path.steps.len() + height(value) > MAX_DEPTH {
             return Err(PatchError::TooDeep);
         }
-        let parents = path.steps.split_last().map_or(&[][..], |(_, parents)| parents);
-        if get_mut(&mut self.root, parents)?.is_none() {
-            return Err(missing("replace", "path", path));
+        if let Some((last, parents)) = path.steps.split_last() {
+            let parent = get_mut(&mut self.root, parents)?.ok_or_else(|| missing("replace", "path", path))?;
+            if let Value::Object(fields) = parent {
+                fields.insert(last.clone(), value.clone());
+                return Ok(());
+            }
         }
         let found = get_mut(&mut self.root, &path.steps)?.ok_or_else(|| missing("replace", "key", path))?;
         *found = value.clone();
@@ -307,6 +309,16 @@ fn index(step: &str, len: usize) -> Result<usize, PatchError> {
     let len = i64::try_from(len).map_err(|_| bad())?;
     let index = if index < 0 { index + len } else { index };
     usize::try_from(index).ok().filter(|_| index < len).ok_or_else(bad)
+}
+
+/// The value at a pointer: null for an absent field, and `None` if what should hold it is missing too.
+fn read<'a>(root: &'a Value, pointer: &Pointer) -> Result<Option<&'a Value>, PatchError> {
+    if let Some((last, parents)) = pointer.steps.split_last()
+        && let Some(Value::Object(fields)) = get(root, parents)?
+    {
+        return Ok(Some(fields.get(last).unwrap_or(&Value::Null)));
+    }
+    get(root, &pointer.steps)
 }
 
 fn get<'a>(root: &'a Value, steps: &[String]) -> Result<Option<&'a Value>, PatchError> {

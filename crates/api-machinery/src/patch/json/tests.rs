@@ -32,6 +32,10 @@ fn operations() {
             json!([{"op": "remove", "path": "/a~1b"}, {"op": "remove", "path": "/m~0n"}]),
             json!({}),
         ),
+        (json!({"a": 1}), json!([{"op": "replace", "path": "/b", "value": 2}]), json!({"a": 1, "b": 2})),
+        (json!({}), json!([{"op": "add", "path": "/a"}]), json!({"a": null})),
+        (json!({}), json!([{"op": "add", "path": "ignored/a", "value": 1}]), json!({"a": 1})),
+        (json!({}), json!([{"op": "copy", "from": "/a", "path": "/b"}]), json!({"b": null})),
         (json!({"": 1}), json!([{"op": "remove", "path": "/"}]), json!({})),
     ];
     for (value, patch, expected) in cases {
@@ -52,8 +56,12 @@ fn errors() {
             "remove operation does not apply: doc is missing path: \"/x\": missing value",
         ),
         (
-            json!([{"op": "replace", "path": "/x", "value": 1}]),
-            "replace operation does not apply: doc is missing key: \"/x\": missing value",
+            json!([{"op": "replace", "path": "/x/y", "value": 1}]),
+            "replace operation does not apply: doc is missing path: \"/x/y\": missing value",
+        ),
+        (
+            json!([{"op": "test", "path": "/x/y", "value": null}]),
+            "test operation does not apply: doc is missing path: \"/x/y\": missing value",
         ),
         (
             json!([{"op": "move", "from": "/x", "path": "/y"}]),
@@ -76,7 +84,6 @@ fn errors() {
             json!([{"op": "add", "path": "a", "value": 1}]),
             "error decoding patch: operation needs a JSON pointer as \"path\"",
         ),
-        (json!([{"op": "add", "path": "/a"}]), "error decoding patch: operation \"add\" needs a value"),
         (
             json!({"op": "add"}),
             "error decoding patch: json: cannot unmarshal object into Go value of type []handlers.jsonPatchOp",
@@ -158,7 +165,7 @@ fn rewritten(operation: &Value, value: &Value) -> Option<Value> {
         "move" => json!([{"op": "remove", "path": from?}, {"op": "add", "path": path, "value": found()?}]),
         "copy" => json!([{"op": "add", "path": path, "value": found()?}]),
         "replace" if path.is_empty() => json!([{"op": "add", "path": path, "value": operation["value"]}]),
-        "replace" => {
+        "replace" if value.pointer(path).is_some() => {
             json!([{"op": "remove", "path": path}, {"op": "add", "path": path, "value": operation["value"]}])
         }
         _ => return None,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use small_code::StableSort;
+use small_code::{CollectBTree, StableSort};
 
 use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
@@ -91,7 +91,7 @@ pub fn search(
         feasible
     };
     if let Some(names) = pending.named.as_ref().filter(|_| pending.profile.has_filter(Plugin::NodeAffinity)) {
-        let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect();
+        let slots: BTreeSet<usize> = names.iter().filter_map(|name| cache.slot(name)).collect_btree();
         return feasible_among(&mut slots.into_iter());
     }
     let enough = nodes_to_score(cache, pending, inter_pod);

@@ -255,6 +255,8 @@ impl Queue {
         let Some(entry) = self.pods.get_mut(key) else { return };
         if matches!(entry.place, SubQueue::Taken(_)) {
             entry.failed = true;
+            // The backoff begins now, or an attempt that was slow to fail would have none.
+            entry.attempted = Some(now);
             self.back_off(key, now, QueueingHint::None, ATTEMPT_FAILURE);
         }
     }
@@ -309,7 +311,8 @@ impl Queue {
         while let Some((due, key)) = self.unschedulable.first().cloned()
             && due <= now
         {
-            self.requeue(&key, SubQueue::Active, "UnschedulableTimeout");
+            // The timeout may be configured below the backoff, even as zero.
+            self.back_off(&key, now, QueueingHint::None, "UnschedulableTimeout");
         }
     }
 

@@ -12,6 +12,7 @@ use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::labels::{self, Labels};
+use small_code::CollectBTree;
 
 use crate::constraints::{ANY_NAMESPACE, AffinityTerm, Peers, PodConstraints, PodIdentity, Spread};
 
@@ -115,7 +116,7 @@ impl<T: Ord + Clone> Postings<T> {
 
     /// The items that have any of the values.
     fn any_of(&self, values: &[String]) -> BTreeSet<&T> {
-        values.iter().filter_map(|value| self.0.get(value)).flatten().collect()
+        values.iter().filter_map(|value| self.0.get(value)).flatten().collect_btree()
     }
 }
 
@@ -299,7 +300,7 @@ impl PodTopologyIndex {
         let selectors = selectors.filter_map(|key| self.services.get(key));
         let selecting = selectors
             .filter(|selector| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value)));
-        let required: BTreeMap<&String, &String> = selecting.flatten().collect();
+        let required: BTreeMap<&String, &String> = selecting.flatten().collect_btree();
         required
             .into_iter()
             .filter_map(|(key, value)| Requirement::new(key, Operator::Equals, [value.clone()]).ok())

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::resource::v1::{DeviceCapacity, DeviceCounterConsumption};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as WireQuantity;
+use small_code::CollectBTree;
 
 use super::pools::{Pool, PublishedDevice};
 
@@ -40,10 +41,10 @@ pub(super) fn consumed(requested: &Amounts, device: &PublishedDevice) -> Option<
     let amounts = capacities().map(|(name, capacity)| {
         let wanted =
             requested.iter().filter(|(wanted, _)| is_same(name, wanted)).map(|(_, amount)| *amount).max();
-        let amount = round_up(wanted, capacity).filter(|amount| *amount <= parse(&capacity.value))?;
-        Some((name.clone(), amount))
+        let amount = round_up(wanted, capacity).filter(|amount| *amount <= parse(&capacity.value));
+        amount.map(|amount| (name.clone(), amount)).ok_or(())
     });
-    amounts.collect()
+    amounts.try_collect_btree().ok()
 }
 
 /// The smallest amount of at least `wanted` that the capacity's request policy allows.

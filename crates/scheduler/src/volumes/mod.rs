@@ -285,13 +285,15 @@ impl Volumes {
     ) -> Result<Option<Arc<PersistentVolume>>, Conflict> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let assumed = self.assumed.get(key);
+        // Pods that share the PVC may run wherever its chosen PV can be reached, not only beside the first of them.
+        if let Some(chosen) = assumed.and_then(|assumed| assumed.volume.as_ref()) {
+            let volume = self.volumes.get(chosen).filter(|volume| volumes::reaches(node, volume));
+            return volume.cloned().map(Some).ok_or(Conflict::NoVolume);
+        }
         let selected = assumed.map(|assumed| assumed.node.as_str());
         let selected = selected.or_else(|| annotation(&claim.metadata, volumes::SELECTED_NODE));
         if selected.is_some_and(|selected| selected != name) {
             return Err(Conflict::NoVolume);
-        }
-        if let Some(known) = assumed.and_then(|assumed| assumed.volume.as_ref()) {
-            return self.volumes.get(known).cloned().map(Some).ok_or(Conflict::NoVolume);
         }
         if selected.is_none() {
             let chosen: BTreeSet<&String> = self

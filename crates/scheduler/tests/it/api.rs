@@ -20,6 +20,8 @@ type Reply = Response<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 pub struct State {
     version: u64,
     pub pods: BTreeMap<String, Value>,
+    /// The last state of the pods that the scheduler deleted.
+    pub deleted_pods: Vec<Value>,
     /// Objects other than pods, by plural and name.
     pub objects: BTreeMap<(&'static str, String), Value>,
     /// For the next writes of a ResourceClaim's status that fail: whether each takes effect first.
@@ -109,6 +111,18 @@ impl Api {
                 Some(pod) => whole(200, pod),
                 None => failure(404, "gone"),
             },
+            ("DELETE", ["namespaces", "default", "pods", name]) => {
+                let mut state = self.state();
+                let pod = state.pods[*name].clone();
+                state.delete_pod(name);
+                let response = whole(200, &pod);
+                state.deleted_pods.push(pod);
+                response
+            }
+            ("PUT", ["persistentvolumes", name]) => {
+                self.put("persistentvolumes", name, body);
+                whole(200, &self.state().objects[&("persistentvolumes", (*name).to_owned())])
+            }
             ("POST", ["namespaces", "default", "pods", name, "binding"]) => self.state().bind(name, &body),
             ("PATCH", ["namespaces", "default", "pods", name, "status"]) => {
                 self.state().set_status(name, &body)
@@ -236,7 +250,8 @@ impl State {
 
     fn set_status(&mut self, name: &str, patch: &Value) -> Reply {
         let Some(mut pod) = self.pods.get(name).cloned() else { return failure(404, "not found") };
-        if patch["metadata"]["resourceVersion"] != pod["metadata"]["resourceVersion"] {
+        let precondition = patch["metadata"].get("resourceVersion");
+        if precondition.is_some_and(|version| *version != pod["metadata"]["resourceVersion"]) {
             return failure(409, "the object has been modified");
         }
         merge(&mut pod, patch);

@@ -523,3 +523,22 @@ fn shares_of_a_device_never_exceed_its_capacity() {
     let claims = [one(&wanting("9Gi")), one(&wanting("1Gi")), one(&wanting("1Gi"))];
     assert_eq!(outcomes(&mut cluster(false, &Value::Null), &claims), ["", "r=d", ""]);
 }
+
+#[test]
+fn a_nominated_pod_gives_up_a_claim_that_no_node_reaches() {
+    let mut cluster = Cluster::new(&["a"]);
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["gone"]}]});
+    let status = json!({"allocation": {"nodeSelector": {"nodeSelectorTerms": [term]}}});
+    cluster.claim("c", &one(&json!({})), &json!({"status": status}));
+    let spec =
+        json!({"preemptionPolicy": "Never", "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]});
+    let nominee = pod("p", &json!({"spec": spec, "status": {"nominatedNodeName": "a"}}));
+    cluster.scheduler.pod_changed(&key("p"), Some(nominee), cluster.now);
+    let report = cluster.decide().unwrap_err();
+    assert!(
+        report.message.contains("on the node. still not schedulable, preemption: "),
+        "{}",
+        report.message
+    );
+    assert!(report.release.is_some());
+}

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::{Api, State};
+use crate::world::{sized, with};
 use crate::{node, pod, requesting};
 
 struct Running {
@@ -285,4 +286,77 @@ async fn a_pod_is_not_bound_if_its_volume_is_provisioned_out_of_reach_or_its_nod
         assert_eq!(api.state().bindings, 0);
         running.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_victim_is_marked_at_its_generation_before_it_is_deleted() {
+    let api = Api::default();
+    put_node(&api, "n", &json!({}));
+    put_pod(
+        &api,
+        "victim",
+        &with(sized("4", 0), &json!({"metadata": {"generation": 3}, "spec": {"nodeName": "n"}})),
+    );
+    put_pod(&api, "urgent", &sized("4", 10));
+    let running = Running::start(&api);
+    api.until("bound", |state| on(state, "urgent") == "n").await;
+    let marked = api.state().deleted_pods[0]["status"]["conditions"][0].clone();
+    assert_eq!(marked["type"], "DisruptionTarget");
+    assert_eq!(marked["observedGeneration"], 3);
+    running.stop().await;
+}
+
+/// The pod `p`, whose PVC `c` the scheduler promises the PV `v` to. No controller completes the binding.
+async fn waiting_for_its_volume(api: &Api) -> Running {
+    put_node(api, "n", &json!({}));
+    let class = json!({"metadata": {"name": "late"}, "provisioner": "x/y", "volumeBindingMode": "WaitForFirstConsumer"});
+    api.put("storageclasses", "late", class);
+    api.put("persistentvolumes", "v", available_volume());
+    let metadata = json!({"name": "c", "namespace": "default", "uid": "c"});
+    api.put(
+        "persistentvolumeclaims",
+        "c",
+        json!({"metadata": metadata, "spec": {"storageClassName": "late"}}),
+    );
+    put_pod(
+        api,
+        "p",
+        &json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}}),
+    );
+    let running = Running::start(api);
+    let volume = ("persistentvolumes", "v".to_owned());
+    api.until("promised", |state| state.objects[&volume]["spec"]["claimRef"]["name"] == "c").await;
+    running
+}
+
+fn available_volume() -> Value {
+    json!({"metadata": {"name": "v"}, "spec": {"storageClassName": "late"}, "status": {"phase": "Available"}})
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_volume_ends_when_its_claim_ref_is_reset() {
+    let api = Api::default();
+    let running = waiting_for_its_volume(&api).await;
+    api.put("persistentvolumes", "v", available_volume());
+    api.until("reported", |state| {
+        condition(state, "p", "message").contains("ClaimRef got reset for pv \"v\"")
+    })
+    .await;
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_is_deleted_while_it_waits_for_a_volume_is_not_bound() {
+    let api = Api::default();
+    let running = waiting_for_its_volume(&api).await;
+    api.state().delete_pod("p");
+    // Virtual time, in which everything that is pending happens.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let mut claim = api.state().objects[&("persistentvolumeclaims", "c".to_owned())].clone();
+    claim["metadata"]["annotations"] = json!({"pv.kubernetes.io/bind-completed": "yes"});
+    claim["spec"]["volumeName"] = "v".into();
+    api.put("persistentvolumeclaims", "c", claim);
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    assert_eq!(api.state().bindings, 0);
+    running.stop().await;
 }

@@ -2,6 +2,7 @@
 //! a small API of its own.
 
 mod api;
+mod attempts;
 mod dra;
 mod filters;
 mod looping;

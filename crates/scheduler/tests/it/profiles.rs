@@ -12,13 +12,13 @@ use tokio::time::Instant;
 use crate::scores::among;
 use crate::{cache, key, node, place, pod, requesting};
 
-fn read(all: Value) -> Result<Profiles, String> {
+pub fn read(all: Value) -> Result<Profiles, String> {
     let all: Vec<ProfileConfiguration> = serde_json::from_value(all).map_err(|error| error.to_string())?;
     profiles(&all, None).map_err(|error| error.to_string())
 }
 
 /// A pending pod for a single profile with these settings.
-fn pending(pod_over: &Value, profile: Value) -> PendingPod {
+pub fn pending(pod_over: &Value, profile: Value) -> PendingPod {
     let profiles = read(json!([profile])).expect("a profile");
     PendingPod::of(pod("new", pod_over), profiles.get("").expect("the default").clone())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduler::queue::{Queue, QueueingHint};
+use scheduler::queue::{Backoff, Queue, QueueingHint};
 use serde_json::json;
 use tokio::time::{Instant, advance};
 
@@ -126,5 +126,26 @@ async fn another_pod_of_the_same_name_starts_anew() {
     take(&mut queue);
     queue.refused(&key("p"), Instant::now());
     offer(&mut queue, "p", &json!({"metadata": {"uid": "another"}}));
+    assert_eq!(take(&mut queue).as_deref(), Some("p"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_is_slow_to_fail_still_backs_off() {
+    let mut queue = Queue::default();
+    offer(&mut queue, "p", &json!({}));
+    take(&mut queue);
+    advance(Duration::from_secs(30)).await;
+    queue.failed(&key("p"), Instant::now());
+    assert_eq!(queue.next_due(), Some(Instant::now() + Duration::from_secs(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unschedulable_timeout_of_zero_does_not_skip_backoff() {
+    let mut queue = Queue::new(Backoff { unschedulable: Duration::ZERO, ..Backoff::default() });
+    offer(&mut queue, "p", &json!({}));
+    take(&mut queue);
+    queue.refused(&key("p"), Instant::now());
+    assert_eq!(take(&mut queue), None);
+    advance(Duration::from_secs(1)).await;
     assert_eq!(take(&mut queue).as_deref(), Some("p"));
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide};
+use scheduler::inter_pod::InterPodState;
 use scheduler::pod_info::PendingPod;
 use scheduler::profile::Profile;
 use serde_json::{Value, json};
@@ -92,6 +93,32 @@ fn a_pod_that_requests_only_a_gpu_is_not_scored_for_balance() {
         ("b", requesting(json!({"cpu": "1500m", "memory": "3Gi"}))),
     ];
     assert_eq!(best([with_gpu(), with_gpu(), json!({})], &there, &requesting(gpu.clone())), ["a"]);
+}
+
+#[test]
+fn a_pod_weighs_the_logarithm_of_the_scored_domains_in_the_spread_score() {
+    let zoned = |zone: &str| json!({"metadata": {"labels": {"zone": zone}}});
+    let mut cache = cache(&[("a", zoned("1")), ("b", zoned("1")), ("c", zoned("2"))]);
+    let peer = json!({"metadata": {"labels": {"app": "web"}}});
+    for (name, node) in [("first", "a"), ("second", "a"), ("third", "b")] {
+        place(&mut cache, name, node, &peer);
+    }
+    for (topology_key, max_skew, nodes, expected) in [
+        // ln(3 + 2) for each pod, rounded.
+        ("kubernetes.io/hostname", 1, &["a", "b", "c"][..], &[3, 2, 0][..]),
+        // ln(2 + 2) for each pod, and maxSkew - 1.
+        ("zone", 2, &["a", "b", "c"], &[5, 5, 1]),
+        // ln(1 + 2) for each pod: the zone without a feasible node does not count.
+        ("zone", 1, &["a", "b"], &[3, 3]),
+    ] {
+        let constraint = json!({"topologyKey": topology_key, "maxSkew": max_skew, "whenUnsatisfiable": "ScheduleAnyway",
+            "labelSelector": {"matchLabels": {"app": "web"}}});
+        let pending = pending(&json!({"spec": {"topologySpreadConstraints": [constraint]}}));
+        cache.learn(&pending);
+        let slots: Vec<usize> = nodes.iter().map(|name| cache.slot(name).expect("a node")).collect();
+        let scores = InterPodState::of(&cache, &pending).spread_scores(&slots).expect("a soft constraint");
+        assert_eq!(scores.into_iter().flatten().collect::<Vec<_>>(), expected, "{topology_key} {nodes:?}");
+    }
 }
 
 /// Memoized node results must also be valid for the next pod.

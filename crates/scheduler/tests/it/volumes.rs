@@ -6,11 +6,13 @@ use component::ObjectKey;
 use component::api::Decode;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
 use scheduler::cache::SchedulerCache;
-use scheduler::decide::{Decision, decide};
+use scheduler::decide::{Decision, decide, refusals};
 use scheduler::preempt::Preemption;
+use scheduler::reject::Reject;
+use scheduler::volumes::Conflict;
 use serde_json::{Value, json};
 
-use crate::{cache, key, node, pending, place};
+use crate::{cache, key, node, pending, place, profiles};
 
 fn parsed<T: Decode>(value: &Value) -> Arc<T> {
     Arc::new(T::decode(&value.to_string()).expect("an object"))
@@ -202,6 +204,56 @@ fn an_assumed_pv_is_reserved_until_forgotten() {
     assert!(decided(&cache, &using(&["second"])).contains("didn't find available persistent volumes"));
     cache.volumes_mut().forget(&first.usage.claims);
     assert_eq!(decided(&cache, &using(&["second"])), "b");
+}
+
+/// A PV of the class `local` that every node reaches.
+fn set_network_volume(cache: &mut SchedulerCache, size: &str) {
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "local", "capacity": {"storage": size}});
+    let volume = json!({"metadata": {"name": size}, "status": {"phase": "Available"}, "spec": spec});
+    cache.volumes_mut().set_volume(size, Some(parsed(&volume)));
+}
+
+#[test]
+fn pods_that_share_a_pvc_run_wherever_its_assumed_pv_is_reached() {
+    let mut cache = cluster();
+    set_network_volume(&mut cache, "1Gi");
+    set_claim(&mut cache, "shared", "local", &json!({}), &json!({}));
+    let choices = cache.volumes().choose(&pending(&using(&["shared"])), &node("b", &json!({})));
+    cache.volumes_mut().assume(&choices.expect("there is a volume"), "b");
+    assert_eq!(decided(&cache, &using(&["shared"])), "a b");
+}
+
+#[test]
+fn the_smallest_pvc_of_a_pod_chooses_first() {
+    let mut cache = cluster();
+    set_network_volume(&mut cache, "2Gi");
+    set_network_volume(&mut cache, "3Gi");
+    set_claim(
+        &mut cache,
+        "large",
+        "local",
+        &json!({}),
+        &json!({"resources": {"requests": {"storage": "2Gi"}}}),
+    );
+    set_claim(&mut cache, "small", "local", &json!({}), &json!({}));
+    let choices = cache.volumes().choose(&pending(&using(&["large", "small"])), &node("a", &json!({})));
+    let choices = choices.expect("there are volumes");
+    let small = choices.iter().find(|choice| choice.claim.metadata.name.as_deref() == Some("small"));
+    let volume = small.and_then(|choice| choice.volume.as_ref()).expect("a PV");
+    assert_eq!(volume.metadata.name.as_deref(), Some("2Gi"));
+}
+
+#[test]
+fn volume_restrictions_come_first_and_can_be_disabled_alone() {
+    let mut cache = cluster();
+    set_claim(&mut cache, "mine", "local", &json!({}), &json!({"accessModes": ["ReadWriteOncePod"]}));
+    place(&mut cache, "there", "a", &using(&["mine"]));
+    let disabled = json!({"plugins": {"multiPoint": {"disabled": [{"name": "VolumeRestrictions"}]}}});
+    for (profile, expected) in [(json!({}), Conflict::Exclusive), (disabled, Conflict::NoVolume)] {
+        let pending = profiles::pending(&using(&["mine"]), profile);
+        assert_eq!(refusals(&cache, &pending)[0].1, Reject::Volumes(expected));
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use api_machinery::entropy::Entropy;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use async_trait::async_trait;
+use pod_rules::quota::LimitedResource;
 use serde_json::{Value, json};
 
 pub use crate::admission::settings::AdmissionSettings;
@@ -138,6 +139,10 @@ impl Gate for ClusterGate {
         self.admission.settings.runs(name)
     }
 
+    fn limited_resources(&self) -> &[LimitedResource] {
+        &self.admission.settings.limited_resources
+    }
+
     async fn reads_template(&self, info: &RequestInfo) -> bool {
         self.admission.reads_template(info).await
     }
@@ -166,6 +171,10 @@ impl Gate for ClusterGate {
     async fn token(&self, _: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError> {
         let Authenticator { lookup, tokens, clock, .. } = &self.authenticator;
         reviews::token_request(&**lookup, tokens, clock, account, request).await
+    }
+
+    fn default_token_audiences(&self) -> &[String] {
+        self.authenticator.tokens.audiences()
     }
 
     async fn used_secret(&self) -> (String, String) {

@@ -11,7 +11,11 @@ use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use async_trait::async_trait;
 use bytes::Bytes;
+use pod_rules::quota::LimitedResource;
 use serde_json::Value;
+
+/// The default of a `TokenRequest`'s `expirationSeconds`.
+pub const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Any error that a body can end with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -132,7 +136,7 @@ pub struct AdmissionRequest<'a> {
     pub old: Option<&'a Value>,
     /// Nothing will be stored.
     pub dry_run: bool,
-    /// The `CreateOptions`, `UpdateOptions`, `PatchOptions` or `DeleteOptions` of the request.
+    /// The `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request.
     pub options: &'a Value,
 }
 
@@ -336,6 +340,11 @@ pub trait Gate: Send + Sync {
         true
     }
 
+    /// What may be consumed only in namespaces with a quota for it.
+    fn limited_resources(&self) -> &[LimitedResource] {
+        &[]
+    }
+
     /// Whether `user` may do this.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError>;
 
@@ -361,6 +370,9 @@ pub trait Gate: Send + Sync {
 
     /// Handles `serviceaccounts/NAME/token`: fills in the status of a `TokenRequest` for a stored service account.
     async fn token(&self, user: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError>;
+
+    /// The audiences of a token whose request names none.
+    fn default_token_audiences(&self) -> &[String];
 
     /// Waits for the namespace and name of a Secret whose legacy token was just used.
     async fn used_secret(&self) -> (String, String) {

@@ -320,7 +320,8 @@ fn mutation(making: &Environment, one: &Json, path: &Path<'_>, errors: &mut Erro
 }
 
 impl FailedValidation {
-    fn failure(index: usize, message: String) -> FailedValidation {
+    /// A validation that could not be evaluated.
+    pub fn failure(index: usize, message: String) -> FailedValidation {
         FailedValidation { index, message, reason: "Invalid".to_owned(), failed: true }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use pod_rules::resources;
 use serde_json::json;
+use small_code::CollectBTree;
 
 use super::{is, list_mut};
 use crate::references::{items, text};
@@ -18,7 +19,8 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
     let containers = items(spec, "containers").chain(items(spec, "initContainers"));
     let requests = containers.filter_map(|container| container["resources"]["requests"].as_object());
     let names = requests.flat_map(|requests| requests.keys());
-    let extended: BTreeSet<String> = names.filter(|name| resources::is_extended(name)).cloned().collect();
+    let extended: BTreeSet<String> =
+        names.filter(|name| resources::is_extended(name)).cloned().collect_btree();
     if extended.is_empty() {
         return;
     }

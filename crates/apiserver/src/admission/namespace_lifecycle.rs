@@ -16,7 +16,8 @@ pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     }
     let namespace = request.info.namespace.as_str();
     let reviews = request.resource.group == "authorization.k8s.io";
-    if namespace.is_empty() || request.operation == Operation::Delete || reviews {
+    let adds_content = matches!(request.operation, Operation::Create | Operation::Update);
+    if namespace.is_empty() || !adds_content || reviews {
         return Ok(());
     }
     let Some(found) = lookup.get("", "namespaces", "", namespace).await? else {
@@ -59,6 +60,7 @@ mod tests {
             (Operation::Update, "z", None),
             (Operation::Delete, "z", None),
             (Operation::Delete, "b", None),
+            (Operation::Connect, "b", None),
         ];
         for (operation, namespace, want) in table {
             let pod = json!({"metadata": {"name": "p"}});

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::decode::yaml;
+use pod_rules::quota::LimitedResource;
 use serde::Deserialize;
 use small_code::CollectBTree;
 
@@ -52,6 +53,8 @@ pub struct AdmissionSettings {
     switched: BTreeSet<String>,
     /// `tolerationSeconds` for not-ready and for unreachable nodes.
     pub toleration_seconds: [i64; 2],
+    /// What the ResourceQuota plugin admits only under a quota.
+    pub limited_resources: Vec<LimitedResource>,
     pub(super) pod_security: PodSecuritySettings,
     pub(super) event_limits: Vec<EventLimit>,
     pub(super) node_selectors: NodeSelectors,
@@ -62,6 +65,7 @@ impl Default for AdmissionSettings {
         Self {
             switched: BTreeSet::new(),
             toleration_seconds: [300; 2],
+            limited_resources: Vec::new(),
             pod_security: PodSecuritySettings::default(),
             event_limits: Vec::new(),
             node_selectors: NodeSelectors::new(),
@@ -82,6 +86,7 @@ enum ConfigurablePlugin {
     PodSecurity,
     EventRateLimit,
     PodNodeSelector,
+    ResourceQuota,
 }
 
 #[derive(Deserialize)]
@@ -101,6 +106,7 @@ struct PluginConfiguration {
     defaults: Option<Defaults>,
     exemptions: Option<Exemptions>,
     limits: Option<Vec<EventLimit>>,
+    limited_resources: Option<Vec<LimitedResource>>,
     pod_node_selector_plugin_config: Option<BTreeMap<String, Option<String>>>,
 }
 
@@ -199,6 +205,11 @@ impl AdmissionSettings {
                 expect("eventratelimit.admission.k8s.io", "Configuration")?;
                 self.event_limits = file.limits.take().unwrap_or_default();
             }
+            ConfigurablePlugin::ResourceQuota => {
+                expect("resourcequota.admission.k8s.io", "Configuration")
+                    .or_else(|_| expect("apiserver.config.k8s.io", "ResourceQuotaConfiguration"))?;
+                self.limited_resources = file.limited_resources.take().unwrap_or_default();
+            }
             ConfigurablePlugin::PodNodeSelector => {
                 for (key, selector) in file.pod_node_selector_plugin_config.take().into_iter().flatten() {
                     let parsed = pod_node_selector::parse(&selector.unwrap_or_default());
@@ -210,6 +221,7 @@ impl AdmissionSettings {
         let left = [
             ("defaults", file.defaults.is_some()),
             ("exemptions", file.exemptions.is_some()),
+            ("limitedResources", file.limited_resources.is_some()),
             ("limits", file.limits.is_some()),
             ("podNodeSelectorPluginConfig", file.pod_node_selector_plugin_config.is_some()),
         ];

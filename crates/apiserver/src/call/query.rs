@@ -254,13 +254,14 @@ impl WriteOptions {
         }
     }
 
+    /// A patch is a create or an update to admission, which never sees `PatchOptions`.
     pub fn to_value(&self, kind: &str) -> Cow<'static, Value> {
-        const KINDS: [&str; 3] = ["CreateOptions", "UpdateOptions", "PatchOptions"];
-        static EMPTY: LazyLock<[Value; 3]> = LazyLock::new(|| KINDS.map(empty));
+        const KINDS: [&str; 2] = ["CreateOptions", "UpdateOptions"];
+        static EMPTY: LazyLock<[Value; 2]> = LazyLock::new(|| KINDS.map(empty));
         fn empty(kind: &str) -> Value {
             json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"})
         }
-        let is_empty = !self.dry_run && self.manager.is_empty() && self.force.is_none();
+        let is_empty = !self.dry_run && self.manager.is_empty();
         if let Some(at) = KINDS.iter().position(|known| is_empty && *known == kind) {
             return Cow::Borrowed(&EMPTY[at]);
         }
@@ -270,9 +271,6 @@ impl WriteOptions {
         }
         if !self.manager.is_empty() {
             value["fieldManager"] = self.manager.as_str().into();
-        }
-        if let Some(force) = self.force {
-            value["force"] = force.into();
         }
         Cow::Owned(value)
     }

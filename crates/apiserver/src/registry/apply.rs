@@ -67,7 +67,7 @@ async fn to_existing(
         call,
         lens,
         dry_run: options.dry_run,
-        options: options.to_value("PatchOptions"),
+        options: options.to_value("UpdateOptions"),
         admit: true,
         owner,
     };

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::changes;
 use super::context::{MAX_ATTEMPTS, Registry};
+use super::create::complete_subresource_body;
 use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use super::states::States;
@@ -61,11 +62,12 @@ pub async fn bind(
             )));
         }
     };
-    validate(&binding, &name)?;
+    complete_subresource_body(call, "v1", "Binding", &mut binding)?;
     meta::set_name(&mut binding, &name);
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     registry.admission.mutate(&admission, Some(&mut binding), warnings).await?;
+    validate(&binding, &name)?;
     registry.admission.check(&admission, Some(&mut binding), warnings).await?;
     let mut pod = call.about(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.

@@ -249,6 +249,18 @@ pub fn set_namespace_from_path(
     Ok(())
 }
 
+/// Completes a body that is posted to a subresource, so that admission finds what its client may leave out.
+pub fn complete_subresource_body(
+    call: &ResourceCall,
+    api_version: &str,
+    kind: &str,
+    body: &mut Value,
+) -> Result<(), ApiError> {
+    body["apiVersion"] = api_version.into();
+    body["kind"] = kind.into();
+    set_namespace_from_path(&call.stored, &call.namespace, body)
+}
+
 /// Whether the store has an object with this key. It is an error if that one is terminating.
 async fn is_taken(
     registry: &Registry,

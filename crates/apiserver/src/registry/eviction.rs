@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::context::{MAX_ATTEMPTS, Registry, SERVER_FIELD_MANAGER, current, status_of};
-use super::create::DesiredObject;
+use super::create::{DesiredObject, complete_subresource_body};
 use super::delete::delete_object;
 use super::delete_options::DeleteOptions;
 use super::field_manager::FieldManager;
@@ -40,6 +40,7 @@ pub async fn evict(
     if meta::name(&eviction) != call.info.name {
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }
+    complete_subresource_body(call, "policy/v1", "Eviction", &mut eviction)?;
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     registry.admission.mutate(&admission, Some(&mut eviction), warnings).await?;

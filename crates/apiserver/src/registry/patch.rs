@@ -63,7 +63,7 @@ pub async fn patch(
         call,
         lens: &lens,
         dry_run: options.dry_run,
-        options: options.to_value("PatchOptions"),
+        options: options.to_value("UpdateOptions"),
         admit: true,
         owner: &owner,
     };

@@ -4,7 +4,7 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use http::StatusCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::context::{Registry, current};
 use super::create;
@@ -14,6 +14,7 @@ use super::reply::Reply;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
+use crate::types::DEFAULT_TOKEN_SECONDS;
 
 pub async fn review(
     registry: &Registry,
@@ -81,7 +82,13 @@ pub async fn token(
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     let stored = current(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
     let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
+    // Policies that limit tokens read these fields, so they are defaulted first, each at upstream's stage.
+    default_field(&mut request, "metadata", "namespace", call.namespace.as_str().into());
+    default_field(&mut request, "spec", "expirationSeconds", DEFAULT_TOKEN_SECONDS.into());
     registry.admission.mutate(&admission, Some(&mut request), warnings).await?;
+    default_field(&mut request, "metadata", "name", meta::name(&account).into());
+    default_field(&mut request, "metadata", "uid", meta::uid(&account).into());
+    default_field(&mut request, "spec", "audiences", registry.gate.default_token_audiences().into());
     registry.admission.check(&admission, Some(&mut request), warnings).await?;
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64();
     registry.gate.token(&call.user, &account, &mut request).await?;
@@ -96,4 +103,16 @@ pub async fn token(
     let now = registry.clock.now_rfc3339();
     meta::set_text(&mut request, "creationTimestamp", &now);
     Ok(Reply::value(request).with_code(StatusCode::CREATED))
+}
+
+/// Sets a field of a section of a `TokenRequest` if it is absent or empty.
+fn default_field(request: &mut Value, section: &str, field: &str, default: Value) {
+    let section = &mut request[section];
+    if !section.is_object() {
+        *section = json!({});
+    }
+    let value = &mut section[field];
+    if value.is_null() || value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty) {
+        *value = default;
+    }
 }

@@ -131,7 +131,7 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
     let rules = &call.stored.rules;
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
-    let stored_finalizers = BTreeSet::from_iter(meta::finalizers(old));
+    let stored_finalizers: BTreeSet<_> = meta::finalizers(old).into_iter().collect_btree();
     let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
     if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
         errors.extend(new_violations(

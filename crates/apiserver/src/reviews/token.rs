@@ -11,9 +11,8 @@ use serde_json::{Value, json};
 
 use crate::references::{node_name, text};
 use crate::tokens::{Bound, Claims, Reference, Tokens};
-use crate::types::Lookup;
+use crate::types::{DEFAULT_TOKEN_SECONDS, Lookup};
 
-const DEFAULT_SECONDS: i64 = 3600;
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const MAX_AUDIENCES: usize = 64;
@@ -89,7 +88,7 @@ fn check_names(account: &Value, request: &Value) -> Result<(), ApiError> {
 
 fn seconds(request: &Value) -> Result<i64, ApiError> {
     let Some(given) = request.pointer("/spec/expirationSeconds").filter(|given| !given.is_null()) else {
-        return Ok(DEFAULT_SECONDS);
+        return Ok(DEFAULT_TOKEN_SECONDS);
     };
     let seconds =
         given.as_i64().ok_or_else(|| ApiError::bad_request("spec.expirationSeconds must be an integer"))?;

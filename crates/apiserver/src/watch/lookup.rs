@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 use api_machinery::status::ApiError;
 use async_trait::async_trait;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::cache::Cache;
 use super::object::Cached;
@@ -119,7 +120,7 @@ impl Lookup for Cache {
 
     fn changes(&self, group: &str, plural: &str, after: u64) -> Option<Vec<ChangedObject>> {
         let cache = self.by_name(group, plural)?;
-        let keys = BTreeSet::from_iter(cache.changed_keys(after)?);
+        let keys: BTreeSet<Box<str>> = cache.changed_keys(after)?.into_iter().collect_btree();
         let with_value = |key: Box<str>| {
             let value = cache.get(&key).and_then(|object| object.content());
             (key, value)

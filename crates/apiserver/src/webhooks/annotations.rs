@@ -43,14 +43,14 @@ impl Invocation<'_> {
     /// A patch shows parts of the object, so it needs the level `Request`.
     pub fn patched(self, patch: &[u8]) {
         telemetry::audit(Level::Request, |record| match serde_json::from_slice::<Value>(patch) {
-            Ok(patch) if patch != json!([]) => {
+            Ok(patch) => {
                 record.annotate(
                     &self.key("patch"),
                     self.value(&format!(r#""patch":{patch},"patchType":"JSONPatch""#)),
                 );
             }
             // The webhook sent no operations.
-            _ => {}
+            Err(_) => {}
         });
     }
 

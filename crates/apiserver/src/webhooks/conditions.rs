@@ -11,7 +11,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use cel::Variables;
 use cel::authorizer::{Attributes, Authorizer, Decision, authorizer, request_resource};
-use cel::conditions::request_schema;
+use cel::conditions::{Verdict, request_schema};
 use cel::value::Value as CelValue;
 use serde_json::Value;
 
@@ -42,8 +42,9 @@ impl<'a> Input<'a> {
         object: Option<&'a Value>,
     ) -> Result<Input<'a>, ApiError> {
         let resource = Attributes {
-            group: form.group.to_string(),
-            resource: form.plural.to_string(),
+            // The user was authorized for the resource of the request, not for an equivalent one.
+            group: subject.resource().group.to_string(),
+            resource: subject.resource().plural.to_string(),
             subresource: subject.subresource().to_owned(),
             namespace: subject.namespace().to_owned(),
             name: subject.name().to_owned(),
@@ -94,6 +95,14 @@ pub async fn evaluate<T>(
         }
         let decision = authorize_check(gate, input.user, &question).await;
         responses.push((question, decision));
+    }
+}
+
+/// Counts an expression that does not compile as a match condition that fails: only a false one overrides it.
+pub fn with_compile_error(verdict: Verdict, error: Option<&str>) -> Verdict {
+    match (verdict, error) {
+        (Verdict::Matches, Some(error)) => Verdict::Failed(vec![error.to_owned()]),
+        (verdict, _) => verdict,
     }
 }
 

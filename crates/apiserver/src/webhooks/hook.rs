@@ -20,7 +20,10 @@ pub struct Hook {
     /// The name of its webhook configuration.
     pub configuration: String,
     pub matching: MatchCriteria,
+    /// The match conditions that compile.
     pub conditions: Conditions,
+    /// Why another does not. It counts as a condition that fails.
+    pub condition_error: Option<String>,
     /// `failurePolicy: Ignore`.
     pub ignores_failure: bool,
     /// `reinvocationPolicy: IfNeeded`.
@@ -30,51 +33,47 @@ pub struct Hook {
     pub timeout: Duration,
     /// The first supported `AdmissionReview` version that it accepts.
     pub version: Option<Version>,
-    pub endpoint: Endpoint,
+    pub endpoint: Result<Endpoint, InvalidClientConfig>,
 }
 
-/// The webhooks in calling order, by configuration name. One that cannot be parsed did not pass validation; it is
-/// logged and skipped.
+/// Every call of a webhook with such a `clientConfig` fails.
+#[derive(Debug, thiserror::Error)]
+#[error("could not get REST client: {0}")]
+pub struct InvalidClientConfig(String);
+
+/// The webhooks in calling order, by configuration name. Another API server may have stored one that is invalid here;
+/// its failure policy then decides about the requests that it matches.
 pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
     configurations.stable_sort_by(|a, b| meta::name(a).cmp(meta::name(b)));
     let mut hooks = Vec::new();
     for configuration in &configurations {
-        for webhook in items(configuration, "webhooks") {
-            match Hook::of(meta::name(configuration), webhook) {
-                Ok(hook) => hooks.push(hook),
-                Err(why) => {
-                    let (configuration, webhook) = (meta::name(configuration), text(webhook, "/name"));
-                    tracing::error!(configuration, webhook, why, "invalid webhook configuration");
-                }
-            }
-        }
+        let webhooks = items(configuration, "webhooks");
+        hooks.extend(webhooks.map(|webhook| Hook::of(meta::name(configuration), webhook)));
     }
     hooks
 }
 
 impl Hook {
-    fn of(configuration: &str, webhook: &Value) -> Result<Hook, String> {
+    fn of(configuration: &str, webhook: &Value) -> Hook {
         let seconds = webhook["timeoutSeconds"].as_u64().unwrap_or(10).clamp(1, 30);
-        let endpoint = Endpoint::of(&webhook["clientConfig"], &format!("?timeout={seconds}s"))?;
+        let endpoint = Endpoint::of(&webhook["clientConfig"], &format!("?timeout={seconds}s"));
         let mut errors = Errors::new();
-        let (environment, path_of) = (conditions::environment(), Path::new("matchConditions"));
+        let path = Path::new("matchConditions");
         let conditions =
-            Conditions::compile(&webhook["matchConditions"], &environment, &path_of, &mut errors);
-        if let Some(error) = cel::fatal_error(&errors) {
-            return Err(error.to_string());
-        }
-        Ok(Hook {
+            Conditions::compile(&webhook["matchConditions"], &conditions::environment(), &path, &mut errors);
+        Hook {
             name: text(webhook, "/name").to_owned(),
             configuration: configuration.to_owned(),
-            matching: MatchCriteria::of(webhook).map_err(|error| error.to_string())?,
+            matching: MatchCriteria::of(webhook),
             conditions,
+            condition_error: cel::fatal_error(&errors).map(|error| format!("compilation error: {error}")),
             ignores_failure: webhook["failurePolicy"] == "Ignore",
             reinvoke: webhook["reinvocationPolicy"] == "IfNeeded",
             supports_dry_run: matches!(text(webhook, "/sideEffects"), "None" | "NoneOnDryRun"),
             timeout: Duration::from_secs(seconds),
             version: Version::first_of(items(webhook, "admissionReviewVersions").filter_map(Value::as_str)),
-            endpoint,
-        })
+            endpoint: endpoint.map_err(InvalidClientConfig),
+        }
     }
 }
 
@@ -94,6 +93,6 @@ mod tests {
         };
         let broken = Arc::new(json!({"metadata": {"name": "a"}, "webhooks": [{"name": "x"}]}));
         let hooks = compile(vec![configuration("c", &["3"]), broken, configuration("b", &["2", "1"])]);
-        assert_eq!(hooks.iter().map(|hook| &*hook.name).collect::<Vec<_>>(), ["2", "1", "3"]);
+        assert_eq!(hooks.iter().map(|hook| &*hook.name).collect::<Vec<_>>(), ["x", "2", "1", "3"]);
     }
 }

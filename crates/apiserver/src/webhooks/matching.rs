@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::resource::Resource;
-use api_machinery::selector::{LabelSelector, SelectorError};
+use api_machinery::selector::LabelSelector;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
@@ -15,6 +15,8 @@ use crate::catalog::Catalog;
 use crate::references::items;
 use crate::types::{Lookup, Operation};
 use crate::watch::Cache;
+
+const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
@@ -97,35 +99,34 @@ pub struct MatchCriteria {
     exact: bool,
     namespaces: LabelSelector,
     objects: LabelSelector,
+    /// The error of a stored selector that cannot be parsed. It fails the requests that match otherwise.
+    selector_error: Option<String>,
 }
 
 impl MatchCriteria {
-    pub fn of(webhook: &Value) -> Result<MatchCriteria, SelectorError> {
+    pub fn of(webhook: &Value) -> MatchCriteria {
         MatchCriteria::with(Some(items(webhook, "rules").map(Rule::of).collect()), Vec::new(), webhook)
     }
 
-    pub fn of_resources(resources: &Value) -> Result<MatchCriteria, SelectorError> {
+    pub fn of_resources(resources: &Value) -> MatchCriteria {
         let rules: Vec<Rule> = items(resources, "resourceRules").map(Rule::of).collect();
         let exceptions = items(resources, "excludeResourceRules").map(Rule::of).collect();
         MatchCriteria::with((!rules.is_empty()).then_some(rules), exceptions, resources)
     }
 
-    fn with(
-        rules: Option<Vec<Rule>>,
-        exceptions: Vec<Rule>,
-        object: &Value,
-    ) -> Result<MatchCriteria, SelectorError> {
-        let selector = |field: &str| match object.get(field) {
-            None | Some(Value::Null) => Ok(LabelSelector::everything()),
-            some => LabelSelector::from_object(some),
+    fn with(rules: Option<Vec<Rule>>, exceptions: Vec<Rule>, object: &Value) -> MatchCriteria {
+        let mut selector_error = None;
+        let mut selector = |field: &str| match object.get(field) {
+            None | Some(Value::Null) => LabelSelector::everything(),
+            some => LabelSelector::from_object(some).unwrap_or_else(|error| {
+                selector_error = Some(error.to_string());
+                LabelSelector::everything()
+            }),
         };
-        Ok(MatchCriteria {
-            rules,
-            exceptions,
-            exact: object["matchPolicy"] == "Exact",
-            namespaces: selector("namespaceSelector")?,
-            objects: selector("objectSelector")?,
-        })
+        let namespaces = selector("namespaceSelector");
+        let objects = selector("objectSelector");
+        let exact = object["matchPolicy"] == "Exact";
+        MatchCriteria { rules, exceptions, exact, namespaces, objects, selector_error }
     }
 
     /// The resource as which a request matches, if the rules and both selectors match.
@@ -136,16 +137,13 @@ impl MatchCriteria {
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ApiError> {
         let form = self.form(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
-        if form.is_none() || self.is_for_all_namespaces(subject) {
-            return Ok(form);
+        if form.is_none() || !self.selects_namespace(cache, subject, object).await? {
+            return Ok(None);
         }
-        if let Some(namespace) = object.filter(|_| carries_namespace_labels(subject)) {
-            return Ok(form.filter(|_| self.selects_namespace(namespace)));
+        match &self.selector_error {
+            Some(error) => Err(ApiError::internal(error)),
+            None => Ok(form),
         }
-        let name = subject.namespace();
-        let found = cache.get("", "namespaces", "", name).await?;
-        let found = found.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
-        Ok(form.filter(|_| self.selects_namespace(&found)))
     }
 
     /// Whether the rules match a request, whatever its objects are.
@@ -178,23 +176,43 @@ impl MatchCriteria {
 
     /// Whether the object, as it was or as it would be, is selected.
     fn selects_object(&self, subject: &Subject<'_>, object: Option<&Value>) -> bool {
-        let selected =
-            |object: Option<&Value>| object.is_some_and(|object| self.objects.matches(meta::labels(object)));
-        self.objects.is_empty() || selected(object) || selected(subject.old())
+        // The options of an exec or a proxy request cannot have labels, so not even `DoesNotExist` selects them.
+        let can_have_labels = subject.operation() != Operation::Connect;
+        let is_selected = |object: &Value| can_have_labels && self.objects.matches(subject.labels(object));
+        self.objects.is_empty() || object.is_some_and(is_selected) || subject.old().is_some_and(is_selected)
     }
 
-    fn is_for_all_namespaces(&self, subject: &Subject<'_>) -> bool {
-        self.namespaces.is_empty() || (subject.namespace().is_empty() && !subject.is_about_namespaces())
-    }
-
-    fn selects_namespace(&self, namespace: &Value) -> bool {
-        self.namespaces.matches(meta::labels(namespace))
+    async fn selects_namespace(
+        &self,
+        cache: &Cache,
+        subject: &Subject<'_>,
+        object: Option<&Value>,
+    ) -> Result<bool, ApiError> {
+        let name = subject.namespace();
+        if self.namespaces.is_empty() || (name.is_empty() && !subject.is_about_namespaces()) {
+            return Ok(true);
+        }
+        if let Some(namespace) = object.filter(|_| carries_namespace_labels(subject)) {
+            return Ok(self.namespaces.matches(meta::labels(namespace)));
+        }
+        let namespace = cache.get("", "namespaces", "", name).await?;
+        let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
+        Ok(self.namespaces.matches(meta::labels(&namespace)))
     }
 }
 
-/// Webhook configurations and policies are exempt, or a broken one could not be fixed.
-pub fn is_exempt(resource: &Resource) -> bool {
-    resource.group == "admissionregistration.k8s.io"
+/// Webhook configurations and policies are exempt from webhooks, or a broken one could not be fixed.
+pub fn is_exempt_from_webhooks(resource: &Resource) -> bool {
+    resource.group == ADMISSION_GROUP
+}
+
+/// Policies apply neither to themselves nor to reviews. They do apply to webhook configurations, which they can protect.
+pub fn is_exempt_from_policies(resource: &Resource) -> bool {
+    match &*resource.group {
+        ADMISSION_GROUP => !resource.plural.ends_with("webhookconfigurations"),
+        "authentication.k8s.io" | "authorization.k8s.io" => true,
+        _ => false,
+    }
 }
 
 /// Whether the labels of the namespace in a request count, and not those that are stored.
@@ -202,9 +220,4 @@ fn carries_namespace_labels(subject: &Subject<'_>) -> bool {
     subject.is_about_namespaces()
         && subject.subresource().is_empty()
         && matches!(subject.operation(), Operation::Create | Operation::Update)
-}
-
-/// Authentication and authorization reviews are exempt from policies, as upstream.
-pub fn is_review(resource: &Resource) -> bool {
-    matches!(&*resource.group, "authentication.k8s.io" | "authorization.k8s.io")
 }

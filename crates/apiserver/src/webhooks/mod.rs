@@ -10,6 +10,7 @@ mod dynamic;
 mod hook;
 mod matching;
 mod mutations;
+mod params;
 mod policies;
 mod review;
 mod source;
@@ -70,17 +71,25 @@ impl<'a> Mutation<'a> {
         admission: &'a AdmissionAttributes<'a>,
     ) -> Result<Option<Mutation<'a>>, ApiError> {
         let stored = &admission.call.stored;
-        if admission.built_in_only || matching::is_exempt(stored) {
+        if admission.built_in_only {
             return Ok(None);
         }
-        let policies = if matching::is_review(stored) { None } else { dynamic.mutations.current()? };
-        let hooks = dynamic.mutating.current()?;
+        let policies = dynamic.mutations.current_unless(matching::is_exempt_from_policies(stored))?;
+        let hooks = dynamic.mutating.current_unless(matching::is_exempt_from_webhooks(stored))?;
         if policies.is_none() && hooks.is_none() {
             return Ok(None);
         }
         let policies = policies.map(Mutations::of);
-        let (hooks, requested, again) = (hooks.unwrap_or_default(), BTreeSet::new(), BTreeSet::new());
-        Ok(Some(Mutation { dynamic, admission, policies, hooks, requested, again, output: None, round: 0 }))
+        Ok(Some(Mutation {
+            dynamic,
+            admission,
+            policies,
+            hooks: hooks.unwrap_or_default(),
+            requested: BTreeSet::new(),
+            again: BTreeSet::new(),
+            output: None,
+            round: 0,
+        }))
     }
 
     /// Runs all policies and webhooks. Returns whether one changed the object.
@@ -192,11 +201,11 @@ pub async fn validate(
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     let stored = &admission.call.stored;
-    if admission.built_in_only || matching::is_exempt(stored) {
+    if admission.built_in_only {
         return Ok(());
     }
-    let policies = if matching::is_review(stored) { None } else { dynamic.policies.current()? };
-    let hooks = dynamic.validating.current()?;
+    let policies = dynamic.policies.current_unless(matching::is_exempt_from_policies(stored))?;
+    let hooks = dynamic.validating.current_unless(matching::is_exempt_from_webhooks(stored))?;
     if policies.is_none() && hooks.is_none() {
         return Ok(());
     }
@@ -259,12 +268,13 @@ async fn matching_resource(
     let Some(form) = hook.matching.matching_resource(&dynamic.cache, subject, object).await? else {
         return Ok(None);
     };
-    if hook.conditions.is_empty() {
+    if hook.conditions.is_empty() && hook.condition_error.is_none() {
         return Ok(Some(form));
     }
     let input = Input::new(&dynamic.converter, subject, &form, object).await?;
     let evaluate = |known: &AuthorizerChecks| hook.conditions.evaluate(&input.variables(known));
-    match conditions::evaluate(&*dynamic.gate, &input, evaluate).await? {
+    let verdict = conditions::evaluate(&*dynamic.gate, &input, evaluate).await?;
+    match conditions::with_compile_error(verdict, hook.condition_error.as_deref()) {
         Verdict::Matches => Ok(Some(form)),
         Verdict::Excluded(_) => Ok(None),
         Verdict::Failed(_) if hook.ignores_failure => Ok(None),
@@ -290,11 +300,16 @@ async fn call_webhook(
         let why = "webhook does not accept known AdmissionReview versions (v1, v1beta1)";
         return CallOutcome::Failed(format!("could not create admission objects: {why}"));
     };
+    let endpoint = match &hook.endpoint {
+        Ok(endpoint) => endpoint,
+        Err(error) => return CallOutcome::Failed(error.to_string()),
+    };
     let uid = dynamic.entropy.uuid();
     let about: Map<String, Value> = subject.request(form);
     let [new, old] = match subject.both(&dynamic.converter, form, object).await {
         Ok(shown) => shown,
-        Err(error) => return CallOutcome::Failed(error.message().to_owned()),
+        // The fault is not this webhook's, so its failure policy does not excuse it.
+        Err(error) => return CallOutcome::Denied(ApiError::internal(error.message())),
     };
     let body = match review::body(version, &uid, &about, new.as_deref(), old.as_deref()) {
         Ok(body) => body,
@@ -306,7 +321,7 @@ async fn call_webhook(
         span.set_text("webhook", &hook.name);
     }
     let timeout = hook.timeout.min(subject.deadline().saturating_duration_since(Instant::now()));
-    let response = match webhook::post(&dynamic.routes, &hook.endpoint, body, timeout).await {
+    let response = match webhook::post(&dynamic.routes, endpoint, body, timeout).await {
         Ok(response) => response,
         Err(error) => return CallOutcome::Failed(format!("failed to call webhook: {error}")),
     };

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use api_machinery::field::{aggregate, go_quote};
 use api_machinery::patch::json::{Patch, PatchError};
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause, Reason};
@@ -18,6 +19,7 @@ use serde_json::Value;
 use super::bound::{self, BoundPolicy};
 use super::conditions::{self, AuthorizerChecks, Input};
 use super::dynamic::{DynamicAdmission, deadline, replace};
+use super::params::ConfigurationError;
 use super::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::types::Operation;
@@ -56,6 +58,18 @@ impl Invocation<'_> {
         (self.bound.name.clone(), self.binding.to_owned(), self.params.as_ref().map(named))
     }
 
+    async fn input<'a>(
+        &self,
+        dynamic: &DynamicAdmission,
+        subject: &Subject<'a>,
+        object: &'a Value,
+    ) -> Result<Input<'a>, ApiError> {
+        let mut input = Input::new(&dynamic.converter, subject, &self.form, Some(object)).await?;
+        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
+        input.params.clone_from(&self.params);
+        Ok(input)
+    }
+
     fn failure(&self, why: &str) -> Failure<'_> {
         Failure::of(self.bound, Some(self.binding), why, Some(Reason::Invalid))
     }
@@ -63,8 +77,12 @@ impl Invocation<'_> {
 
 impl<'p> Failure<'p> {
     fn of(bound: &'p BoundPolicy, binding: Option<&str>, why: &str, reason: Option<Reason>) -> Failure<'p> {
-        let with = binding.map(|binding| format!(" with binding '{binding}'")).unwrap_or_default();
-        let message = format!("policy '{}'{with} denied request: {why}", bound.name);
+        let message = match binding {
+            Some(binding) => {
+                format!("policy '{}' with binding '{binding}' denied request: {why}", bound.name)
+            }
+            None => format!("policy {} denied request: {why}", go_quote(&bound.name)),
+        };
         Failure { bound, message, reason }
     }
 }
@@ -88,17 +106,25 @@ impl Mutations {
         let policies = self.policies.clone();
         let subject = Subject::new(admission, Some(object));
         let (invocations, mut failures) = invocations(dynamic, &policies, &subject, object).await;
-        let (before, mut requested) = (object.clone(), std::mem::take(&mut self.requested));
+        let before = object.clone();
+        let mut requested = std::mem::take(&mut self.requested);
         for invocation in &invocations {
             let key = invocation.key();
             if again && !requested.contains(&key) {
                 continue;
             }
             deadline(admission)?;
-            match invoke(dynamic, &subject, invocation, object).await? {
-                Ok(()) => {}
-                Err(whys) => failures.extend(whys.iter().map(|why| invocation.failure(why))),
+            match match_conditions(dynamic, &subject, invocation, object).await? {
+                Verdict::Matches => {}
+                // A policy that was not invoked is not reinvoked either, even if a later change makes it match.
+                Verdict::Excluded(_) => continue,
+                Verdict::Failed(errors) => {
+                    failures.push(invocation.failure(&aggregate(&errors)));
+                    continue;
+                }
             }
+            let errors = invoke(dynamic, &subject, invocation, object).await?;
+            failures.extend(errors.iter().map(|why| invocation.failure(why)));
             if invocation.bound.reinvoke {
                 requested.insert(key);
             }
@@ -123,8 +149,9 @@ async fn invocations<'p>(
     subject: &Subject<'_>,
     object: &Value,
 ) -> (Vec<Invocation<'p>>, Vec<Failure<'p>>) {
-    let (mut all, mut failures) = (Vec::new(), Vec::new());
-    let failed = |bound, binding: Option<&str>, why: &str| {
+    let mut all = Vec::new();
+    let mut failures = Vec::new();
+    let failed = |bound, binding: Option<&str>, why: &ConfigurationError| {
         let what = if binding.is_some() { "binding" } else { "policy" };
         Failure::of(bound, binding, &format!("failed to configure {what}: {why}"), None)
     };
@@ -138,13 +165,8 @@ async fn invocations<'p>(
             }
         };
         for binding in &bound.bindings {
-            let params = match binding.applies(&dynamic.cache, subject, Some(object)).await {
-                Ok(true) => bound.params(&dynamic.cache, subject, binding).await,
-                Ok(false) => continue,
-                Err(why) => Err(why),
-            };
             let own = |params| Invocation { bound, binding: &binding.name, form: form.clone(), params };
-            match params {
+            match bound.params(dynamic, subject, Some(object), binding).await {
                 Ok(params) => all.extend(params.into_iter().map(own)),
                 Err(why) => failures.push(failed(bound, Some(&binding.name), &why)),
             }
@@ -153,31 +175,32 @@ async fn invocations<'p>(
     (all, failures)
 }
 
-/// Applies one policy. The inner error is a policy failure; the outer one fails the request.
+/// Evaluates the match conditions of one policy on the object as earlier policies left it.
+async fn match_conditions(
+    dynamic: &DynamicAdmission,
+    subject: &Subject<'_>,
+    invocation: &Invocation<'_>,
+    object: &Value,
+) -> Result<Verdict, ApiError> {
+    let bound = invocation.bound;
+    let input = invocation.input(dynamic, subject, object).await?;
+    let applies = |known: &AuthorizerChecks| bound.policy.applies(&input.variables(known));
+    let verdict = conditions::evaluate(&*dynamic.gate, &input, applies).await?;
+    Ok(conditions::with_compile_error(verdict, bound.compile_error.as_deref()))
+}
+
+/// Applies the mutations of one policy. Returns the errors that are subject to its failure policy.
 async fn invoke(
     dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
     invocation: &Invocation<'_>,
     object: &mut Value,
-) -> Result<Result<(), Vec<String>>, ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let policy = &invocation.bound.policy;
-    let namespace = bound::namespace(&dynamic.cache, subject).await?;
     let mut failures = Vec::new();
     for index in 0..policy.mutations() {
         let change = {
-            let mut input = Input::new(&dynamic.converter, subject, &invocation.form, Some(&*object)).await?;
-            input.namespace = namespace.clone();
-            input.params = invocation.params.clone();
-            if index == 0 {
-                let evaluate = |known: &AuthorizerChecks| policy.applies(&input.variables(known));
-                match conditions::evaluate(&*dynamic.gate, &input, evaluate).await? {
-                    Verdict::Matches => {}
-                    Verdict::Excluded(_) => return Ok(Ok(())),
-                    Verdict::Failed(why) => {
-                        return Ok(Err(vec![api_machinery::field::aggregate(&why)]));
-                    }
-                }
-            }
+            let input = invocation.input(dynamic, subject, object).await?;
             let mutate = |known: &AuthorizerChecks| policy.mutate(index, &input.variables(known));
             conditions::evaluate(&*dynamic.gate, &input, mutate).await?
         };
@@ -187,7 +210,7 @@ async fn invoke(
         };
         failures.extend(carried.err());
     }
-    Ok(if failures.is_empty() { Ok(()) } else { Err(failures) })
+    Ok(failures)
 }
 
 /// Applies one mutation to the object.
@@ -213,13 +236,13 @@ async fn apply_mutation(
         Change::Patch(steps) => {
             let patched = match Patch::parse(steps.to_string()) {
                 Ok(patch) => patch.try_apply(&shown).map_err(|error| (error.to_string(), error)),
-                Err(error) => return Ok(Err(format!("JSONPath: {}", error.message()))),
+                Err(error) => return Ok(Err(format!("JSON Patch: {}", error.message()))),
             };
             match patched {
                 Ok(patched) => (patched, FieldValidation::Strict),
                 // A failed `test` operation means no change.
                 Err((_, PatchError::TestFailed(_))) => return Ok(Ok(())),
-                Err((why, _)) => return Ok(Err(format!("JSONPath: {why}"))),
+                Err((why, _)) => return Ok(Err(format!("JSON Patch: {why}"))),
             }
         }
     };

@@ -4,6 +4,7 @@
 //! dynamically; type errors are reported in the policy's status.
 
 use api_machinery::status::{ApiError, Cause, Reason};
+use cel::conditions::Verdict;
 use cel::policy::FailedValidation;
 use serde_json::Value;
 
@@ -11,6 +12,7 @@ use super::annotations::{PolicyAnnotations, validation_failure};
 use super::bound::{self, Action, Binding, BoundPolicy};
 use super::conditions::{self, AuthorizerChecks, Input};
 use super::dynamic::{DynamicAdmission, warn};
+use super::params::ConfigurationError;
 use super::subject::Subject;
 
 /// A denial. The first one is reported.
@@ -60,41 +62,44 @@ pub async fn validate(
 impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with all of its bindings.
     async fn by_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
-        let (dynamic, bound, subject) = (self.dynamic, self.bound, self.subject);
+        let PolicyEvaluation { dynamic, bound, subject, .. } = *self;
         let form = match bound.matching_resource(&dynamic.cache, subject, object).await {
             Ok(Some(form)) => form,
             Ok(None) => return Ok(()),
-            Err(why) => {
-                self.misconfigured(None, &why);
-                return Ok(());
-            }
-        };
-        let mut input = match Input::new(&dynamic.converter, subject, &form, object).await {
-            Ok(input) => input,
             Err(error) => {
-                self.misconfigured(None, error.message());
+                self.misconfigured(None, &error);
                 return Ok(());
             }
         };
-        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
+        // Prepared once a binding applies: until then, a failed conversion or a missing namespace denies nothing.
+        let mut prepared = None;
         for binding in &bound.bindings {
-            match binding.applies(&dynamic.cache, subject, object).await {
-                Ok(true) => {}
-                Ok(false) => continue,
-                Err(why) => {
-                    self.misconfigured(Some(binding), &why);
+            let params = match bound.params(dynamic, subject, object, binding).await {
+                Ok(params) if params.is_empty() => continue,
+                Ok(params) => params,
+                Err(error) => {
+                    self.misconfigured(Some(binding), &error);
                     continue;
                 }
-            }
-            match bound.params(&dynamic.cache, subject, binding).await {
-                Ok(params) => {
-                    for params in params {
-                        input.params = params;
-                        self.by_binding(binding, &input).await?;
+            };
+            let mut input = match prepared.take() {
+                Some(input) => input,
+                None => match Input::new(&dynamic.converter, subject, &form, object).await {
+                    Ok(mut input) => {
+                        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
+                        input
                     }
-                }
-                Err(why) => self.misconfigured(Some(binding), &why),
+                    Err(error) => {
+                        self.misconfigured(Some(binding), &ConfigurationError::Conversion(error));
+                        continue;
+                    }
+                },
+            };
+            for param in params {
+                input.params = param;
+                self.by_binding(binding, &input).await?;
             }
+            prepared = Some(input);
         }
         Ok(())
     }
@@ -102,6 +107,14 @@ impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with one binding and one parameter.
     async fn by_binding(&mut self, binding: &Binding, input: &Input<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
+        if let Some(error) = &bound.compile_error {
+            let applies = |known: &AuthorizerChecks| bound.policy.applies(&input.variables(known));
+            let verdict = conditions::evaluate(&*self.dynamic.gate, input, applies).await?;
+            if !bound.ignores_failure && !matches!(verdict, Verdict::Excluded(_)) {
+                self.act(binding, &FailedValidation::failure(0, error.clone()));
+            }
+            return Ok(());
+        }
         let evaluate = |known: &AuthorizerChecks| bound.policy.evaluate(&input.variables(known));
         let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, evaluate).await? else {
             return Ok(());
@@ -139,7 +152,7 @@ impl PolicyEvaluation<'_, '_> {
         }
     }
 
-    fn misconfigured(&mut self, binding: Option<&Binding>, why: &str) {
+    fn misconfigured(&mut self, binding: Option<&Binding>, why: &ConfigurationError) {
         if self.bound.ignores_failure {
             return;
         }

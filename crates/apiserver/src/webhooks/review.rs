@@ -1,17 +1,22 @@
 //! Encodes `AdmissionReview` requests and decodes responses, which are untrusted input.
 
-use api_machinery::decode;
 use api_machinery::field::go_quote;
 use api_machinery::patch::json::Patch;
 use api_machinery::resource::group_version;
 use api_machinery::status::{ApiError, Cause, Details, Reason};
+use api_machinery::{decode, unmarshal};
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 const GROUP: &str = "admission.k8s.io";
+/// Go ignores the unused bits of the last character.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
@@ -91,7 +96,7 @@ struct Response {
     #[serde(default)]
     status: Option<ResponseStatus>,
     #[serde(default)]
-    patch: Option<String>,
+    patch: Option<Value>,
     #[serde(default)]
     patch_type: Option<String>,
     #[serde(default)]
@@ -125,6 +130,8 @@ pub enum InvalidResponse {
     /// Not a valid response to the request.
     #[error("received invalid webhook response: {0}")]
     Invalid(String),
+    #[error("received undecodable patch in webhook response: {0}")]
+    UndecodablePatch(String),
     #[error("unsupported patch type {}", go_quote(.0))]
     PatchType(String),
 }
@@ -163,41 +170,86 @@ pub fn read(
             ));
         }
     }
-    let patch = patch(&response, version, mutating)?;
-    let allowed = response.allowed.unwrap_or(false);
+    let patch = decode_patch_field(response.patch)?;
+    // A v1beta1 response has no type but JSONPatch.
+    let patch_type = response.patch_type.as_deref().filter(|_| version == Version::V1);
+    if version == Version::V1 {
+        check_patch_fields(&patch, patch_type, mutating)?;
+    }
+    // The patch of a denial is not read, so a fault in it cannot turn the denial into an ignored failure.
+    let verdict = match response.allowed {
+        Some(true) if mutating => Ok(usable_patch(patch, patch_type)?),
+        Some(true) => Ok(Vec::new()),
+        Some(false) | None => Err(denial(name, response.status.unwrap_or_default())),
+    };
     Ok(Reply {
         audit_annotations: response.audit_annotations.unwrap_or_default(),
         warnings: response.warnings.unwrap_or_default(),
-        verdict: if allowed { Ok(patch) } else { Err(denial(name, response.status.unwrap_or_default())) },
+        verdict,
     })
 }
 
-/// The patch, which is empty if there is none.
-fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8>, InvalidResponse> {
-    let patch = response.patch.as_deref().unwrap_or_default();
-    let patch = match STANDARD.decode(patch) {
-        Ok(patch) => patch,
-        Err(error) => {
-            return Err(InvalidResponse::Malformed(format!("response.patch is not base64: {error}")));
-        }
+/// Reads `response.patch` as Go reads bytes: from base64, which may have line breaks, or from an array of numbers, which
+/// kube-rs sends.
+fn decode_patch_field(field: Option<Value>) -> Result<Vec<u8>, InvalidResponse> {
+    let malformed = |why: &dyn std::fmt::Display| {
+        InvalidResponse::Malformed(format!("response.patch is not base64: {why}"))
     };
-    match (mutating, version, response.patch_type.as_deref()) {
-        (true, Version::V1, None) if !patch.is_empty() => {
+    match field {
+        None => Ok(Vec::new()),
+        Some(Value::String(mut text)) => {
+            text.retain(|character| !matches!(character, '\r' | '\n'));
+            BASE64.decode(text).map_err(|error| malformed(&error))
+        }
+        Some(other) => {
+            let byte = |number: &Value| u8::try_from(number.as_u64()?).ok();
+            let bytes: Option<Vec<u8>> =
+                other.as_array().and_then(|numbers| numbers.iter().map(byte).collect());
+            bytes.ok_or_else(|| malformed(&"expected a string or an array of bytes"))
+        }
+    }
+}
+
+/// In a v1 response, `patch` and `patchType` come together, and only from a mutating webhook.
+fn check_patch_fields(patch: &[u8], patch_type: Option<&str>, mutating: bool) -> Result<(), InvalidResponse> {
+    match (mutating, patch_type) {
+        (true, None) if !patch.is_empty() => {
             invalid("webhook returned response.patch but not response.patchType")
         }
-        (true, Version::V1, Some(_)) if patch.is_empty() => {
+        (true, Some(_)) if patch.is_empty() => {
             invalid("webhook returned response.patchType but not response.patch")
         }
-        (true, Version::V1, Some("")) => invalid("webhook returned invalid response.patchType of \"\""),
-        (true, Version::V1, Some(kind)) if kind != "JSONPatch" => {
-            Err(InvalidResponse::PatchType(kind.to_owned()))
-        }
-        (true, _, _) => Ok(patch),
-        (false, Version::V1, _) if !patch.is_empty() => {
-            invalid("validating webhook may not return response.patch")
-        }
-        (false, Version::V1, Some(_)) => invalid("validating webhook may not return response.patchType"),
-        (false, _, _) => Ok(Vec::new()),
+        (true, Some("")) => invalid("webhook returned invalid response.patchType of \"\""),
+        (false, _) if !patch.is_empty() => invalid("validating webhook may not return response.patch"),
+        (false, Some(_)) => invalid("validating webhook may not return response.patchType"),
+        _ => Ok(()),
+    }
+}
+
+/// The patch if it is a list of operations, and nothing if it has none. An error here is subject to the failure policy,
+/// unlike one in applying the patch.
+fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, InvalidResponse> {
+    if patch.is_empty() {
+        return Ok(patch);
+    }
+    let decoded =
+        decode::json(&patch, None).map_err(|error| InvalidResponse::UndecodablePatch(error.to_string()))?;
+    let unexpected = |found: &Value, go_type: &str| {
+        InvalidResponse::UndecodablePatch(unmarshal::not_an_object(found, go_type))
+    };
+    let operations = match decoded.value {
+        // Webhooks in Go write an empty list like this.
+        Value::Null => Vec::new(),
+        Value::Array(operations) => operations,
+        other => return Err(unexpected(&other, "jsonpatch.Patch")),
+    };
+    if let Some(other) = operations.iter().find(|operation| !operation.is_object() && !operation.is_null()) {
+        return Err(unexpected(other, "jsonpatch.Operation"));
+    }
+    match patch_type {
+        _ if operations.is_empty() => Ok(Vec::new()),
+        None | Some("JSONPatch") => Ok(patch),
+        Some(other) => Err(InvalidResponse::PatchType(other.to_owned())),
     }
 }
 
@@ -257,7 +309,13 @@ pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Optio
             go_quote(name)
         )));
     };
-    let new = patch.try_apply(object).map_err(ApiError::internal)?;
+    let mut new = patch.try_apply(object).map_err(ApiError::internal)?;
+    // A webhook that derives its patch from a typed object may drop these.
+    for field in ["apiVersion", "kind"] {
+        if let (Some(fields), Some(original)) = (new.as_object_mut(), object.get(field)) {
+            fields.entry(field).or_insert_with(|| original.clone());
+        }
+    }
     let kept = ["apiVersion", "kind"].iter().all(|field| new.get(field) == object.get(field));
     if !new.is_object() || !kept {
         return Err(ApiError::internal(format_args!(
@@ -271,6 +329,7 @@ pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::engine::general_purpose::STANDARD;
     use serde_json::json;
 
     fn reply(response: Value, mutating: bool) -> Result<Reply, String> {
@@ -282,7 +341,7 @@ mod tests {
 
     #[test]
     fn invalid_responses_are_rejected() {
-        let patch = STANDARD.encode("[]");
+        let patch = STANDARD.encode(r#"[{"op": "remove", "path": "/a"}]"#);
         let invalid = |why: &str| format!("received invalid webhook response: {why}");
         for (response, mutating, want) in [
             (Value::Null, true, invalid("webhook response was absent")),
@@ -309,7 +368,7 @@ mod tests {
                 invalid("validating webhook may not return response.patchType"),
             ),
             (
-                json!({"uid": "u", "patch": patch, "patchType": "Merge"}),
+                json!({"uid": "u", "allowed": true, "patch": patch, "patchType": "Merge"}),
                 true,
                 "unsupported patch type \"Merge\"".to_owned(),
             ),
@@ -326,6 +385,33 @@ mod tests {
         let error = read(other.as_bytes(), Version::V1, "u", "w", true).expect_err("none").to_string();
         let want = "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got v1, Kind=Pod";
         assert_eq!(error, invalid(want));
+    }
+
+    #[test]
+    fn patches_are_read_as_go_reads_them() {
+        let operations = br#"[{"op": "remove", "path": "/a"}]"#.to_vec();
+        let encoded = STANDARD.encode(&operations);
+        let wrapped = format!("{}\r\n{}\n", &encoded[..8], &encoded[8..]);
+        for (sent, expected) in [
+            (json!(wrapped), Some(operations.clone())),
+            (json!(operations), Some(operations.clone())),
+            (json!(STANDARD.encode("null")), Some(Vec::new())),
+            (json!(STANDARD.encode("[1]")), None),
+            (json!(STANDARD.encode("[")), None),
+            (json!([256]), None),
+            (json!({}), None),
+        ] {
+            let response = json!({"uid": "u", "allowed": true, "patch": sent, "patchType": "JSONPatch"});
+            let patch = reply(response, true).ok().map(|reply| reply.verdict.expect("allowed"));
+            assert_eq!(patch, expected, "{sent}");
+        }
+    }
+
+    #[test]
+    fn a_denial_stands_whatever_its_patch_is() {
+        let response =
+            json!({"uid": "u", "allowed": false, "patch": STANDARD.encode("{}"), "patchType": "Merge"});
+        assert!(reply(response, true).expect("no failure of the call").verdict.is_err());
     }
 
     #[test]
@@ -363,6 +449,7 @@ mod tests {
         assert_eq!(apply("[]", None), Ok(None));
         let same = r#"[{"op": "replace", "path": "/a", "value": 1}]"#;
         assert_eq!(apply(same, Some(&object)), Ok(None));
+        assert_eq!(apply(r#"[{"op": "remove", "path": "/kind"}]"#, Some(&object)), Ok(None));
         let add = r#"[{"op": "add", "path": "/b", "value": 2}]"#;
         assert_eq!(apply(add, Some(&object)).expect("applies").expect("changes")["b"], 2);
         for (patch, object, part) in [

@@ -33,6 +33,11 @@ impl<T, const N: usize> Compiled<T, N> {
         if enabled { self } else { Compiled { caches: std::array::from_fn(|_| None), ..self } }
     }
 
+    /// As [`Compiled::current`], but nothing for an exempt request, which no unreadable configuration may fail.
+    pub fn current_unless(&self, is_exempt: bool) -> Result<Option<Arc<[T]>>, ApiError> {
+        if is_exempt { Ok(None) } else { self.current() }
+    }
+
     /// The current result; `None` if it is empty.
     pub fn current(&self) -> Result<Option<Arc<[T]>>, ApiError> {
         // Read before the lists, so that a concurrent change causes another compilation.

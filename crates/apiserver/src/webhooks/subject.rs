@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::authn::user_value;
-use crate::call::{AdmissionAttributes, Lens};
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::catalog::Catalog;
 use crate::conversion::Converter;
 use crate::types::{Operation, UserInfo};
@@ -110,6 +110,15 @@ impl<'a> Subject<'a> {
 
     pub fn old(&self) -> Option<&'a Value> {
         self.admission.old
+    }
+
+    /// The labels of an object as the request shows it. A Scale has none of its object's.
+    pub fn labels<'b>(&self, object: &'b Value) -> Option<&'b Map<String, Value>> {
+        meta::labels(object).filter(|_| self.lens.as_ref().is_none_or(Lens::is_whole))
+    }
+
+    pub fn call(&self) -> &'a ResourceCall {
+        self.admission.call
     }
 
     pub fn deadline(&self) -> Instant {

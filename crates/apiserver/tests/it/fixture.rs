@@ -89,6 +89,11 @@ impl Gate for OpenGate {
         Ok(())
     }
 
+    fn default_token_audiences(&self) -> &[String] {
+        static AUDIENCES: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| ["api".to_owned()]);
+        &*AUDIENCES
+    }
+
     fn bootstrap_objects(&self) -> Vec<Value> {
         vec![json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
             "metadata": {"name": "system-node-critical"}, "value": 2_000_001_000})]

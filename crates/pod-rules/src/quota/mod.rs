@@ -1,6 +1,7 @@
 //! Quota evaluators: which objects a ResourceQuota covers and the usage of each. Admission and the quota controller
 //! share them, so they always agree. Only the API server enforces the limits.
 
+mod limited;
 mod scope;
 mod usage;
 
@@ -10,6 +11,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use small_code::CollectBTree;
 
+pub use self::limited::LimitedResource;
 pub use self::scope::Scope;
 pub use self::usage::{given_up_at, missing_requests};
 use crate::amounts::{self, Amounts};

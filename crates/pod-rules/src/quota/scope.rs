@@ -1,13 +1,25 @@
 //! Quota scopes: which pods and PVCs a ResourceQuota covers.
 
+use serde::Deserialize;
 use serde_json::Value;
 
 /// One requirement of `scopes` or `scopeSelector`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Scope {
-    name: String,
+    #[serde(rename = "scopeName")]
+    pub(super) name: String,
+    #[serde(default)]
     operator: String,
+    #[serde(default)]
     values: Vec<String>,
+}
+
+/// As Go prints it in upstream's messages.
+impl std::fmt::Display for Scope {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{{{} {} [{}]}}", self.name, self.operator, self.values.join(" "))
+    }
 }
 
 fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {

@@ -1,9 +1,11 @@
 //! Evaluates a write against a ResourceQuota and computes the new usage. Pure.
 
+use std::collections::BTreeSet;
+
 use api_machinery::quantity::Quantity;
 use jiff::Timestamp;
 use pod_rules::amounts::{self, Amounts};
-use pod_rules::quota::{Kind, Quota, missing_requests};
+use pod_rules::quota::{Kind, LimitedResource, Quota, missing_requests};
 use serde_json::Value;
 use small_code::CollectBTree;
 
@@ -16,6 +18,15 @@ pub(super) struct Cost {
     whole: Amounts,
     /// The increase over the old object.
     more: Amounts,
+}
+
+/// A write needs a quota that its namespace lacks.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Uncovered {
+    #[error("insufficient quota to consume: {}", .0.join(","))]
+    Resources(Vec<String>),
+    #[error("insufficient quota to match these scopes: [{}]", .0.join(" "))]
+    Scopes(Vec<String>),
 }
 
 impl Cost {
@@ -33,6 +44,28 @@ impl Cost {
             old: old.cloned(),
             whole,
         }
+    }
+
+    /// Checks that the namespace's quotas cover what is limited. A write that consumes nothing more always passes.
+    pub(super) fn check_coverage(
+        &self,
+        limited: &[LimitedResource],
+        quotas: &[Quota],
+    ) -> Result<(), Uncovered> {
+        if self.more.values().all(|amount| amount.is_zero()) {
+            return Ok(());
+        }
+        let Cost { kind, object, whole, .. } = self;
+        let names: BTreeSet<&str> = limited
+            .iter()
+            .flat_map(|entry| entry.uncovered_names(kind, object, whole, quotas))
+            .collect_btree();
+        if !names.is_empty() {
+            return Err(Uncovered::Resources(names.into_iter().map(str::to_owned).collect()));
+        }
+        let scopes = limited.iter().flat_map(|entry| entry.uncovered_scopes(kind, object, quotas));
+        let scopes: Vec<String> = scopes.map(ToString::to_string).collect();
+        if scopes.is_empty() { Ok(()) } else { Err(Uncovered::Scopes(scopes)) }
     }
 
     /// The quota's usage after the write; `None` if the quota does not apply.
@@ -151,6 +184,35 @@ mod tests {
         for (pod, spec, hard, used, want) in table {
             let quota = quota(spec.clone(), hard, used);
             assert_eq!(outcome(("", "pods"), pod, None, &quota), want, "{quota:?}");
+        }
+    }
+
+    #[test]
+    fn limited_resources_need_a_covering_quota() {
+        let class_in =
+            |class: &str| json!([{"scopeName": "PriorityClass", "operator": "In", "values": [class]}]);
+        let limited =
+            json!([{"resource": "pods", "matchContains": ["requests.cpu"], "matchScopes": class_in("high")}]);
+        let limited: Vec<LimitedResource> = serde_json::from_value(limited).expect("valid");
+        let pod = |class: &str, cpu: &str| json!({"spec": {"priorityClassName": class, "containers": [{"resources": {"requests": {"cpu": cpu}}}]}});
+        let of_class = |class: &str| {
+            let spec = json!({"scopeSelector": {"matchExpressions": class_in(class)}});
+            quota(spec, json!({"requests.cpu": "9"}), json!({}))
+        };
+        let no_cpu = "insufficient quota to consume: requests.cpu";
+        let no_scope = "insufficient quota to match these scopes: [{PriorityClass In [high]}]";
+        for (new, old, quotas, expected) in [
+            (pod("", "0"), None, vec![], ""),
+            (pod("", "1"), None, vec![], no_cpu),
+            (pod("", "1"), None, vec![of_class("high")], no_cpu),
+            (pod("", "1"), Some(pod("", "2")), vec![], ""),
+            (pod("", "2"), Some(pod("", "1")), vec![], no_cpu),
+            (pod("high", "0"), None, vec![of_class("low")], no_scope),
+            (pod("high", "1"), None, vec![of_class("high")], ""),
+        ] {
+            let cost = Cost::of(Kind::Pod, &new, old.as_ref(), Timestamp::UNIX_EPOCH);
+            let error = cost.check_coverage(&limited, &quotas).err().map(|error| error.to_string());
+            assert_eq!(error.unwrap_or_default(), expected, "{new} after {old:?}");
         }
     }
 

@@ -9,7 +9,7 @@ mod evaluate;
 use std::sync::Arc;
 
 use api_machinery::meta;
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
 use bytes::Bytes;
 use pod_rules::amounts::{self, Amounts};
 use pod_rules::quota::{Kind, Quota};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use store::{Compare, Outcome, Txn};
 use tokio::sync::MutexGuard;
 
-use self::evaluate::Cost;
+use self::evaluate::{Cost, Uncovered};
 use super::context::{Registry, SERVER_FIELD_MANAGER, status_of};
 use super::field_manager::FieldManager;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
@@ -77,25 +77,41 @@ pub async fn charge<'a>(
 ) -> Result<Charge<'a>, ApiError> {
     let nothing = Ok(Charge::nothing());
     let Some(kind) = kind(admission, object) else { return nothing };
-    let Some(cache) = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0)
-    else {
-        return nothing;
-    };
-    let found = cache.list(&Selection::all(&call.namespace));
-    if found.is_empty() || !registry.gate.runs_plugin("ResourceQuota") {
+    let cache = registry.cache.by_name("", "resourcequotas").filter(|cache| cache.object_count() > 0);
+    let found = cache.map(|cache| cache.list(&Selection::all(&call.namespace))).unwrap_or_default();
+    let has_rules = !found.is_empty() || !registry.gate.limited_resources().is_empty();
+    if !has_rules || !registry.gate.runs_plugin("ResourceQuota") {
         return nothing;
     }
-    let now = registry.clock.now();
+    let cost = Cost::of(kind, object, admission.old, registry.clock.now());
+    if found.is_empty() {
+        return check_coverage(registry, call, &cost, &[]).and(nothing);
+    }
     let mut due = PendingCharge {
         registry,
         call,
-        cost: Cost::of(kind, object, admission.old, now),
+        cost,
         quotas: found.iter().map(|quota| quota.name().into()).collect(),
         charged: Vec::new(),
         _turn: registry.quota_locks.take(&call.namespace).await,
     };
     due.evaluate().await?;
     Ok(Charge(Some(due)))
+}
+
+/// Rejects a write that `limitedResources` allows only under a quota that is not among these.
+fn check_coverage(
+    registry: &Registry,
+    call: &ResourceCall,
+    cost: &Cost,
+    quotas: &[Quota],
+) -> Result<(), ApiError> {
+    let (group, plural) = call.names();
+    cost.check_coverage(registry.gate.limited_resources(), quotas).map_err(|uncovered| match uncovered {
+        Uncovered::Resources(_) => ApiError::forbidden(group, plural, meta::name(&cost.object), uncovered),
+        // Upstream returns this one as a plain error.
+        Uncovered::Scopes(_) => ApiError::new(Reason::Unknown, uncovered.to_string()).with_code(500),
+    })
 }
 
 impl Charge<'_> {
@@ -133,6 +149,7 @@ impl PendingCharge<'_> {
     async fn evaluate(&mut self) -> Result<(), ApiError> {
         self.charged.clear();
         let mut charged = Vec::new();
+        let mut quotas = Vec::new();
         for name in &self.quotas {
             let target = status_of(&self.registry.cache, self.call, ("", "v1", "resourcequotas"), name)?;
             let key: Arc<str> = target.store_key().into();
@@ -141,12 +158,14 @@ impl PendingCharge<'_> {
             let Some(item) = found else { continue };
             let stored = Cached::new(&target.key(), item.value, item.mod_revision);
             let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
-            let Some(used) = self.cost.used(&Quota::of(&old)).map_err(|why| self.forbidden(why))? else {
-                continue;
-            };
-            let bytes = self.charged_bytes(&target, &old, &used)?;
-            charged.push(ChargedQuota { key, revision: item.mod_revision, bytes });
+            let quota = Quota::of(&old);
+            if let Some(used) = self.cost.used(&quota).map_err(|why| self.forbidden(why))? {
+                let bytes = self.charged_bytes(&target, &old, &used)?;
+                charged.push(ChargedQuota { key, revision: item.mod_revision, bytes });
+            }
+            quotas.push(quota);
         }
+        check_coverage(self.registry, self.call, &self.cost, &quotas)?;
         self.charged = charged;
         Ok(())
     }

@@ -1,6 +1,11 @@
 //! Namespace limits end to end: LimitRange defaults precede quotas, Pod Security is enforced, and rejected writes use
 //! no quota.
 
+use std::sync::Arc;
+
+use apiserver::Config;
+use apiserver::gate::{AdmissionSettings, Methods};
+use apiserver::proxy::NoKubelets;
 use serde_json::{Value, json};
 
 use super::{Cluster, admin};
@@ -99,4 +104,29 @@ async fn resizes(cluster: &Cluster, mut pod: Value) {
         "exceeded quota: q, requested: limits.cpu=100m, used: limits.cpu=900m, limited: limits.cpu=950m";
     assert_eq!(why, format!("pods \"good\" is forbidden: {wanted}"));
     assert_eq!(used().await, "900m", "what is refused costs nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_resource_is_admitted_only_under_a_quota_for_it() {
+    let configuration = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "ResourceQuotaConfiguration",
+        "limitedResources": [{"resource": "secrets", "matchContains": ["count/"]}]});
+    let content = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration",
+        "plugins": [{"name": "ResourceQuota", "configuration": configuration}]});
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(file.path(), content.to_string()).expect("written");
+    let settings = AdmissionSettings::new(&[], &[], Some(file.path())).expect("valid");
+    let cluster = Cluster::start(Config::default(), Arc::new(NoKubelets), Methods::default(), settings).await;
+    let secrets = format!("{NAMESPACE}/secrets");
+    let secret = json!({"metadata": {"name": "s"}});
+    for (name, resource) in [("unrelated", "pods"), ("covering", "count/secrets")] {
+        let message = cluster.refused(&admin(), 403, "POST", &secrets, Some(&secret)).await;
+        assert_eq!(message, "secrets \"s\" is forbidden: insufficient quota to consume: count/secrets");
+        let quota = json!({"metadata": {"name": name}, "spec": {"hard": {resource: "1"}},
+            "status": {"hard": {resource: "1"}, "used": {resource: "0"}}});
+        let quotas = format!("{NAMESPACE}/resourcequotas");
+        cluster.must(&admin(), "POST", &quotas, Some(&quota)).await;
+        cluster.must(&admin(), "PUT", &format!("{quotas}/{name}/status"), Some(&quota)).await;
+        cluster.server.lookup().fresh().await.expect("the cache follows");
+    }
+    cluster.must(&admin(), "POST", &secrets, Some(&secret)).await;
 }

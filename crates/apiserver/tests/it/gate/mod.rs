@@ -21,7 +21,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
-use apiserver::gate::{GateConfig, Methods, controller_manager};
+use apiserver::gate::{AdmissionSettings, GateConfig, Methods, controller_manager};
 use apiserver::limits::Limits;
 use apiserver::proxy::{Kubelets, NoKubelets};
 use apiserver::tokens::Tokens;
@@ -65,6 +65,15 @@ impl Cluster {
 
     /// A cluster with these authentication methods.
     async fn with(config: Config, kubelets: Arc<dyn Kubelets>, methods: Methods) -> Cluster {
+        Cluster::start(config, kubelets, methods, AdmissionSettings::default()).await
+    }
+
+    async fn start(
+        config: Config,
+        kubelets: Arc<dyn Kubelets>,
+        methods: Methods,
+        admission: AdmissionSettings,
+    ) -> Cluster {
         let directory = tempfile::tempdir().expect("a folder");
         let clock = Clock::system();
         let names = Names { node_name: "a".to_owned(), ..Names::default() };
@@ -88,7 +97,7 @@ impl Cluster {
             tokens: tokens.clone(),
             limits: Limits::default(),
         };
-        let gate = apiserver::gate::gate(gate, methods);
+        let gate = apiserver::gate::gate_with(gate, methods, Arc::new(admission));
         let config = Config {
             proxy_client: Some(proxy_client.expect("the front proxy")),
             authentication: Authentication {

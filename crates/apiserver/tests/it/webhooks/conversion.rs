@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
+use super::policies::policy;
 use super::receiver::{Receiver, bundle};
-use super::{GROUP, configure};
+use super::{GROUP, MAPS, configure, map};
 use crate::fixture::{Fixture, read, request};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -308,4 +309,31 @@ async fn field_selectors_apply_to_the_requested_version() {
     }
     assert_eq!(names("DELETE", wide).await, "ab");
     assert_eq!(names("GET", V2.to_owned()).await, "cd");
+}
+
+#[tokio::test]
+async fn the_params_of_a_policy_are_in_the_version_of_its_param_kind() {
+    let (fixture, _receiver) = place().await;
+    let spec = json!({"paramKind": {"apiVersion": "example.org/v2", "kind": "Moon"},
+        "validations": [{"expression": "false", "messageExpression": "'diameter ' + string(params.diameter)"}]});
+    policy(&fixture, "p", spec, json!({"paramRef": {"name": "io", "parameterNotFoundAction": "Deny"}})).await;
+    let (_, status) = fixture.send("POST", MAPS, Some(&map("m"))).await;
+    assert!(status["message"].as_str().is_some_and(|text| text.ends_with("diameter 40")), "{status}");
+}
+
+#[tokio::test]
+async fn a_failed_conversion_denies_only_for_admission_that_applies() {
+    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    fixture.must("POST", DEFINITIONS, Some(&moons(&receiver, "refuse"))).await;
+    let rules = json!([{"operations": ["CREATE"], "apiGroups": ["example.org"], "apiVersions": ["v2"], "resources": ["moons"]}]);
+    let spec = json!({"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "true"}]});
+    policy(&fixture, "p", spec, json!({"matchResources": {"objectSelector": {"matchLabels": {"a": "b"}}}}))
+        .await;
+    fixture.must("POST", V1, Some(&json!({"metadata": {"name": "unbound"}}))).await;
+
+    let mut hook = receiver.hook("allow", "allow", rules);
+    hook["failurePolicy"] = "Ignore".into();
+    configure(&fixture, "Validating", "v", &[hook]).await;
+    let (code, status) = fixture.send("POST", V1, Some(&json!({"metadata": {"name": "unseen"}}))).await;
+    assert!(code == 500 && status.to_string().contains("no moons today"), "{status}");
 }

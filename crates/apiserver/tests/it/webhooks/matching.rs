@@ -118,8 +118,12 @@ async fn subresources_are_shown_as_what_they_are() {
     fixture.must("POST", &format!("{PODS}/p/binding"), Some(&binding)).await;
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
     fixture.must("POST", &format!("{PODS}/p/eviction"), Some(&eviction)).await;
-    let requested: Vec<(String, Value, Value)> = receiver
-        .requested()
+    let requested = receiver.requested();
+    for (_, seen) in &requested {
+        assert_eq!(seen["object"]["kind"], seen["kind"]["kind"]);
+        assert_eq!(seen["object"]["metadata"]["namespace"], "default", "the client left it out");
+    }
+    let requested: Vec<(String, Value, Value)> = requested
         .into_iter()
         .map(|(_, seen)| {
             let kind = seen["kind"]["kind"].as_str().unwrap_or_default().to_owned();
@@ -128,6 +132,53 @@ async fn subresources_are_shown_as_what_they_are() {
         .collect();
     let create = |kind: &str| (kind.to_owned(), json!("CREATE"), json!("p"));
     assert_eq!(requested, [create("Binding"), create("Eviction")], "an eviction is no deletion");
+}
+
+#[tokio::test]
+async fn object_selectors_find_no_labels_on_a_scale_and_never_select_a_connection() {
+    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let controllers = "/api/v1/namespaces/default/replicationcontrollers";
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("p")["spec"]});
+    let controller = json!({"metadata": {"name": "r", "labels": {"a": "b"}}, "spec": {"template": template}});
+    fixture.must("POST", controllers, Some(&controller)).await;
+    fixture.must("POST", PODS, Some(&pod("p"))).await;
+    let selecting = |name: &str, operator: &str| {
+        let mut hook = receiver.hook(name, name, rule(&["UPDATE", "CONNECT"], "*/*"));
+        hook["objectSelector"] = json!({"matchExpressions": [{"key": "a", "operator": operator}]});
+        hook
+    };
+    let hooks = [
+        selecting("labelled", "Exists"),
+        selecting("unlabelled", "DoesNotExist"),
+        receiver.hook("connect", "deny", rule(&["CONNECT"], "*/*")),
+    ];
+    configure(&fixture, "Validating", "v", &hooks).await;
+    let scaling = patch(&format!("{controllers}/r/scale"), r#"{"spec": {"replicas": 2}}"#);
+    assert_eq!(fixture.call(scaling).await.status(), 200);
+    assert_eq!(receiver.paths(), ["unlabelled"]);
+    assert_eq!(fixture.send("GET", &format!("{PODS}/p/proxy/"), None).await.0, 403);
+    assert_eq!(receiver.paths(), ["deny"]);
+}
+
+#[tokio::test]
+async fn a_token_request_is_admitted_with_its_defaults() {
+    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    let account = fixture.must("POST", accounts, Some(&json!({"metadata": {"name": "a"}}))).await;
+    configure(
+        &fixture,
+        "Validating",
+        "v",
+        &[receiver.hook("see", "allow", creation("serviceaccounts/token"))],
+    )
+    .await;
+    fixture.must("POST", &format!("{accounts}/a/token"), Some(&json!({"spec": {"audiences": []}}))).await;
+    let seen = &receiver.requested()[0].1["object"];
+    assert_eq!(seen["spec"], json!({"audiences": ["api"], "expirationSeconds": 3600}));
+    assert_eq!(
+        seen["metadata"],
+        json!({"name": "a", "namespace": "default", "uid": account["metadata"]["uid"]})
+    );
 }
 
 #[tokio::test]

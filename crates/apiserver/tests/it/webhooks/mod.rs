@@ -1,6 +1,7 @@
 //! Admission webhooks, called over TLS on loopback.
 
 mod conversion;
+mod invalid;
 mod matching;
 mod mutations;
 mod policies;
@@ -108,7 +109,7 @@ async fn updates_patches_and_deletions_include_the_old_object() {
     let response = fixture.call(patch(&path, r#"{"data": {"d": "e"}}"#)).await;
     let (code, value) = read(response).await;
     assert_eq!((code, &value["metadata"]["annotations"]["count"]), (200, &json!("xx")));
-    assert_eq!(receiver.requested()[0].1["options"]["kind"], "PatchOptions");
+    assert_eq!(receiver.requested()[0].1["options"]["kind"], "UpdateOptions");
     // Patching an object during its deletion is an error.
     let (code, status) =
         fixture.send("DELETE", &path, Some(&json!({"propagationPolicy": "Background"}))).await;
@@ -258,10 +259,6 @@ async fn invalid_patches_fail_the_request_under_any_failure_policy() {
     let receiver = Receiver::start().await;
     for (way, want) in [
         (
-            "no-patch",
-            "Internal error occurred: error decoding patch: json: cannot unmarshal object into Go value of type []handlers.jsonPatchOp",
-        ),
-        (
             "bad-patch",
             "Internal error occurred: remove operation does not apply: doc is missing path: \"/spec/nothing/here\": missing value",
         ),
@@ -284,6 +281,21 @@ async fn invalid_patches_fail_the_request_under_any_failure_policy() {
         assert!(code == 500 && message.starts_with(want), "{way}: {code} {message}");
         assert_eq!(fixture.send("GET", &format!("{MAPS}/m"), None).await.0, 404);
     }
+}
+
+#[tokio::test]
+async fn the_failure_policy_applies_to_a_patch_that_is_no_list() {
+    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let mut hook = receiver.hook("w", "no-patch", creation("configmaps"));
+    hook["failurePolicy"] = "Ignore".into();
+    configure(&fixture, "Mutating", "ignored", std::slice::from_ref(&hook)).await;
+    fixture.must("POST", MAPS, Some(&map("a"))).await;
+    hook["failurePolicy"] = "Fail".into();
+    configure(&fixture, "Mutating", "required", &[hook]).await;
+    let (_, status) = fixture.send("POST", MAPS, Some(&map("b"))).await;
+    let expected = "Internal error occurred: failed calling webhook \"w.example.com\": received undecodable patch in \
+                    webhook response: json: cannot unmarshal object into Go value of type jsonpatch.Patch";
+    assert_eq!(status["message"], expected);
 }
 
 #[tokio::test]

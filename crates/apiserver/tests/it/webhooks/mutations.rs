@@ -107,7 +107,7 @@ async fn failures_are_reported_unless_ignored() {
         ),
         (
             steps("[JSONPatch{op: 'replace', path: '/none/there', value: 1}]"),
-            "JSONPath: replace operation does not apply: doc is missing path: \"/none/there\": missing value",
+            "JSON Patch: replace operation does not apply: doc is missing path: \"/none/there\": missing value",
         ),
     ];
     for (mutation, why) in table {
@@ -202,6 +202,27 @@ async fn policies_run_before_webhooks_and_are_reinvoked() {
     // The webhook sees the result of the policies so far.
     let requested = receiver.requested();
     assert_eq!(requested[0].1["object"]["data"], json!({"a": "b", "again": "x", "once": "x"}));
+}
+
+#[tokio::test]
+async fn a_policy_that_did_not_match_is_not_reinvoked() {
+    let fixture = Fixture::new().await;
+    let conditions = json!([{"name": "c", "expression": "has(object.metadata.labels)"}]);
+    let conditional = json!({"reinvocationPolicy": "IfNeeded", "matchConditions": conditions});
+    policy(&fixture, "a", "configmaps", &[label("first", "'yes'")], conditional).await;
+    policy(&fixture, "b", "configmaps", &[label("second", "'yes'")], json!({})).await;
+    let created = fixture.must("POST", MAPS, Some(&map("m"))).await;
+    assert_eq!(created["metadata"]["labels"], json!({"second": "yes"}));
+}
+
+#[tokio::test]
+async fn an_unknown_param_kind_is_a_failure_of_the_policy() {
+    let fixture = Fixture::new().await;
+    let param_kind = json!({"paramKind": {"apiVersion": "v1", "kind": "Limit"}});
+    policy(&fixture, "p", "configmaps", &[label("a", "'b'")], param_kind).await;
+    let expected = "policy \"p\" denied request: failed to configure policy: failed to find resource referenced by \
+                    paramKind: '/v1, Kind=Limit'";
+    assert_eq!(fixture.send("POST", MAPS, Some(&map("m"))).await.1["message"], expected);
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ pub(super) async fn store(fixture: &Fixture, plural: &str, object: &Value) {
 }
 
 /// A policy about config maps, with its binding.
-async fn policy(fixture: &Fixture, name: &str, spec: Value, binding: Value) {
+pub(super) async fn policy(fixture: &Fixture, name: &str, spec: Value, binding: Value) {
     let mut policy = json!({"metadata": {"name": name}, "spec": {
         "matchConstraints": {"resourceRules": rule(&["CREATE", "UPDATE"], "configmaps")}}});
     let mut bound = json!({"metadata": {"name": format!("{name}-binding")},
@@ -166,9 +166,6 @@ async fn parameters_follow_the_bindings_param_ref() {
     policy(&fixture, "missing", spec.clone(), reference(named("none", "Deny"), "missing")).await;
     policy(&fixture, "allowed", spec.clone(), reference(named("none", "Allow"), "allowed")).await;
     policy(&fixture, "selected", spec.clone(), reference(selected, "label")).await;
-    let mut unknown = spec.clone();
-    unknown["paramKind"] = json!({"apiVersion": "example.com/v1", "kind": "Limit"});
-    policy(&fixture, "unknown", unknown, reference(named("none", "Allow"), "unknown")).await;
     for (name, by, why) in [
         ("aaa", "name", ""),
         ("aaaa", "name", "at most 3"),
@@ -180,11 +177,6 @@ async fn parameters_follow_the_bindings_param_ref() {
             "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction",
         ),
         ("ddddddd", "allowed", ""),
-        (
-            "e",
-            "unknown",
-            "failed to configure binding: paramKind kind `example.com/v1, Kind=Limit` not known",
-        ),
     ] {
         let (code, status) = fixture.send("POST", secrets, Some(&secret(name, json!({"by": by})))).await;
         let message = status["message"].as_str().unwrap_or_default();
@@ -194,11 +186,47 @@ async fn parameters_follow_the_bindings_param_ref() {
 }
 
 #[tokio::test]
+async fn an_unknown_param_kind_fails_the_policy_even_without_a_param_ref() {
+    let fixture = Fixture::new().await;
+    let param_kind = json!({"apiVersion": "example.com/v1", "kind": "Limit"});
+    policy(
+        &fixture,
+        "p",
+        json!({"paramKind": param_kind, "validations": [{"expression": "true"}]}),
+        json!({}),
+    )
+    .await;
+    let expected = "configmaps \"m\" is forbidden: ValidatingAdmissionPolicy 'p' denied request: failed to configure \
+                    policy: failed to find resource referenced by paramKind: 'example.com/v1, Kind=Limit'";
+    assert_eq!(create(&fixture, "m").await.2["message"], expected);
+    fixture
+        .must("POST", "/api/v1/namespaces/default/secrets", Some(&json!({"metadata": {"name": "s"}})))
+        .await;
+}
+
+#[tokio::test]
+async fn policies_protect_webhook_configurations() {
+    let fixture = Fixture::new().await;
+    configure(&fixture, "Validating", "guarded", &[]).await;
+    configure(&fixture, "Mutating", "guarded", &[]).await;
+    let never = json!({"validations": [{"expression": "false"}], "matchConstraints": {"resourceRules": rule(&["*"], "*")}});
+    policy(&fixture, "never", never, json!({})).await;
+    for plural in ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"] {
+        assert_eq!(
+            fixture.send("DELETE", &format!("{GROUP}/{plural}/guarded"), None).await.0,
+            422,
+            "{plural}"
+        );
+    }
+    fixture.must("DELETE", &format!("{GROUP}/validatingadmissionpolicybindings/never-binding"), None).await;
+}
+
+#[tokio::test]
 async fn policies_do_not_apply_to_reviews() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let never = json!({"validations": [{"expression": "false"}], "matchConstraints": {"resourceRules": rule(&["*"], "*/*")}});
-    policy(&fixture, "never", never, json!({})).await;
     configure(&fixture, "Validating", "v", &[receiver.hook("see", "allow", rule(&["*"], "*/*"))]).await;
+    policy(&fixture, "never", never, json!({})).await;
     assert_eq!(create(&fixture, "m").await.0, 422);
     let review = json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";

@@ -1,0 +1,51 @@
+//! `limitedResources` of the ResourceQuota admission plugin: what may be consumed only where a quota covers it.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Kind, Quota, Scope};
+use crate::amounts::Amounts;
+
+/// One entry of `limitedResources`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct LimitedResource {
+    #[serde(default)]
+    api_group: String,
+    resource: String,
+    /// Parts of the names of limited quota resources.
+    #[serde(default)]
+    match_contains: Vec<String>,
+    #[serde(default)]
+    match_scopes: Vec<Scope>,
+}
+
+impl LimitedResource {
+    /// The limited names in an object's usage that no quota for the object has.
+    pub fn uncovered_names<'a>(
+        &self,
+        kind: &Kind,
+        object: &Value,
+        usage: &'a Amounts,
+        quotas: &[Quota],
+    ) -> Vec<&'a str> {
+        if Kind::of(&self.api_group, &self.resource).as_ref() != Some(kind) {
+            return Vec::new();
+        }
+        let is_limited = |name: &str| self.match_contains.iter().any(|part| name.contains(part.as_str()));
+        let is_covered =
+            |name: &str| quotas.iter().any(|quota| quota.hard.contains_key(name) && quota.has(kind, object));
+        let consumed = usage.iter().filter(|(_, amount)| !amount.is_zero()).map(|(name, _)| name.as_str());
+        consumed.filter(|name| is_limited(name) && !is_covered(name)).collect()
+    }
+
+    /// The limited scopes that an object is in, without being in a quota's scope of the same name. As upstream, `resource`
+    /// does not matter here.
+    pub fn uncovered_scopes(&self, kind: &Kind, object: &Value, quotas: &[Quota]) -> Vec<&Scope> {
+        let is_covered = |limited: &Scope| {
+            let mut scopes = quotas.iter().flat_map(|quota| &quota.scopes);
+            scopes.any(|scope| scope.name == limited.name && kind.is_in(scope, object))
+        };
+        self.match_scopes.iter().filter(|scope| kind.is_in(scope, object) && !is_covered(scope)).collect()
+    }
+}

@@ -3,6 +3,7 @@
 //! Reads pods, ResourceClaims, ResourceSlices and DeviceTaintRules. Deletes pods and writes the status of rules. It only runs if the
 //! API server serves DeviceTaintRules: older servers have neither device taints nor this controller's role.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::taints::NO_EXECUTE;
 use pod_rules::{device_taints, resource_claims, status};
 use serde_json::json;
-use small_code::SpawnBoxed;
+use small_code::{CollectBTree, SpawnBoxed};
 
 use crate::wiring::{self, Cache};
 use crate::{Informers, finalizers};
@@ -71,7 +72,7 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
     let queue = claim_queue.clone();
     let by_pool = claims.index(|claim| {
         let pools = results(claim).iter().map(|result| pool_key(&result.driver, &result.pool));
-        pools.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+        pools.collect_btree::<BTreeSet<_>>().into_iter().collect()
     });
     slices.on_change(move |change: Change<'_, ResourceSlice>| {
         let spec = &change.latest().spec;
@@ -200,7 +201,7 @@ impl Controller {
                 .any(|result| selects(&rule, result) && eviction_time(&taint, result).is_some())
         });
         let pods = claims.iter().flat_map(|claim| self.users(claim)).map(|pod| ObjectKey::of(&*pod));
-        let pods = pods.collect::<std::collections::BTreeSet<_>>().len();
+        let pods = pods.collect_btree::<BTreeSet<_>>().len();
         let (status, reason, message) = match (evicts, pods) {
             (false, _) => {
                 ("False", "NoEffect", format!("With the effect NoExecute, {pods} pod(s) would be evicted."))

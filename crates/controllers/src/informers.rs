@@ -24,6 +24,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass};
 use pod_rules::partial::PartialPod;
+use small_code::CollectBTree;
 
 use crate::any_kind::AnyInformer;
 use crate::indices::{self, ByLabel, ByOwner, BySelector};
@@ -173,7 +174,7 @@ impl Informers {
             ("pods", Arc::new(self.pods.clone())),
             ("replicasets.apps", Arc::new(self.replica_sets.clone())),
         ];
-        all.into()
+        all.into_iter().collect_btree()
     }
 }
 

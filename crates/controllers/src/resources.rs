@@ -7,6 +7,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::iter::once;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject};
 use retry::Backoff;
-use small_code::{SpawnBoxed, StableSort};
+use small_code::{CollectBTree, SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -168,8 +169,8 @@ fn read_resource(
             plural,
         },
         namespaced: resource.scope.as_deref() == Some("Namespaced"),
-        verbs: resource.verbs.into_iter().collect(),
-        api_versions: BTreeSet::from([api_version.to_owned()]),
+        verbs: resource.verbs.into_iter().collect_btree(),
+        api_versions: once(api_version.to_owned()).collect_btree(),
     }
 }
 

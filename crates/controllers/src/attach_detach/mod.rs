@@ -29,6 +29,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
+use small_code::CollectBTree;
 
 use self::node_status::{is_listed, is_usable, listed};
 use self::plan::{NodeHealth, needed_claims};
@@ -246,7 +247,7 @@ impl Controller {
             self.report_multi_attach(
                 key,
                 &pods,
-                &existing.iter().map(|one| one.spec.node_name.as_str()).collect(),
+                &existing.iter().map(|one| one.spec.node_name.as_str()).collect_btree(),
             );
         }
         for attachment in existing
@@ -273,7 +274,8 @@ impl Controller {
         pods: &[Arc<PartialPod>],
         existing: &[Arc<VolumeAttachment>],
     ) -> BTreeSet<String> {
-        let mut nodes: BTreeSet<String> = pods.iter().map(|pod| status::node_name(pod).to_owned()).collect();
+        let mut nodes: BTreeSet<String> =
+            pods.iter().map(|pod| status::node_name(pod).to_owned()).collect_btree();
         // Nothing is attached to a node that does not exist: a volume for one node would be withheld from all others.
         nodes.retain(|node| {
             self.nodes.get(&ObjectKey::new("", node)).is_some()

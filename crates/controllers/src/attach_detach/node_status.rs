@@ -12,6 +12,7 @@ use kube::api::{Patch, PatchParams};
 use pod_rules::attachments;
 use pod_rules::status::node_name;
 use serde_json::json;
+use small_code::CollectBTree;
 
 use super::{Controller, attached, source};
 use crate::api_errors::is_not_found;
@@ -34,7 +35,7 @@ pub(super) fn is_usable(attachment: &VolumeAttachment) -> bool {
 fn updated(listed: &[AttachedVolume], volumes: BTreeSet<String>) -> Option<Vec<AttachedVolume>> {
     let (csi, mut kept): (Vec<_>, Vec<_>) =
         listed.iter().cloned().partition(|entry| entry.name.starts_with("kubernetes.io/csi/"));
-    if csi.into_iter().map(|entry| entry.name).collect::<BTreeSet<_>>() == volumes {
+    if csi.into_iter().map(|entry| entry.name).collect_btree::<BTreeSet<_>>() == volumes {
         return None;
     }
     kept.extend(volumes.into_iter().map(|name| AttachedVolume { name, device_path: String::new() }));
@@ -74,6 +75,6 @@ impl Controller {
             .iter()
             .filter(|attachment| is_usable(attachment))
             .filter_map(|attachment| volume_of(attachment))
-            .collect()
+            .collect_btree()
     }
 }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
+use small_code::CollectBTree;
 
 /// How long an unhealthy node gets to unmount a volume that no pod needs any more.
 const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
@@ -20,7 +21,7 @@ pub(super) fn needed_claims(pod: &PartialPod) -> BTreeSet<ObjectKey> {
         return BTreeSet::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
+    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect_btree()
 }
 
 /// Whether a pod is terminal, or is being deleted with no container running. A finalizer or a dead node may keep such a pod

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use small_code::CollectBTree;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -190,8 +191,12 @@ impl ParsedCsr {
 
 /// A kubelet's usages must be exactly these. Key encipherment is optional, since only RSA keys have it.
 fn check_kubelet_usages(usages: &[String], expected: [&'static str; 3]) -> Result<(), RuleViolation> {
-    let usages: BTreeSet<&str> = usages.iter().map(String::as_str).chain([KEY_ENCIPHERMENT]).collect();
-    if usages == BTreeSet::from(expected) { Ok(()) } else { Err(RuleViolation::KubeletUsages(expected)) }
+    let usages: BTreeSet<&str> = usages.iter().map(String::as_str).chain([KEY_ENCIPHERMENT]).collect_btree();
+    if usages == expected.into_iter().collect_btree::<BTreeSet<_>>() {
+        Ok(())
+    } else {
+        Err(RuleViolation::KubeletUsages(expected))
+    }
 }
 
 /// The usages of a request.

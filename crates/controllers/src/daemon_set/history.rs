@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use pod_rules::partial::PartialPod;
+use small_code::CollectBTree;
 
 use super::pod;
 use crate::revisions::{self, History, REVISION_LABEL};
@@ -28,10 +29,10 @@ pub(super) fn beyond_limit(
     pods: &[Arc<PartialPod>],
     limit: i32,
 ) -> Vec<Arc<ControllerRevision>> {
-    let live_hashes: BTreeSet<&str> = pods.iter().map(|one| pod::hash(one)).collect();
+    let live_hashes: BTreeSet<&str> = pods.iter().map(|one| pod::hash(one)).collect_btree();
     let live = history.all.iter().filter(|revision| live_hashes.contains(hash_of(revision)));
     let used: BTreeSet<String> =
-        live.chain([&history.newest]).map(|revision| revisions::name(revision).to_owned()).collect();
+        live.chain([&history.newest]).map(|revision| revisions::name(revision).to_owned()).collect_btree();
     let old_but_used = i32::try_from(used.len() - 1).unwrap_or(i32::MAX);
     revisions::forgettable(&history.all, &used, limit.saturating_sub(old_but_used).max(0))
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
-use small_code::StableSort;
+use small_code::{CollectBTree, StableSort};
 
 use super::pod::{self, Eligibility, NodeConstraints};
 
@@ -60,7 +60,7 @@ impl<'a> Snapshot<'a> {
         let named = |node: &'a Arc<Node>| {
             (node.metadata.name.as_deref().unwrap_or_default(), demand.eligibility(node))
         };
-        let nodes = nodes.iter().map(named).collect();
+        let nodes = nodes.iter().map(named).collect_btree();
         let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
         for one in pods {
             // A pod that has stopped and only waits for a finalizer must not keep its node without a daemon.

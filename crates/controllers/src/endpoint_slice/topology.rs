@@ -9,6 +9,7 @@ use std::sync::Arc;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, EndpointSlice, ForZone};
+use small_code::CollectBTree;
 
 use crate::services;
 use crate::slices::Plan;
@@ -95,7 +96,7 @@ impl ZoneShares {
             }
         }
         let total: f64 = cpu_by_zone.values().sum();
-        Self(cpu_by_zone.into_iter().map(|(zone, cpu)| (zone.to_owned(), cpu / total)).collect())
+        Self(cpu_by_zone.into_iter().map(|(zone, cpu)| (zone.to_owned(), cpu / total)).collect_btree())
     }
 
     fn allocate(&self, endpoints: usize) -> Result<Allocations<'_>, NoHints> {
@@ -113,7 +114,7 @@ impl ZoneShares {
             desired: (share * endpoints as f64).max(minimum(share) as f64),
             maximum: minimum(share) + spare,
         };
-        Ok(self.0.iter().map(|(zone, share)| (zone.as_str(), allocation(*share))).collect())
+        Ok(self.0.iter().map(|(zone, share)| (zone.as_str(), allocation(*share))).collect_btree())
     }
 }
 

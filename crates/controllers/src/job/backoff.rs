@@ -9,6 +9,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::CollectBTree;
 
 use super::pod;
 
@@ -40,7 +41,7 @@ impl FailureBackoff {
                 self.last_failure = self.last_failure.max(Some(failed_at));
             }
         }
-        self.observed = finished.iter().map(|one| pod::uid(one).to_owned()).collect();
+        self.observed = finished.iter().map(|one| pod::uid(one).to_owned()).collect_btree();
     }
 
     /// When the next pod may be created; `None` without a failure.

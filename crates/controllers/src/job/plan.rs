@@ -10,7 +10,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
-use small_code::StableSort;
+use small_code::{CollectBTree, StableSort};
 
 use super::backoff::{FailureBackoff, end_of_backoff};
 use super::conditions::{self, Outcome};
@@ -174,14 +174,14 @@ impl Snapshot<'_> {
         if !self.limits_failures_per_index() {
             return BTreeMap::new();
         }
-        let running: Indexes = self.active.iter().filter_map(|one| pod::index(one)).collect();
+        let running: Indexes = self.active.iter().filter_map(|one| pod::index(one)).collect_btree();
         let mut failed: Vec<_> =
             self.tally.finished.iter().filter(|one| tally::has_failed(self.job, one)).collect();
         failed.stable_sort_by_key(|one| (Failures::of(one).all(), pod::finished_at(one)));
         let by_index = failed.into_iter().filter_map(|one| Some((pod::index(one)?, one.clone())));
         by_index
             .filter(|(index, _)| !running.contains(index) && !self.tally.is_index_finished(*index))
-            .collect()
+            .collect_btree()
     }
 
     fn finished_pods_except(&self, last_failures: &BTreeMap<i32, Arc<PartialPod>>) -> Vec<Arc<PartialPod>> {
@@ -211,7 +211,8 @@ impl Snapshot<'_> {
             plan.create = vec![NewPod::default(); missing];
             return;
         };
-        let taken: Indexes = self.active.iter().chain(awaited).filter_map(|one| pod::index(one)).collect();
+        let taken: Indexes =
+            self.active.iter().chain(awaited).filter_map(|one| pod::index(one)).collect_btree();
         let pending =
             (0..completions).filter(|index| !self.tally.is_index_finished(*index) && !taken.contains(index));
         // An index in backoff keeps its place, so higher ones do not overtake it.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::CollectBTree;
 
 use super::indexes::{self, Indexes};
 use super::pod;
@@ -83,7 +84,7 @@ impl Tally {
     pub(crate) fn of(job: &Job, tracked: &[Arc<PartialPod>]) -> Self {
         let reported = job.status.clone().unwrap_or_default();
         let uncounted = reported.uncounted_terminated_pods.unwrap_or_default();
-        let uids: BTreeSet<&str> = tracked.iter().map(|one| pod::uid(one)).collect();
+        let uids: BTreeSet<&str> = tracked.iter().map(|one| pod::uid(one)).collect_btree();
         let parse =
             |text: Option<String>| indexes::parse(&text.unwrap_or_default(), index_count(job).unwrap_or(0));
         let mut tally = Self {

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{condition as pod_condition, is_ready as pod_is_ready};
 use pod_rules::taints::{NO_EXECUTE, NO_SCHEDULE, toleration_deadline};
+use small_code::CollectBTree;
 
 use super::policy::Policy;
 
@@ -186,7 +187,7 @@ pub fn outdated_beta_labels(node: &Node) -> BTreeMap<&'static str, &str> {
     let pairs =
         [("kubernetes.io/arch", "beta.kubernetes.io/arch"), ("kubernetes.io/os", "beta.kubernetes.io/os")];
     let outdated = pairs.into_iter().filter(|(stable, beta)| label(stable) != label(beta));
-    outdated.filter_map(|(stable, beta)| Some((beta, label(stable)?))).collect()
+    outdated.filter_map(|(stable, beta)| Some((beta, label(stable)?))).collect_btree()
 }
 
 /// The `Ready` condition of a node that has stopped reporting. A kubelet that reports `False` still speaks for its pods, and

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use super::plan::is_ready;
@@ -155,7 +156,7 @@ impl Zones {
             }
             () => Mode::Normal,
         };
-        zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect()
+        zones.into_iter().map(|(zone, counts)| (zone, mode(counts))).collect_btree()
     }
 
     /// The mode of a node's zone.

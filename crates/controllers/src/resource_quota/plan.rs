@@ -8,6 +8,7 @@ use pod_rules::amounts::Amounts;
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::quota::Quota;
 use pod_rules::status::{is_deleting, is_terminal};
+use small_code::CollectBTree;
 
 /// Whether the quota has never been counted as it is now: then nothing of it is enforced.
 pub fn is_new(quota: &ResourceQuota) -> bool {
@@ -59,7 +60,7 @@ pub fn status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
         return None;
     }
     let written = |amounts: &Amounts| -> BTreeMap<String, Quantity> {
-        amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect()
+        amounts.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
     };
     Some(ResourceQuotaStatus { hard: Some(written(&parsed.wanted)), used: Some(written(&used)) })
 }

@@ -30,6 +30,7 @@ use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
+use small_code::CollectBTree;
 
 use crate::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::controller_ref::{self, CannotAdopt};
@@ -170,7 +171,8 @@ impl Controller {
             self.write_status(key, &set, plan.status).await?;
         }
         done?;
-        let mut used: BTreeSet<String> = owned.iter().map(|pod| identity::revision(pod).to_owned()).collect();
+        let mut used: BTreeSet<String> =
+            owned.iter().map(|pod| identity::revision(pod).to_owned()).collect_btree();
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await?;

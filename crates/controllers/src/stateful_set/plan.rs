@@ -9,6 +9,7 @@ use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use small_code::CollectBTree;
 
 use super::identity;
 use crate::controller_ref::{self, Claims};
@@ -97,7 +98,8 @@ pub(crate) fn plan(
 ) -> Plan {
     let first = identity::first_ordinal(set);
     let ordinals = first..first.saturating_add(replicas(set));
-    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> = ordinals.map(|ordinal| (ordinal, None)).collect();
+    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> =
+        ordinals.map(|ordinal| (ordinal, None)).collect_btree();
     let mut condemned = BTreeMap::new();
     for pod in pods {
         let Some(ordinal) = identity::ordinal_of(set, pod) else { continue };

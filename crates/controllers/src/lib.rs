@@ -19,6 +19,7 @@ pub mod ephemeral_volume;
 pub mod garbage_collector;
 pub mod horizontal_pod_autoscaler;
 pub mod job;
+pub mod legacy_token_cleaner;
 pub mod local_path;
 pub mod namespace;
 pub mod node_ipam;

@@ -10,10 +10,10 @@ use crate::tuning::Tuning;
 use crate::{
     attach_detach, bootstrap_tokens, certificates, cluster_role_aggregation, cron_job, daemon_set,
     deployment, device_taint_eviction, disruption, endpoint_slice, endpoint_slice_mirroring, endpoints,
-    ephemeral_volume, garbage_collector, horizontal_pod_autoscaler, job, local_path, namespace, node_ipam,
-    node_lifecycle, persistent_volume, pod_gc, replica_set, resource_claim, resource_quota, root_ca,
-    selection, service_account, service_account_token, service_cidr, stateful_set, storage_migration,
-    ttl_after_finished, volume_protection,
+    ephemeral_volume, garbage_collector, horizontal_pod_autoscaler, job, legacy_token_cleaner, local_path,
+    namespace, node_ipam, node_lifecycle, persistent_volume, pod_gc, replica_set, resource_claim,
+    resource_quota, root_ca, selection, service_account, service_account_token, service_cidr, stateful_set,
+    storage_migration, ttl_after_finished, volume_protection,
 };
 
 /// The configuration of all controllers.
@@ -144,9 +144,10 @@ fn start_for_nodes(context: &Context, informers: &Informers, config: &Config) {
 /// Starts the controllers that read [`Tuning`].
 fn start_tuned(context: &Context, informers: &Informers, config: &Config) {
     type Start = fn(&Context, &Informers, &Tuning);
-    let all: [(&str, Start); 4] = [
+    let all: [(&str, Start); 5] = [
         ("endpointslice-controller", endpoint_slice::start),
         ("endpointslice-mirroring-controller", endpoint_slice_mirroring::start),
+        ("legacy-serviceaccount-token-cleaner-controller", legacy_token_cleaner::start),
         ("pod-garbage-collector-controller", pod_gc::start),
         ("persistentvolume-attach-detach-controller", attach_detach::start),
     ];

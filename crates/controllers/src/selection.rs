@@ -5,13 +5,12 @@ const TAINT_EVICTION: &str = "taint-eviction-controller";
 
 /// Upstream's other controllers and their aliases, which can only be disabled.
 const ABSENT: &str = "cloud-node-lifecycle cloud-node-lifecycle-controller node-route-controller route service service-lb-controller \
-    kube-apiserver-serving-clustertrustbundle-publisher-controller legacy-service-account-token-cleaner \
-    legacy-serviceaccount-token-cleaner-controller persistentvolume-expander persistentvolume-expander-controller \
+    kube-apiserver-serving-clustertrustbundle-publisher-controller persistentvolume-expander persistentvolume-expander-controller \
     selinux-warning-controller storage-version-gc storageversion-garbage-collector-controller ttl ttl-controller \
     validatingadmissionpolicy-status-controller";
 
 /// Every controller's name and its older alias.
-const KNOWN: [(&str, &str); 40] = [
+const KNOWN: [(&str, &str); 41] = [
     ("bootstrap-signer-controller", "bootstrapsigner"),
     ("certificatesigningrequest-approving-controller", "csrapproving"),
     ("certificatesigningrequest-cleaner-controller", "csrcleaner"),
@@ -29,6 +28,7 @@ const KNOWN: [(&str, &str); 40] = [
     ("garbage-collector-controller", "garbagecollector"),
     ("horizontal-pod-autoscaler-controller", "horizontalpodautoscaling"),
     ("job-controller", "job"),
+    ("legacy-serviceaccount-token-cleaner-controller", "legacy-service-account-token-cleaner"),
     ("namespace-controller", "namespace"),
     ("node-ipam-controller", "nodeipam"),
     ("node-lifecycle-controller", "nodelifecycle"),
@@ -55,7 +55,7 @@ const KNOWN: [(&str, &str); 40] = [
 ];
 
 /// The service accounts that controllers act as where that is not their own name, as upstream's cluster roles have them.
-const ACCOUNTS: [(&str, &str); 24] = [
+const ACCOUNTS: [(&str, &str); 25] = [
     ("bootstrap-signer-controller", "bootstrap-signer"),
     ("certificatesigningrequest-approving-controller", "certificate-controller"),
     ("certificatesigningrequest-cleaner-controller", "certificate-controller"),
@@ -65,6 +65,7 @@ const ACCOUNTS: [(&str, &str); 24] = [
     ("endpointslice-mirroring-controller", "endpointslicemirroring-controller"),
     ("garbage-collector-controller", "generic-garbage-collector"),
     ("horizontal-pod-autoscaler-controller", "horizontal-pod-autoscaler"),
+    ("legacy-serviceaccount-token-cleaner-controller", "legacy-service-account-token-cleaner"),
     ("node-ipam-controller", "node-controller"),
     ("node-lifecycle-controller", "node-controller"),
     ("persistentvolume-attach-detach-controller", "attachdetach-controller"),

@@ -15,6 +15,8 @@ pub struct Tuning {
     pub force_detach: bool,
     /// The interval at which a quota's usage is counted again. This corrects charges for objects that were never stored.
     pub quota_resync: Duration,
+    /// How long a generated legacy token is unused before it is invalidated, and invalid before it is deleted.
+    pub legacy_token_clean_up: Duration,
 }
 
 impl Default for Tuning {
@@ -25,6 +27,7 @@ impl Default for Tuning {
             mirrored_addresses: 1000,
             force_detach: true,
             quota_resync: Duration::from_secs(300),
+            legacy_token_clean_up: Duration::from_secs(365 * 24 * 3600),
         }
     }
 }

@@ -233,6 +233,9 @@ mod tests {
         let usual = config("").expect("defaults");
         assert_eq!(usual.node_lifecycle, crate::node_lifecycle::Policy::default());
         assert_eq!(usual.controllers, crate::Selection::default());
+        assert_eq!(usual.tuning, crate::Tuning::default());
+        let hasty = config("--legacy-service-account-token-clean-up-period 24h").expect("a period");
+        assert_eq!(hasty.tuning.legacy_token_clean_up, Duration::from_secs(24 * 3600));
         assert_eq!(usual.autoscaling, crate::horizontal_pod_autoscaler::Settings::default());
         let given = config(
             "--controllers=*,-deployment-controller --node-monitor-grace-period 20s --node-eviction-rate 0 \

@@ -45,6 +45,9 @@ pub struct ControllerSettings {
     /// Interval for counting the usage of each ResourceQuota again
     #[arg(long, default_value = "5m0s", value_parser = interval)]
     pub resource_quota_sync_period: Duration,
+    /// How long a generated legacy service account token is unused before it is invalidated, and invalid before it is deleted
+    #[arg(long, default_value = "8760h0m0s", value_parser = interval)]
+    pub legacy_service_account_token_clean_up_period: Duration,
     /// Prefix length of a node's pod CIDR in a single-stack cluster
     #[arg(long, value_parser = value_parser!(u8).range(0..=128), conflicts_with_all = ["node_cidr_mask_size_ipv4", "node_cidr_mask_size_ipv6"])]
     pub node_cidr_mask_size: Option<u8>,
@@ -76,6 +79,7 @@ impl ControllerSettings {
                 mirrored_addresses: self.mirroring_max_endpoints_per_subset.into(),
                 force_detach: !self.disable_force_detach_on_timeout,
                 quota_resync: self.resource_quota_sync_period,
+                legacy_token_clean_up: self.legacy_service_account_token_clean_up_period,
             },
             ..crate::Config::default()
         })

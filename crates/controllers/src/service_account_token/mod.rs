@@ -26,6 +26,8 @@ use crate::Informers;
 use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 use plan::Action;
+pub(crate) use plan::{account, belongs_to};
+pub(crate) use signer::LEGACY_ISSUER;
 pub use signer::{Signer, SignerError};
 
 const WORKERS: usize = 5;

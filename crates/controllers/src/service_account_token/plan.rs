@@ -63,11 +63,13 @@ pub fn plan(secret: &Secret, account: Option<&ServiceAccount>, authority: &str) 
     let mut filled = secret.clone();
     filled.metadata.annotations.get_or_insert_default().insert(ACCOUNT_UID.to_owned(), uid.to_owned());
     let data = filled.data.get_or_insert_default();
-    let namespace = secret.metadata.namespace.clone().unwrap_or_default();
-    for (key, value) in [(AUTHORITY, authority), (NAMESPACE, &namespace)] {
-        if !value.is_empty() {
-            data.insert(key.to_owned(), ByteString(value.into()));
-        }
+    if !authority.is_empty() {
+        data.insert(AUTHORITY.to_owned(), ByteString(authority.into()));
+    }
+    // Clients take it as their default namespace, so a user may have chosen another.
+    if data.get(NAMESPACE).is_none_or(|namespace| namespace.0.is_empty()) {
+        let namespace = secret.metadata.namespace.clone().unwrap_or_default();
+        data.insert(NAMESPACE.to_owned(), ByteString(namespace.into_bytes()));
     }
     if data.get(TOKEN).is_none_or(|token| token.0.is_empty()) {
         return Action::Issue(filled.into(), request(secret).into());

@@ -12,7 +12,8 @@ use ring::signature::{
 };
 use serde_json::json;
 
-const ISSUER: &str = "kubernetes/serviceaccount";
+/// The `iss` claim by which legacy tokens are recognized.
+pub(crate) const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 
 /// An unusable key, or a failure to sign.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +74,7 @@ impl Signer {
         let namespace = account.metadata.namespace.as_deref().unwrap_or_default();
         let name = account.metadata.name.as_deref().unwrap_or_default();
         let claims = json!({
-            "iss": ISSUER,
+            "iss": LEGACY_ISSUER,
             "sub": format!("system:serviceaccount:{namespace}:{name}"),
             "kubernetes.io/serviceaccount/namespace": namespace,
             "kubernetes.io/serviceaccount/secret.name": secret.metadata.name,

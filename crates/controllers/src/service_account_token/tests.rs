@@ -39,6 +39,8 @@ fn a_secret_gets_a_token_that_is_bound_to_it() {
     assert_eq!(value["metadata"]["annotations"]["kubernetes.io/service-account.uid"], "1");
     assert_eq!(plan(&filled, Some(&account), "PEM"), Action::Nothing);
     assert!(matches!(plan(&filled, Some(&account), "NEW"), Action::Write(_)), "the token stays");
+    filled.data.get_or_insert_default().insert("namespace".to_owned(), parsed(json!("b3RoZXI=")));
+    assert_eq!(plan(&filled, Some(&account), "PEM"), Action::Nothing, "a chosen namespace stays");
 }
 
 #[test]

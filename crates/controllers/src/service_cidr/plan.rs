@@ -32,6 +32,12 @@ fn ranges(object: &ServiceCIDR) -> impl Iterator<Item = Range> + '_ {
     texts.filter_map(|text| text.parse().ok())
 }
 
+/// Whether a Service can have this address of a range: neither its network address nor, in IPv4, its broadcast address.
+fn can_allocate(range: &Range, address: IpAddr) -> bool {
+    let is_broadcast = range.is_v4() && range.nth(range.size() - 1) == Some(address);
+    range.contains(address) && range.nth(0) != Some(address) && !is_broadcast
+}
+
 /// Whether an address is in no other range that stays. Upstream counts those that are being deleted as well, and so lets two
 /// that cover each other go at once.
 pub fn is_needed(object: &ServiceCIDR, all: &[Arc<ServiceCIDR>], addresses: &[IpAddr]) -> bool {
@@ -41,7 +47,7 @@ pub fn is_needed(object: &ServiceCIDR, all: &[Arc<ServiceCIDR>], addresses: &[Ip
     let others: Vec<Range> = others.flat_map(|other| ranges(other)).collect();
     let own: Vec<Range> =
         ranges(object).filter(|range| !others.iter().any(|other| other.covers(range))).collect();
-    let within = |ranges: &[Range], address: IpAddr| ranges.iter().any(|range| range.contains(address));
+    let within = |ranges: &[Range], address: IpAddr| ranges.iter().any(|range| can_allocate(range, address));
     addresses.iter().any(|address| within(&own, *address) && !within(&others, *address))
 }
 

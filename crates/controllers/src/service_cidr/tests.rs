@@ -23,7 +23,7 @@ fn range(text: &str) -> Arc<ServiceCIDR> {
 
 #[test]
 fn a_range_is_needed_for_addresses_that_are_in_no_other() {
-    let table: [(&[&str], &[&str], bool); 9] = [
+    let table: [(&[&str], &[&str], bool); 13] = [
         (&["a 10.0.0.0/24"], &[], false),
         (&["a 10.0.0.0/24"], &["10.0.0.7"], true),
         (&["a 10.0.0.0/24"], &["10.0.1.7", "fd00::7"], false),
@@ -34,6 +34,11 @@ fn a_range_is_needed_for_addresses_that_are_in_no_other() {
         (&["a 10.0.0.0/24", "b 10.0.0.0/28"], &["10.0.0.7"], false),
         (&["a 10.0.0.0/24", "b 10.0.0.0/28"], &["10.0.0.7", "10.0.0.17"], true),
         (&["a 10.0.0.0/24,fd00::/112", "b 10.0.0.0/16"], &["10.0.0.7", "fd00::7"], true),
+        // A range does not have its network and broadcast addresses.
+        (&["a 10.0.0.0/24"], &["10.0.0.0", "10.0.0.255"], false),
+        (&["a 10.0.0.0/24", "b 10.0.0.0/28"], &["10.0.0.15"], true),
+        (&["a 10.0.0.0/24", "b 10.0.0.16/28"], &["10.0.0.16"], true),
+        (&["a fd00::/112"], &["fd00::ffff"], true),
     ];
     for (ranges, addresses, needed) in table {
         let all: Vec<_> = ranges.iter().map(|text| range(text)).collect();

@@ -42,6 +42,7 @@ struct State<T> {
     /// Keys that are not processed before a time.
     resting: BTreeMap<T, Instant>,
     failures: BTreeMap<T, u32>,
+    max_backoff: Duration,
     closed: bool,
     metrics: Option<QueueMetrics>,
 }
@@ -70,6 +71,11 @@ impl<T: Ord + Clone> Default for WorkQueue<T> {
 impl<T: Ord + Clone> WorkQueue<T> {
     /// An empty queue.
     pub fn new() -> Self {
+        Self::with_max_backoff(MAX_BACKOFF)
+    }
+
+    /// An empty queue that retries a failing key at least this often.
+    pub fn with_max_backoff(max_backoff: Duration) -> Self {
         let state = State {
             ready: VecDeque::new(),
             queued: BTreeMap::new(),
@@ -79,6 +85,7 @@ impl<T: Ord + Clone> WorkQueue<T> {
             due: BTreeMap::new(),
             resting: BTreeMap::new(),
             failures: BTreeMap::new(),
+            max_backoff,
             closed: false,
             metrics: None,
         };
@@ -134,8 +141,9 @@ impl<T: Ord + Clone> WorkQueue<T> {
             if let Some(metrics) = state.metrics {
                 metrics.retries.inc();
             }
+            let backoff = retry::Backoff::new(INITIAL_BACKOFF, state.max_backoff);
             let failures = state.failures.entry(key.clone()).or_default();
-            let delay = retry::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(*failures);
+            let delay = backoff.delay(*failures);
             *failures += 1;
             delay
         };

@@ -13,6 +13,8 @@ use kube::api::{Patch, PatchParams};
 use pod_rules::labels;
 use serde_json::json;
 
+use crate::api_errors::is_not_found;
+
 /// A controller reference to `owner`, with `blockOwnerDeletion`.
 pub(crate) fn owner_reference<K: kube::Resource<DynamicType = ()>>(owner: &K) -> OwnerReference {
     let meta = owner.meta();
@@ -137,15 +139,22 @@ where
         recheck(owners, owner.meta()).await?;
     }
     let reference = owner_reference(owner);
+    // One object that cannot be written holds up its owner, but not the adoption or release of the others.
+    let mut failure = None;
     for object in claims.adopt {
         let uid = &object.meta().uid;
         let mut body = json!({"metadata": {"uid": uid, "ownerReferences": [&reference]}});
         if let Some(finalizer) = finalizer {
             body["metadata"]["finalizers"] = json!([finalizer]);
         }
-        if let Some(adopted) = patch(objects, object.meta(), body).await? {
-            wrote(&adopted);
-            owned.push(Arc::new(adopted));
+        match patch(objects, object.meta(), body).await {
+            Ok(adopted) => {
+                wrote(&adopted);
+                owned.push(Arc::new(adopted));
+            }
+            Err(error) if is_not_found(&error) => {}
+            // The orphan is still there. An owner that went on without it would create a duplicate.
+            Err(error) => failure = Some(error),
         }
     }
     for object in claims.release {
@@ -155,11 +164,14 @@ where
         if let Some(finalizer) = finalizer {
             body["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
         }
-        if let Some(released) = patch(objects, object.meta(), body).await? {
-            wrote(&released);
+        match patch(objects, object.meta(), body).await {
+            Ok(released) => wrote(&released),
+            // Deleted (404) or replaced (409, 422): the watch will show it.
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409 | 422) => {}
+            Err(error) => failure = Some(error),
         }
     }
-    Ok(owned)
+    failure.map_or(Ok(owned), |error| Err(error.into()))
 }
 
 async fn recheck<K>(owners: &Api<K>, owner: &ObjectMeta) -> Result<(), CannotAdopt>
@@ -173,18 +185,9 @@ where
     }
 }
 
-/// Patches an object; `None` if it was deleted or its owners changed.
-async fn patch<K>(api: &Api<K>, object: &ObjectMeta, body: serde_json::Value) -> kube::Result<Option<K>>
-where
-    K: Object,
-{
+async fn patch<K: Object>(api: &Api<K>, object: &ObjectMeta, body: serde_json::Value) -> kube::Result<K> {
     let name = object.name.as_deref().unwrap_or_default();
-    match api.patch(name, &PatchParams::default(), &Patch::Strategic(body)).await {
-        Ok(patched) => Ok(Some(patched)),
-        // Deleted (404), replaced (409) or with other owners (422): the watch will show it.
-        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409 | 422) => Ok(None),
-        Err(error) => Err(error),
-    }
+    api.patch(name, &PatchParams::default(), &Patch::Strategic(body)).await
 }
 
 #[cfg(test)]

@@ -157,10 +157,12 @@ impl Controller {
                 deadline.duration_since(now).unsigned_abs().min(Duration::from_secs(3600)),
             ));
         }
+        // A pod whose deletion is refused must not keep the others on the device.
+        let mut result = Ok(Next::Done);
         for pod in self.users(&claim) {
-            finalizers::written(self.evict(&pod, now).await)?;
+            result = finalizers::written(self.evict(&pod, now).await).and(result);
         }
-        Ok(Next::Done)
+        result
     }
 
     async fn evict(&self, pod: &PartialPod, now: Timestamp) -> kube::Result<()> {

@@ -67,9 +67,11 @@ impl<K: Object> ByOwner<K> {
         }))
     }
 
-    /// The dependents of the owner with this UID.
-    pub(crate) fn controlled(&self, uid: &str) -> Vec<Arc<K>> {
-        self.0.get(uid)
+    /// The dependents of the owner with this UID. A copy of one in another namespace has the same reference, but no owner.
+    pub(crate) fn controlled(&self, namespace: &str, uid: &str) -> Vec<Arc<K>> {
+        let mut dependents = self.0.get(uid);
+        dependents.retain(|dependent| dependent.meta().namespace.as_deref() == Some(namespace));
+        dependents
     }
 
     /// An owner's dependents, and the orphans that its selector may match.
@@ -78,7 +80,7 @@ impl<K: Object> ByOwner<K> {
         let keys = selector.requirements().iter().map(|requirement| requirement.key());
         let required = keys.filter_map(|key| Some(labelled(namespace, key, selector.exact(key)?)));
         let rarest = required.min_by_key(|value| self.0.count(value));
-        let mut all = self.controlled(owner.uid.as_deref().unwrap_or_default());
+        let mut all = self.controlled(namespace, owner.uid.as_deref().unwrap_or_default());
         all.extend(self.0.get(&rarest.unwrap_or_else(|| orphans_of(namespace))));
         all
     }

@@ -99,6 +99,13 @@ pub(crate) fn run<C, T, F, E>(
     context.tasks.spawn_boxed(work);
 }
 
+/// Keeps a deadline of a reconcile that is about to fail: the backoff of its error may be far longer.
+pub(crate) fn keep_deadline(queue: &WorkQueue<ObjectKey>, key: &ObjectKey, next: Next) {
+    if let Next::After(delay) = next {
+        queue.add_after(key.clone(), delay);
+    }
+}
+
 pub(crate) fn enqueue_on_change<K: Object>(queue: &WorkQueue<ObjectKey>, objects: &Informer<K>) {
     let keys = queue.clone();
     objects.on_change(move |change: Change<'_, K>| keys.add(ObjectKey::of(&**change.latest())));

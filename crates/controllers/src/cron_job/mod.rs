@@ -146,7 +146,8 @@ impl Controller {
 
     /// The Jobs that a CronJob controls, and its active ones that have lost their owner reference.
     fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Vec<Arc<Job>> {
-        let mut jobs = self.jobs_by_owner.controlled(cron.metadata.uid.as_deref().unwrap_or_default());
+        let uid = cron.metadata.uid.as_deref().unwrap_or_default();
+        let mut jobs = self.jobs_by_owner.controlled(&key.namespace, uid);
         for entry in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
             if jobs.iter().all(|job| job.metadata.uid != entry.uid) {
                 let job =

@@ -154,12 +154,13 @@ impl Controller {
         if delay.is_none() {
             self.write_status(key, &set, counts).await?;
         }
-        acted?;
+        let next = self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
+        acted.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         let obsolete =
             if duplicates.is_empty() { history::beyond_limit(&history, &owned, limit) } else { duplicates };
         self.revisions.delete(key, &obsolete).await?;
-        Ok(self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After)))
+        Ok(next)
     }
 
     /// Gives the pods of duplicate revisions the current hash, so that they are not replaced. Returns their number.

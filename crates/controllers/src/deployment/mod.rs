@@ -198,9 +198,10 @@ impl Controller {
         if Bounds::of(deployment).rolling {
             return BTreeSet::new();
         }
+        let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
         let uids = sets.iter().filter_map(|set| set.metadata.uid.clone());
         let runs = |pod: &Arc<PartialPod>| !pod_rules::status::is_terminal(pod);
-        uids.filter(|uid| self.pods_by_owner.controlled(uid).iter().any(runs)).collect_btree()
+        uids.filter(|uid| self.pods_by_owner.controlled(namespace, uid).iter().any(runs)).collect_btree()
     }
 
     async fn carry_out(&self, key: &ObjectKey, deployment: &Deployment, plan: Plan) -> Result<Next, Error> {

@@ -163,12 +163,13 @@ fn enqueue_by_size<K: Object>(
         if same || !pods.has_synced() {
             return;
         }
+        let namespace = change.latest().meta().namespace.as_deref().unwrap_or_default();
         for uid in
             [change.old, change.new].into_iter().flatten().filter_map(|owner| owner.meta().uid.as_deref())
         {
-            let sets = sets_by_owner.controlled(uid);
+            let sets = sets_by_owner.controlled(namespace, uid);
             let uids = sets.iter().filter_map(|set| set.metadata.uid.as_deref()).chain([uid]);
-            let mut owned: Vec<_> = uids.flat_map(|uid| pods_by_owner.controlled(uid)).collect();
+            let mut owned: Vec<_> = uids.flat_map(|uid| pods_by_owner.controlled(namespace, uid)).collect();
             owned.dedup_by(|one, other| one.metadata.labels == other.metadata.labels);
             for pod in owned {
                 budgets.each_selecting(&pod.metadata, |budget| keys.add(budget));

@@ -11,6 +11,7 @@ mod plan;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -27,6 +28,8 @@ use crate::{Informers, api_errors};
 use plan::MANAGER;
 
 const WORKERS: usize = 5;
+/// As upstream.
+const MAX_BACKOFF: Duration = Duration::from_secs(100);
 
 struct Controller {
     endpoints: Informer<Endpoints>,
@@ -39,7 +42,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     wiring::enqueue_on_change(&queue, &informers.endpoints);
     wiring::enqueue_on_change(&queue, &informers.services);
     slices::wake(&queue, &informers.endpoint_slices, MANAGER);

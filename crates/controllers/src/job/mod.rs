@@ -51,6 +51,8 @@ use plan::Plan;
 pub(crate) use conditions::finished;
 
 const WORKERS: usize = 4;
+/// As upstream. No event tells a Job that its quota has room again, or that a webhook is back.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const COMPONENT: &str = "job-controller";
 /// The `managedBy` value of this controller.
 const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
@@ -84,7 +86,7 @@ fn selector(job: &Job) -> Option<&LabelSelector> {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     metrics::create_series();
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     wiring::enqueue_on_change(&queue, &informers.jobs);
     wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job| selector(job).map(Selector::Full));
     let controller = Arc::new(Controller {
@@ -136,7 +138,8 @@ impl Controller {
         // A finished Job adopts nothing, because the pods would be deleted with it.
         if conditions::finished(&job).is_some() {
             self.backoffs().remove(key);
-            let pods = self.pods_by_owner.controlled(job.metadata.uid.as_deref().unwrap_or_default());
+            let uid = job.metadata.uid.as_deref().unwrap_or_default();
+            let pods = self.pods_by_owner.controlled(&key.namespace, uid);
             self.remove_finalizers(key, &pods).await?;
             return Ok(Next::Done);
         }
@@ -181,9 +184,10 @@ impl Controller {
             return Ok(Next::Done);
         }
         *action = metrics::action(&plan);
-        self.act(key, job, &plan).await?;
         let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
-        Ok(wait.map_or(Next::Done, Next::After))
+        let next = wait.map_or(Next::Done, Next::After);
+        self.act(key, job, &plan).await.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        Ok(next)
     }
 
     fn backoffs(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, JobBackoff>> {
@@ -249,11 +253,15 @@ impl Controller {
 
     async fn act(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
         let about = reference(job);
-        self.remove_finalizers(key, &[plan.release.as_slice(), &plan.discard].concat()).await?;
+        // A pod that cannot lose its finalizer stays uncounted, but keeps no other from starting or stopping.
+        let released = self.remove_finalizers(key, &plan.release).await;
+        // With its finalizer, a discarded pod would count as failed.
+        self.remove_finalizers(key, &plan.discard).await?;
         self.control.delete(key, &about, &plan.discard).await?;
         self.control.delete(key, &about, &plan.delete).await?;
         let pods: Vec<Pod> = plan.create.iter().map(|new| pod::new_pod(job, *new)).collect();
-        Ok(self.control.create(key, &about, &pods).await?)
+        self.control.create(key, &about, &pods).await?;
+        Ok(released?)
     }
 
     async fn write_status(

@@ -23,7 +23,7 @@ struct Controller {
 }
 
 pub(super) fn start(context: &Context, informers: &Informers) {
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(super::MAX_BACKOFF);
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if let Some(orphan) = change.new.filter(|one| is_tracked_orphan(one)) {

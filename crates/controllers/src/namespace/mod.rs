@@ -31,6 +31,8 @@ use plan::Content;
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 4;
+/// As upstream: a namespace is deleted soon after whatever refused it is repaired.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The minimum time between observing a deletion and finalizing: another API server may admit content until it observes
 /// the deletion too. The last reconcile finds that content.
 const MIN_TERMINATION_DELAY: Duration = Duration::from_secs(5);
@@ -54,7 +56,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
-    let queue: WorkQueue<String> = WorkQueue::new();
+    let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| {
         if change.new.is_none_or(|namespace| plan::is_ours(namespace)) {

@@ -15,6 +15,7 @@ mod tests;
 mod zones;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use component::informer::Change;
 use component::workqueue::WorkQueue;
@@ -33,10 +34,12 @@ pub use policy::Policy;
 
 /// The number of concurrent reconciles per workqueue.
 const WORKERS: usize = 4;
+/// Upstream's monitor period. Until a failed write is repeated, a dead node gets traffic, or a healthy one stays tainted.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Starts the node lifecycle controller.
 pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
-    let queue: WorkQueue<String> = WorkQueue::new();
+    let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let monitor = Monitor::new(context, informers, &queue, policy);
     wake_monitor(informers, &monitor, &queue);
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];

@@ -36,6 +36,8 @@ use plan::{ClaimContext, Step, Write};
 
 /// A single worker: two PVCs reconciled at once could choose the same PV.
 const WORKERS: usize = 1;
+/// Upstream's resync period, in which it repeats every failed write.
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// How long a reconcile waits for the caches to show the last write.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a pod stays unscheduled before its PVCs report that they wait for it; upstream's resync period.
@@ -75,7 +77,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let offers = informers.persistent_volumes.index(|volume| vec![volumes::offer_of(volume)]);
     wake(&queue, informers, &offers);
     let controller = Arc::new(Controller {

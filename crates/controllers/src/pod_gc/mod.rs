@@ -33,6 +33,8 @@ use crate::wiring::{self, Cache};
 const QUARANTINE: Duration = Duration::from_secs(40);
 /// The number of concurrent reconciles.
 const WORKERS: usize = 2;
+/// The period in which upstream checks all pods again.
+const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
 /// The workqueue key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +78,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         ended: Arc::default(),
         missing: Arc::default(),
     };
-    let queue: WorkQueue<Key> = WorkQueue::new();
+    let queue: WorkQueue<Key> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let follower = collector.clone();
     let keys = queue.clone();
     informers.pods.on_change(move |change| follower.pod_changed(&change, &keys));

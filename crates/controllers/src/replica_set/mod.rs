@@ -127,18 +127,20 @@ impl<K: Set> Controller<K> {
             status.terminating_replicas = None;
         }
         let next = self.write_status(key, &stored, status, scaled.is_err()).await?;
-        scaled?;
         let wait = plan::until_available(&set, &owned, now).and_then(|wait| Duration::try_from(wait).ok());
-        Ok(wait.map_or(Next::Done, Next::After).or_sooner(next))
+        let next = wait.map_or(Next::Done, Next::After).or_sooner(next);
+        scaled.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        Ok(next)
     }
 
     /// The pods of every set that has the same controller, this one's included. As upstream, a set without a controller
     /// has none, and so does not rank its pods by node.
     fn related(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
         let Some(owner) = controller_ref::controller_of(&set.metadata) else { return Vec::new() };
-        let siblings = self.sets_by_owner.controlled(&owner.uid);
+        let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
+        let siblings = self.sets_by_owner.controlled(namespace, &owner.uid);
         let uids = siblings.iter().filter_map(|sibling| sibling.meta().uid.as_deref());
-        uids.flat_map(|uid| self.pods_by_owner.controlled(uid)).collect()
+        uids.flat_map(|uid| self.pods_by_owner.controlled(namespace, uid)).collect()
     }
 
     async fn scale(&self, key: &ObjectKey, set: &K, scale: Scale) -> Result<(), Failure> {

@@ -182,7 +182,8 @@ impl Controller {
         entry: &PodResourceClaim,
     ) -> Result<Option<String>, Error> {
         let Some(template) = &entry.resource_claim_template_name else { return Ok(None) };
-        let api = self.api(pod.metadata.namespace.as_deref().unwrap_or_default());
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let api = self.api(namespace);
         let reference = ClaimReference::of(pod, entry);
         if let Some(name) = reference.name() {
             let current = match self.claims.get(&key_beside(pod, name)) {
@@ -195,11 +196,9 @@ impl Controller {
         } else if reference == ClaimReference::NotNeeded {
             return Ok(None);
         }
-        let owned = self.claims_by_owner.controlled(pod.metadata.uid.as_deref().unwrap_or_default());
-        let is_ours = |claim: &ResourceClaim| {
-            claim.metadata.namespace == pod.metadata.namespace
-                && plan::is_generated_for(claim, pod, &entry.name)
-        };
+        let owned =
+            self.claims_by_owner.controlled(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
+        let is_ours = |claim: &ResourceClaim| plan::is_generated_for(claim, pod, &entry.name);
         if let Some(claim) = owned.iter().find(|claim| is_ours(claim)) {
             return Ok(claim.metadata.name.clone());
         }

@@ -59,7 +59,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources, tuning: &Tuning) {
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(tuning.quota_resync);
     wake(&queue, informers, resources);
     let controller = Controller {
         context: context.clone(),

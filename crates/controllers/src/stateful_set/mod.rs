@@ -159,25 +159,45 @@ impl Controller {
         }
         let Some((history, names)) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
-        let mut done = Ok(());
-        for action in plan.actions {
-            if let Err(error) = self.act(key, &set, &history, action).await {
-                done = Err(error);
-                break;
-            }
-        }
+        let done = self.act_in_order(key, &set, &history, plan.actions).await;
         let delay = self.statuses.wait(key, done.is_err() || !plan::can_wait(&set, &plan.status));
         if delay.is_none() {
             self.write_status(key, &set, plan.status).await?;
         }
-        done?;
+        // A pod may have become available during the writes above.
+        let wait =
+            plan.wake.map(|at| Duration::try_from(at.duration_since(self.clock.now())).unwrap_or_default());
+        let next = wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After);
+        done.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         let mut used: BTreeSet<String> =
             owned.iter().map(|pod| identity::revision(pod).to_owned()).collect_btree();
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await?;
-        let wait = plan.wake.and_then(|at| Duration::try_from(at.duration_since(self.clock.now())).ok());
-        Ok(wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After))
+        Ok(next)
+    }
+
+    /// Carries out the actions up to the first that fails, and the rest of that one's batch.
+    async fn act_in_order(
+        &self,
+        key: &ObjectKey,
+        set: &StatefulSet,
+        history: &History,
+        actions: Vec<Action>,
+    ) -> Result<(), Error> {
+        let mut result = Ok(());
+        let mut failed_batch = None;
+        for action in actions {
+            let batch = plan::batch_of(set, &action);
+            if result.is_err() && (batch.is_none() || batch != failed_batch) {
+                break;
+            }
+            if let Err(error) = self.act(key, set, history, action).await {
+                result = Err(error);
+                failed_batch = batch;
+            }
+        }
+        result
     }
 
     /// A terminating set only counts its pods, by the revisions that it last reported.

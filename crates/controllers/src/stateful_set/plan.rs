@@ -114,6 +114,25 @@ pub(crate) fn plan(
     Plan { actions, status: snapshot.status(), wake: snapshot.next_available() }
 }
 
+/// Upstream handles the replicas of a parallel set in batches of 1, 2, 4 and so on. One that fails holds up the later batches,
+/// but not its own. `None` for an action that is in no batch.
+pub(crate) fn batch_of(set: &StatefulSet, action: &Action) -> Option<u32> {
+    let ordinal = match action {
+        Action::CreatePod { ordinal, .. }
+        | Action::RestoreLabels { ordinal, .. }
+        | Action::EnsureClaims { ordinal, .. } => *ordinal,
+        Action::DeletePod(pod) if status::is_terminal(pod) => identity::ordinal_of(set, pod)?,
+        Action::DeletePod(_) | Action::CondemnClaims { .. } => return None,
+    };
+    let index = ordinal - identity::first_ordinal(set);
+    let is_replica = (0..replicas(set)).contains(&index);
+    (is_replica && is_parallel(set)).then(|| (index + 1).ilog2())
+}
+
+fn is_parallel(set: &StatefulSet) -> bool {
+    set.spec.pod_management_policy.as_deref() == Some("Parallel")
+}
+
 fn replicas(set: &StatefulSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
@@ -138,7 +157,7 @@ impl Snapshot<'_> {
 
     /// An ordered set does one thing at a time, and waits for it.
     fn is_ordered(&self) -> bool {
-        self.set.spec.pod_management_policy.as_deref() != Some("Parallel")
+        !is_parallel(self.set)
     }
 
     fn is_rolling(&self) -> bool {

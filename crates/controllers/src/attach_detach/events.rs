@@ -32,6 +32,25 @@ fn outcome(old: &VolumeAttachment, new: &VolumeAttachment) -> Option<(EventType,
     }
 }
 
+/// Who has the volume that a pod waits for. The names of pods in other namespaces are not revealed.
+fn describe_users(waiting: &PartialPod, users: &[&PartialPod]) -> String {
+    let (neighbours, others): (Vec<&PartialPod>, Vec<&PartialPod>) =
+        users.iter().copied().partition(|user| user.metadata.namespace == waiting.metadata.namespace);
+    let names: Vec<&str> =
+        neighbours.iter().filter_map(|pod| pod.metadata.name.as_deref()).take(10).collect();
+    let names = names.join(", ");
+    match (names.as_str(), others.len()) {
+        ("", 0) => {
+            "Volume is already exclusively attached to one node and can't be attached to another".to_owned()
+        }
+        ("", count) => format!("Volume is already used by {count} pod(s) in different namespaces"),
+        (_, 0) => format!("Volume is already used by pod(s) {names}"),
+        (_, count) => {
+            format!("Volume is already used by pod(s) {names} and {count} pod(s) in different namespaces")
+        }
+    }
+}
+
 impl Controller {
     pub(super) fn report_outcome(&self, change: &Change<'_, VolumeAttachment>) {
         let Some((old, new)) = change.old.zip(change.new) else { return };
@@ -52,15 +71,34 @@ impl Controller {
     ) {
         let (using, waiting): (Vec<&PartialPod>, Vec<&PartialPod>) =
             pods.iter().map(|pod| &**pod).partition(|pod| holders.contains(node_name(*pod)));
-        let names: Vec<&str> = using.iter().filter_map(|pod| pod.metadata.name.as_deref()).take(10).collect();
-        let detail = match names.is_empty() {
-            true => "Volume is already exclusively attached to one node and can't be attached to another"
-                .to_owned(),
-            false => format!("Volume is already used by pod(s) {}", names.join(", ")),
-        };
         for pod in waiting {
+            let detail = describe_users(pod, &using);
             let note = format!("Multi-Attach error for volume {:?} {detail}", volume.name);
             self.events.event(&reference(pod), EventType::Warning, "FailedAttachVolume", note);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn pods_of_other_namespaces_are_only_counted() {
+        let pod = |namespace: &str, name: &str| -> PartialPod {
+            from_value(json!({"metadata": {"namespace": namespace, "name": name}})).expect("a pod")
+        };
+        let waiting = pod("a", "waiting");
+        let near = pod("a", "near");
+        let far = pod("b", "far");
+        for (users, expected) in [
+            (vec![&near], "pod(s) near"),
+            (vec![&far], "1 pod(s) in different namespaces"),
+            (vec![&near, &far], "pod(s) near and 1 pod(s) in different namespaces"),
+        ] {
+            assert_eq!(describe_users(&waiting, &users), format!("Volume is already used by {expected}"));
         }
     }
 }

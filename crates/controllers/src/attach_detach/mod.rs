@@ -4,6 +4,7 @@
 //! Reads pods, PVCs, PVs, nodes, CSIDrivers and VolumeAttachments, and writes VolumeAttachments and the nodes'
 //! `status.volumesAttached`. A driver without a CSIDriver object needs attachments too.
 
+mod deleted_nodes;
 mod events;
 mod node_status;
 mod orphans;
@@ -31,6 +32,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
 use small_code::CollectBTree;
 
+use self::deleted_nodes::DeletedNodes;
 use self::node_status::{is_listed, is_usable, listed};
 use self::plan::{NodeHealth, needed_claims};
 use crate::Informers;
@@ -39,6 +41,8 @@ use crate::tuning::Tuning;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 4;
+/// Upstream's limit for the backoff of volume operations.
+const MAX_BACKOFF: Duration = Duration::from_secs(122);
 /// The delay after the API server had a newer Node than the cache.
 const STALE_NODE_RECHECK: Duration = Duration::from_secs(1);
 /// How often an attachment is checked that names a deleted PersistentVolume.
@@ -48,6 +52,8 @@ struct Controller {
     client: kube::Client,
     clock: Clock,
     nodes: Informer<Node>,
+    /// Those that still have attachments.
+    deleted_nodes: Arc<DeletedNodes>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     volumes_by_handle: Index<PersistentVolume>,
@@ -67,12 +73,13 @@ struct Controller {
 
 /// Starts the controller. One queue has PersistentVolumes, and the other nodes.
 pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
-    let queue = WorkQueue::new();
+    let queue = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let attachments = &informers.volume_attachments;
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
         nodes: informers.nodes.clone(),
+        deleted_nodes: Arc::default(),
         claims: informers.persistent_volume_claims.clone(),
         volumes: informers.persistent_volumes.clone(),
         volumes_by_handle: informers.persistent_volumes.index(|volume| {
@@ -84,7 +91,7 @@ pub fn start(context: &Context, informers: &Informers, tuning: &Tuning) {
         attachments_by_node: attachments.index(|attachment| vec![attachment.spec.node_name.clone()]),
         attachments_by_volume: attachments.index(|attachment| vec![attached(attachment).name]),
         volume_queue: queue.clone(),
-        node_queue: WorkQueue::new(),
+        node_queue: WorkQueue::with_max_backoff(MAX_BACKOFF),
         events: Recorder::new(context, "attachdetach-controller", None),
         force_detach: tuning.force_detach,
         unneeded_since: Mutex::default(),
@@ -161,7 +168,7 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
         let attachment = change.latest();
         if let Some(controller) = weak.upgrade() {
             if change.new.is_none() {
-                controller.unneeded_since().remove(attachment.metadata.name.as_deref().unwrap_or_default());
+                controller.forget_attachment(attachment);
             }
             controller.node_queue.add(ObjectKey::new("", &attachment.spec.node_name));
             controller.report_outcome(&change);
@@ -171,13 +178,20 @@ fn wake_by_attachments(queue: &WorkQueue<ObjectKey>, informers: &Informers, cont
     let keys = queue.clone();
     let node_keys = controller.node_queue.clone();
     let by_node = controller.attachments_by_node.clone();
+    let deleted_nodes = controller.deleted_nodes.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let reported_by = |node: &Arc<Node>| {
             (attachments::in_use(node).to_vec(), listed(node).to_vec(), NodeHealth::of(node))
         };
         if change.old.map(reported_by) != change.new.map(reported_by) {
             let key = ObjectKey::of(&**change.latest());
-            by_node.get(&key.name).iter().for_each(|attachment| keys.add(attached(attachment)));
+            let attachments = by_node.get(&key.name);
+            if change.new.is_some() {
+                deleted_nodes.forget(&key.name);
+            } else if !attachments.is_empty() {
+                deleted_nodes.remember(&key.name, change.latest());
+            }
+            attachments.iter().for_each(|attachment| keys.add(attached(attachment)));
             node_keys.add(key);
         }
     });
@@ -300,12 +314,29 @@ impl Controller {
 
     /// Deletes a VolumeAttachment, unless its node has begun to use the volume since it was cached.
     async fn detach(&self, attachment: &VolumeAttachment, volume: &String) -> kube::Result<Next> {
-        let node = Api::<Node>::all(self.client.clone()).get_opt(&attachment.spec.node_name).await?;
+        let node = self.read_node(&attachment.spec.node_name).await?;
         if node.is_some_and(|node| is_listed(&node, volume) || self.is_mounted(&node, attachment, volume)) {
             return Ok(Next::After(STALE_NODE_RECHECK));
         }
         self.delete_attachment(attachment).await?;
         Ok(Next::Done)
+    }
+
+    /// A node as the API server has it now, or what is remembered of a deleted one.
+    async fn read_node(&self, name: &str) -> kube::Result<Option<Arc<Node>>> {
+        let live = Api::<Node>::all(self.client.clone()).get_opt(name).await?;
+        Ok(live.map(Arc::new).or_else(|| self.last_known_node(name)))
+    }
+
+    fn last_known_node(&self, name: &str) -> Option<Arc<Node>> {
+        self.nodes.get(&ObjectKey::new("", name)).or_else(|| self.deleted_nodes.get(name))
+    }
+
+    fn forget_attachment(&self, deleted: &VolumeAttachment) {
+        self.unneeded_since().remove(deleted.metadata.name.as_deref().unwrap_or_default());
+        if self.attachments_by_node.count(&deleted.spec.node_name) == 0 {
+            self.deleted_nodes.forget(&deleted.spec.node_name);
+        }
     }
 
     async fn delete_attachment(&self, attachment: &VolumeAttachment) -> kube::Result<()> {
@@ -386,7 +417,7 @@ impl Controller {
         let now = self.clock.now();
         for attachment in existing {
             let key = ObjectKey::new("", &attachment.spec.node_name);
-            let Some(node) = self.nodes.get(&key) else { continue };
+            let Some(node) = self.last_known_node(&key.name) else { continue };
             let mounted = self.is_mounted(&node, attachment, volume);
             let listed = is_listed(&node, volume);
             if mounted || listed {

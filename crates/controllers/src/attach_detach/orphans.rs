@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use component::ObjectKey;
 use component::controller::Next;
 use component::informer::UNREADABLE_RECHECK;
-use component::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::attachments;
@@ -41,7 +41,7 @@ impl Controller {
         for attachment in &orphans {
             self.track_need(attachment, &BTreeSet::new());
             let name = attachment.spec.node_name.as_str();
-            let node = Api::<Node>::all(self.client.clone()).get_opt(name).await?;
+            let node = self.read_node(name).await?;
             if node.is_some_and(|node| self.holds(&node, attachment)) {
                 self.node_queue.add(ObjectKey::new("", name));
                 next = Next::After(ORPHAN_RECHECK);

@@ -274,6 +274,16 @@ mod tests {
     }
 
     #[test]
+    fn of_revisions_with_one_number_the_older_comes_first() {
+        let mut revisions = [("a", "2026-03-02T00:00:00Z"), ("b", "2026-03-01T00:00:00Z")].map(|(name, created)| {
+let revision = json!({"metadata": {"name": name, "creationTimestamp": created}, "data": {}, "revision": 1});
+Arc::new(serde_json::from_value(revision).expect("a revision"))
+});
+        sort(&mut revisions);
+        assert_eq!(name(&revisions[0]), "b");
+    }
+
+    #[test]
     fn a_revision_has_the_annotations_of_its_owner() {
         let annotations = Some([("kubernetes.io/change-cause".to_owned(), "first".to_owned())].into());
         let owner = ObjectMeta { annotations, ..ObjectMeta::default() };

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::faults::{Caller, Faults, Network};
+use crate::interception::Interceptor;
 use crate::loads::Loads;
 use crate::observer::Observer;
 use crate::sabotage::Sabotage;
@@ -333,6 +334,11 @@ impl Cluster {
     /// Injects a bug, to test the checkers.
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.network.sabotage(sabotage);
+    }
+
+    /// Fails or edits chosen requests of the components from now on; `None` ends that.
+    pub fn intercept(&self, interceptor: Option<Interceptor>) {
+        self.network.intercept(interceptor);
     }
 
     /// Cuts a machine off from the control plane, or heals that. `all` is every machine.

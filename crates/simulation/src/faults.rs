@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::interception::{self, Call, Interception, Interceptor};
 use crate::sabotage::Sabotage;
 
 /// The latency of a request. Virtual time advances only while all tasks are idle, so without it a component that
@@ -68,6 +69,7 @@ struct State {
     server: Option<Arc<ApiServer>>,
     faults: Faults,
     sabotage: Option<Sabotage>,
+    interceptor: Option<Interceptor>,
     cut: BTreeSet<String>,
     /// Ends the streams of a machine that is cut off.
     streams: std::collections::BTreeMap<String, CancellationToken>,
@@ -80,6 +82,7 @@ impl Network {
             server: None,
             faults: Faults::default(),
             sabotage: None,
+            interceptor: None,
             cut: BTreeSet::new(),
             streams: Default::default(),
         };
@@ -103,6 +106,11 @@ impl Network {
     /// Injects a bug into the components' requests.
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.state().sabotage = Some(sabotage);
+    }
+
+    /// Replaces the interceptor of the components' requests.
+    pub fn intercept(&self, interceptor: Option<Interceptor>) {
+        self.state().interceptor = interceptor;
     }
 
     /// Cuts a machine off: nothing reaches it and nothing leaves it, streams included.
@@ -158,10 +166,9 @@ impl Network {
         if let Some(name) = crash.filter(|_| before) {
             return self.die(name, alive);
         }
-        let sabotage = self.state().sabotage.clone();
-        let response = match sabotage.filter(|_| matches!(caller, Caller::Component(_))) {
-            Some(sabotage) => sabotage.call(&server, user, request).await,
-            None => server.call(user, request).await,
+        let response = match caller {
+            Caller::Component(_) => self.call_as_component(&server, user, request).await,
+            Caller::Administrator | Caller::Node(_) => server.call(user, request).await,
         };
         if let Some(name) = crash {
             return self.die(name, alive);
@@ -170,6 +177,36 @@ impl Network {
             return Err(Unreachable);
         }
         Ok(DelayedBody::reply(response, self.clone(), cut))
+    }
+
+    /// Executes a component's request, unless it is sabotaged or intercepted.
+    async fn call_as_component(
+        &self,
+        server: &Arc<ApiServer>,
+        user: UserInfo,
+        request: Request<Body>,
+    ) -> Response<ReplyBody> {
+        let sabotage = self.state().sabotage.clone();
+        if let Some(sabotage) = sabotage {
+            return sabotage.call(server, user, request).await;
+        }
+        let interceptor = self.state().interceptor.clone();
+        let Some(interceptor) = interceptor else { return server.call(user, request).await };
+        let (head, body) = request.into_parts();
+        let body = body.collect().await.expect("a body in memory has no errors").to_bytes();
+        let interception = interceptor(Call {
+            method: &head.method,
+            path: head.uri.path(),
+            body: &String::from_utf8_lossy(&body),
+        });
+        let request = Request::from_parts(head, Body::from(body));
+        match interception {
+            None => server.call(user, request).await,
+            Some(Interception::Fail(code)) => interception::failure(code),
+            Some(Interception::Edit(edit)) => {
+                interception::edited(server.call(user, request).await, edit).await
+            }
+        }
     }
 
     /// The server, the faults and the token that signals a partition; `None` if the server is unreachable.

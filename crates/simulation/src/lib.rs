@@ -6,6 +6,7 @@
 
 pub mod cluster;
 pub mod faults;
+pub mod interception;
 mod invariants;
 mod loads;
 pub mod observer;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use component::events::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use super::plan::{Plan, plan};
@@ -182,4 +183,17 @@ fn after_a_long_suspension_only_the_latest_missed_run_starts() {
             assert!(next.is_empty() || plan.wake == Some(at(next)), "{schedule} {last}");
         }
     }
+}
+
+#[test]
+fn history_keeps_a_job_that_never_started_and_counts_terminating_ones() {
+    let pruned = |change: fn(&mut Job), changed: usize| {
+        let mut known = jobs("10:10f 10:20f");
+        change(Arc::make_mut(&mut known[changed]));
+        reported(&plan(&cron(&json!({}), "10:20:00"), &known, at("10:25:00")))
+    };
+    assert_eq!(pruned(|job| job.status.get_or_insert_default().start_time = None, 0), "-10:20f");
+    let terminate = |job: &mut Job| job.metadata.deletion_timestamp = Some(Time(at("10:24:00")));
+    assert_eq!(pruned(terminate, 1), "-10:10f");
+    assert_eq!(pruned(terminate, 0), "");
 }

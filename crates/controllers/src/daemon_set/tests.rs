@@ -285,3 +285,17 @@ fn failed_pod_backoff_grows() {
     set.metadata.generation = Some(3);
     assert_eq!(backoffs.until(&set, "a", much_later), None, "an edit ends the backoff");
 }
+
+#[test]
+fn pods_on_deleted_nodes_are_part_of_a_rolling_update() {
+    let set = set(&json!({}));
+    assert_eq!(reported(&planned(&set, "a", "a1o gone1u")), "", "it counts as unavailable");
+    assert_eq!(reported(&planned(&set, "a", "a1o gone1ou")), "-gone1ou");
+}
+
+#[test]
+fn a_revision_without_the_hash_label_is_known_by_its_name() {
+    let revision = json!({"metadata": {"name": "agent-restored"}, "data": {}, "revision": 1});
+    let revision = serde_json::from_value(revision).expect("a revision");
+    assert_eq!(super::history::hash_of(&revision), "agent-restored");
+}

@@ -452,3 +452,8 @@ fn the_deprecated_annotation_wins_and_both_override_traffic_distribution() {
         assert_eq!(store.hint_counts(), expected, "{annotations}");
     }
 }
+
+#[test]
+fn an_empty_zone_label_is_no_zone() {
+    assert_eq!(crate::services::zone(&node("n1", Some(""), "1")), None);
+}

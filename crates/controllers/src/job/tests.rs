@@ -415,3 +415,41 @@ fn a_new_pod_knows_its_index() {
     assert_eq!(spec.hostname.as_deref(), Some("work-3"));
     assert_eq!(spec.containers[0].env.as_ref().expect("one")[0].name, "JOB_COMPLETION_INDEX");
 }
+
+#[test]
+fn the_last_failure_of_an_index_is_recorded_only_once_it_is_replaced() {
+    let spec = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 2});
+    let recorded =
+        |pods| planned(&spec, &json!({}), pods).status.uncounted_terminated_pods.expect("some").failed;
+    assert_eq!(recorded("af@0"), None);
+    assert_eq!(recorded("af@0 b@0"), Some(vec!["a".to_owned()]));
+}
+
+#[test]
+fn a_failure_message_names_regular_containers_first_and_conditions_in_the_pods_order() {
+    let init = json!([{"name": "init", "state": {"terminated": {"exitCode": 5}}}]);
+    let conditions = json!([{"type": "First", "status": "True"}, {"type": "Second", "status": "True"}]);
+    let failed =
+        changed_pod("af5", &json!({"status": {"initContainerStatuses": init, "conditions": conditions}}));
+    for (mut rule, expected) in [
+        (
+            json!({"onExitCodes": {"operator": "In", "values": [5]}}),
+            "Container c for pod n/a failed with exit code 5",
+        ),
+        (json!({"onPodConditions": [{"type": "Second"}, {"type": "First"}]}), "Pod n/a has condition First"),
+    ] {
+        rule["action"] = "FailJob".into();
+        let job = job(&json!({"podFailurePolicy": {"rules": [rule]}}), &json!({}));
+        let message = format!("{expected} matching FailJob rule at index 0");
+        assert_eq!(policy::evaluate(&job, &failed), Verdict::FailJob(message));
+    }
+}
+
+#[test]
+fn a_copied_finalizer_and_a_negative_failure_count_are_ignored() {
+    let job = job(&json!({"template": {"metadata": {"finalizers": [pod::FINALIZER]}}}), &json!({}));
+    assert_eq!(pod::new_pod(&job, NewPod::default()).metadata.finalizers.expect("some"), [pod::FINALIZER]);
+    let annotations = json!({"batch.kubernetes.io/job-index-failure-count": "-1"});
+    let failed = changed_pod("af", &json!({"metadata": {"annotations": annotations}}));
+    assert_eq!(Failures::of(&failed), Failures::default());
+}

@@ -285,3 +285,10 @@ fn a_new_pod_waits_for_the_pvc_of_its_scaled_away_predecessor() {
     assert!(!replica.is_scaled_away(&pvc(&[])));
     assert_eq!(identity::possible_sets("pg-data-my-db-2").collect::<Vec<_>>(), ["data-my-db", "my-db", "db"]);
 }
+
+#[test]
+fn an_update_is_complete_before_its_pods_are_available() {
+    let status = planned(&set(&json!({"minReadySeconds": 10})), "0 1 2").status;
+    assert_eq!(status.available_replicas, Some(0));
+    assert_eq!(status.current_revision.as_deref(), Some("new"));
+}

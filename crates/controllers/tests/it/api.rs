@@ -38,6 +38,8 @@ pub struct State {
     pub quota: Option<usize>,
     /// One write in so many fails, before or after it was done.
     pub faults: u64,
+    /// The name of an object whose deletion is refused.
+    pub protected: Option<&'static str>,
 }
 
 #[derive(Clone)]
@@ -58,6 +60,7 @@ impl Api {
             check: None,
             quota: None,
             faults: 0,
+            protected: None,
         };
         Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() }
     }
@@ -147,6 +150,9 @@ impl State {
                 true => merge::apply(old, &body),
                 false => merge::apply(old, &body),
             }),
+            Method::DELETE if self.protected == Some(key.2.as_str()) => {
+                failure(403, "Forbidden", "it is protected")
+            }
             Method::DELETE => self.remove(&key, &body),
             _ => panic!("{method} {path}"),
         };
@@ -299,6 +305,11 @@ impl State {
     }
 }
 
+/// The key of an object in the namespace `default`.
+pub fn key(plural: &str, name: &str) -> Key {
+    (plural.to_owned(), "default".to_owned(), name.to_owned())
+}
+
 fn not_found() -> Reply {
     failure(404, "NotFound", "not found")
 }
@@ -309,6 +320,11 @@ fn owners_patched(old: &Value, patch: &Value) -> Value {
     let metadata = new["metadata"].as_object_mut().expect("an object");
     if patch["metadata"]["uid"] != metadata["uid"] {
         metadata.insert("uid".to_owned(), patch["metadata"]["uid"].clone());
+        return new;
+    }
+    if patch["metadata"]["$deleteFromPrimitiveList/finalizers"].is_array() {
+        // The pods of these tests have at most one.
+        metadata.remove("finalizers");
         return new;
     }
     let mut owners = metadata.get("ownerReferences").and_then(Value::as_array).cloned().unwrap_or_default();

@@ -2,8 +2,10 @@
 //! caches.
 
 mod api;
+mod legacy_tokens;
 mod machines;
 mod node_ranges;
 mod resource_claims;
+mod stale_caches;
 mod taint_eviction;
 mod workloads;

@@ -4,12 +4,8 @@ use controllers::{device_taint_eviction, resource_claim};
 use pod_rules::resource_claims::FINALIZER;
 use serde_json::{Value, json};
 
-use crate::api::{Api, State};
+use crate::api::{Api, State, key};
 use crate::machines::Controllers;
-
-fn key(plural: &str, name: &str) -> (String, String, String) {
-    (plural.to_owned(), "default".to_owned(), name.to_owned())
-}
 
 fn get<'a>(state: &'a State, plural: &str, name: &str) -> &'a Value {
     &state.objects[&key(plural, name)]
@@ -135,5 +131,29 @@ async fn no_execute_taints_evict_pods_when_their_tolerations_end() {
         get(&api.state(), "pods", "later")["status"]["conditions"][0]["reason"],
         "DeletionByDeviceTaintManager"
     );
+    controllers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_cannot_be_deleted_keeps_no_other_on_a_tainted_device() {
+    let api = Api::new(1);
+    api.state().protected = Some("a");
+    let consumers = ["a", "b"].map(|name| {
+        let spec =
+            json!({"nodeName": "n", "resourceClaims": [{"name": "gpu", "resourceClaimName": "shared"}]});
+        api.state().make("pods", json!({"metadata": {"name": name}, "spec": spec}));
+        json!({"resource": "pods", "name": name, "uid": get(&api.state(), "pods", name)["metadata"]["uid"]})
+    });
+    let result = json!({"request": "r", "driver": "d", "pool": "p", "device": "gpu"});
+    let status = json!({"allocation": {"devices": {"results": [result]}}, "reservedFor": consumers});
+    api.state().make("resourceclaims", json!({"metadata": {"name": "shared"}, "status": status}));
+    let taint = json!({"key": "k", "effect": "NoExecute", "timeAdded": "2026-03-01T12:00:00Z"});
+    let spec = json!({"driver": "d", "pool": {"name": "p"}, "devices": [{"name": "gpu", "taints": [taint]}]});
+    api.state().make("resourceslices", json!({"metadata": {"name": "s"}, "spec": spec}));
+    let controllers = Controllers::start_some(&api, device_taint_eviction::start);
+    let is_terminating =
+        |state: &State, name| get(state, "pods", name)["metadata"]["deletionTimestamp"].is_string();
+    api.until("the other is evicted", |state| is_terminating(state, "b")).await;
+    assert!(!is_terminating(&api.state(), "a"));
     controllers.stop().await;
 }

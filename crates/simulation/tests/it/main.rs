@@ -3,8 +3,11 @@
 mod bursts;
 mod checkers;
 mod collector;
+mod discovery;
+mod refusals;
 mod unreadable;
 mod workloads;
+mod world;
 
 use std::path::{Path, PathBuf};
 

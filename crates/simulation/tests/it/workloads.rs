@@ -1,143 +1,11 @@
 //! Workload controllers in situations that need UIDs, custom kinds or status writes, which scenarios cannot express.
 
-use std::future::Future;
-use std::time::Duration;
-
-use hollow_node::NodeScript;
 use serde_json::{Value, json};
-use simulation::cluster::Cluster;
-use tokio::time::Instant;
 
-const CORE: &str = "/api/v1/namespaces/default";
-const APPS: &str = "/apis/apps/v1/namespaces/default";
-const BATCH: &str = "/apis/batch/v1/namespaces/default";
-const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
-const THINGS: &str = "/apis/test.example/v1/namespaces/default/things";
-const TRACKING: &str = "batch.kubernetes.io/job-tracking";
-
-fn simulated(story: impl Future<Output = ()>) {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_time().start_paused(true).build().expect("a runtime").block_on(story);
-}
-
-/// A cluster with one node. Each write is followed by some virtual time, in which the controllers react.
-struct World(Cluster);
-
-impl World {
-    async fn start() -> Self {
-        let mut world = Self(Cluster::start(1).await.expect("a cluster"));
-        let capacity = [("cpu", "4"), ("memory", "8Gi"), ("pods", "110")];
-        world.0.add_node(NodeScript {
-            name: "n1".to_owned(),
-            capacity: capacity.map(|(name, amount)| (name.to_owned(), amount.to_owned())).into(),
-            labels: [].into(),
-            start: Duration::from_secs(1),
-            stop: Duration::from_secs(1),
-            number: 1,
-        });
-        world.pass(5).await;
-        world
-    }
-
-    async fn pass(&mut self, seconds: u64) {
-        let deadline = Instant::now() + Duration::from_secs(seconds);
-        while let Ok(changed) = tokio::time::timeout_at(deadline, self.0.changed()).await {
-            changed.expect("the store works");
-        }
-    }
-
-    async fn send(&mut self, method: &str, path: &str, content_type: Option<&str>, body: &Value) {
-        let sent = self.0.request(method, path, content_type, body.to_string().into_bytes()).await;
-        sent.unwrap_or_else(|error| panic!("{method} {path}: {error}"));
-        self.pass(8).await;
-    }
-
-    async fn create(&mut self, path: &str, object: Value) {
-        self.send("POST", path, None, &object).await;
-    }
-
-    async fn patch(&mut self, path: &str, patch: Value) {
-        self.send("PATCH", path, Some("application/strategic-merge-patch+json"), &patch).await;
-    }
-
-    async fn delete(&mut self, path: &str, policy: &str) {
-        self.send("DELETE", path, None, &json!({"propagationPolicy": policy})).await;
-    }
-
-    /// The stored objects of a kind, such as `apps/replicasets`.
-    fn list(&self, kind: &str) -> Vec<Value> {
-        self.0.observe(|observer| observer.of_kind(kind).map(|(_, object)| object.clone()).collect())
-    }
-
-    fn get(&self, kind: &str, name: &str) -> Value {
-        let found = self.list(kind).into_iter().find(|object| object["metadata"]["name"] == name);
-        found.unwrap_or_else(|| panic!("there is no {kind} {name}"))
-    }
-
-    fn uids(&self, kind: &str) -> Vec<Value> {
-        self.list(kind).iter().map(|object| object["metadata"]["uid"].clone()).collect()
-    }
-
-    fn has_event(&self, reason: &str) -> bool {
-        self.list("events").iter().any(|event| event["reason"] == reason)
-    }
-
-    /// Defines the custom kind Thing, which has a `scale` subresource, and creates one with these replicas.
-    async fn add_thing(&mut self, replicas: i32) -> Value {
-        let scale = json!({"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"});
-        let schema =
-            json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-        let version = json!({"name": "v1", "served": true, "storage": true, "schema": schema, "subresources": {"scale": scale}});
-        let names = json!({"plural": "things", "kind": "Thing"});
-        let spec =
-            json!({"group": "test.example", "scope": "Namespaced", "names": names, "versions": [version]});
-        let crd = json!({"metadata": {"name": "things.test.example"}, "spec": spec});
-        self.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await;
-        let thing = json!({
-            "apiVersion": "test.example/v1", "kind": "Thing", "metadata": {"name": "thing"}, "spec": {"replicas": replicas},
-        });
-        self.create(THINGS, thing).await;
-        controlled_by("test.example/v1", "Thing", &self.get("test.example/things", "thing"))
-    }
-
-    async fn add_budget(&mut self, name: &str) {
-        let spec = json!({"maxUnavailable": 1, "selector": {"matchLabels": {"app": "web"}}});
-        self.create(BUDGETS, json!({"metadata": {"name": name}, "spec": spec})).await;
-    }
-
-    fn budget_status(&self) -> Value {
-        self.get("policy/poddisruptionbudgets", "web")["status"].clone()
-    }
-}
-
-fn controlled_by(api_version: &str, kind: &str, owner: &Value) -> Value {
-    let metadata = &owner["metadata"];
-    json!([{"apiVersion": api_version, "kind": kind, "name": metadata["name"], "uid": metadata["uid"], "controller": true}])
-}
-
-fn template(name: &str) -> Value {
-    json!({"metadata": {"labels": {"app": "web", "set": name}}, "spec": {"containers": [{"name": "c", "image": "web:1"}]}})
-}
-
-fn pod(name: &str, metadata: Value) -> Value {
-    let mut pod = template(name);
-    pod["metadata"]["name"] = name.into();
-    api_machinery::patch::merge::apply(&pod, &json!({"metadata": metadata}))
-}
-
-/// A ReplicaSet, StatefulSet or DaemonSet.
-fn workload(name: &str, spec: Value) -> Value {
-    let selector = json!({"matchLabels": {"set": name}});
-    let workload =
-        json!({"metadata": {"name": name}, "spec": {"selector": selector, "template": template(name)}});
-    api_machinery::patch::merge::apply(&workload, &json!({"spec": spec}))
-}
-
-fn job(name: &str, spec: Value) -> Value {
-    let mut job = json!({"metadata": {"name": name}, "spec": {"template": template(name)}});
-    job["spec"]["template"]["spec"]["restartPolicy"] = "Never".into();
-    api_machinery::patch::merge::apply(&job, &json!({"spec": spec}))
-}
+use crate::world::{
+    APPS, BATCH, CORE, THINGS, TRACKING, World, controlled_by, cron_job, job, pod, simulated, template,
+    unknown_controller, workload,
+};
 
 #[test]
 fn a_budget_adds_up_the_scales_of_all_kinds_of_owners() {
@@ -329,5 +197,143 @@ fn a_deployment_with_a_long_name_gets_pods() {
         deployment["metadata"]["name"] = "a".repeat(250).into();
         world.create(&format!("{APPS}/deployments"), deployment).await;
         assert_eq!(world.list("pods").len(), 1);
+    });
+}
+
+#[test]
+fn a_revision_of_an_earlier_owner_restarts_no_pod() {
+    for kind in ["statefulsets", "daemonsets"] {
+        simulated(async {
+            let mut world = World::start().await;
+            world.create(&format!("{APPS}/{kind}"), workload("db", json!({}))).await;
+            let pods = world.uids("pods");
+            world.delete(&format!("{APPS}/{kind}/db"), "Orphan").await;
+            let revisions = world.names("apps/controllerrevisions");
+            let path = format!("{APPS}/controllerrevisions/{}", revisions[0].as_str().expect("a name"));
+            world.patch(&path, json!({"metadata": {"ownerReferences": unknown_controller("Earlier")}})).await;
+            world.create(&format!("{APPS}/{kind}"), workload("db", json!({}))).await;
+            assert_eq!(world.get(&format!("apps/{kind}"), "db")["status"]["observedGeneration"], 1, "{kind}");
+            assert_eq!(world.names("apps/controllerrevisions"), revisions, "{kind}");
+            assert_eq!(world.uids("pods"), pods, "{kind}");
+        });
+    }
+}
+
+#[test]
+fn a_copy_of_a_pod_in_another_namespace_is_no_replica() {
+    simulated(async {
+        let mut world = World::start().await;
+        world.create(&format!("{APPS}/replicasets"), workload("web", json!({}))).await;
+        let controller = controlled_by("apps/v1", "ReplicaSet", &world.get("apps/replicasets", "web"));
+        // The second owner keeps the garbage collector from deleting the copy.
+        let mut other = unknown_controller("Other")[0].clone();
+        other["controller"] = false.into();
+        let mut copy = pod("web", json!({"ownerReferences": [controller[0], other]}));
+        copy["metadata"]["name"] = "copy".into();
+        world.create("/api/v1/namespaces/kube-public/pods", copy).await;
+        world.patch(&format!("{APPS}/replicasets/web"), json!({"spec": {"replicas": 2}})).await;
+        assert_eq!(world.list("pods").len(), 3, "two replicas and the copy");
+    });
+}
+
+#[test]
+fn a_job_of_another_group_keeps_the_tracking_finalizer_on_its_pods() {
+    simulated(async {
+        let mut world = World::start().await;
+        let metadata = json!({"finalizers": [TRACKING], "ownerReferences": unknown_controller("Job")});
+        world.create(&format!("{CORE}/pods"), pod("p", metadata)).await;
+        assert_eq!(world.get("pods", "p")["metadata"]["finalizers"], json!([TRACKING]));
+    });
+}
+
+#[test]
+fn a_suspended_job_without_completions_is_complete() {
+    simulated(async {
+        let mut world = World::start().await;
+        world.create(&format!("{BATCH}/jobs"), job("work", json!({"suspend": true, "completions": 0}))).await;
+        assert!(world.is("batch/jobs", "work", "Complete"));
+    });
+}
+
+#[test]
+fn a_foreign_job_with_the_due_name_stands_in_for_the_run() {
+    simulated(async {
+        let mut world = World::start().await;
+        world.create(&format!("{BATCH}/jobs"), job("tick-29453762", json!({}))).await;
+        world.create(&format!("{BATCH}/cronjobs"), cron_job(json!({}))).await;
+        world.pass(240).await;
+        assert_eq!(world.names("batch/jobs"), ["tick-29453762", "tick-29453764"]);
+        assert!(!world.has_event("FailedCreate"));
+    });
+}
+
+#[test]
+fn an_active_job_without_its_owner_reference_still_forbids_the_next() {
+    simulated(async {
+        let mut world = World::start().await;
+        world.create(&format!("{BATCH}/cronjobs"), cron_job(json!({"concurrencyPolicy": "Forbid"}))).await;
+        world.pass(120).await;
+        world
+            .patch(&format!("{BATCH}/jobs/tick-29453762"), json!({"metadata": {"ownerReferences": null}}))
+            .await;
+        world.pass(120).await;
+        assert_eq!(world.names("batch/jobs"), ["tick-29453762"]);
+        assert!(world.has_event("JobAlreadyActive"));
+    });
+}
+
+#[test]
+fn a_replica_set_below_a_deployment_of_another_group_counts_for_itself() {
+    simulated(async {
+        let mut world = World::start().await;
+        world.add_budget("web").await;
+        let mut set = workload("web", json!({"replicas": 2}));
+        set["metadata"]["ownerReferences"] = unknown_controller("Deployment");
+        world.create(&format!("{APPS}/replicasets"), set).await;
+        assert_eq!(world.budget_status()["expectedPods"], 2);
+    });
+}
+
+#[test]
+fn a_pvc_that_was_scaled_away_holds_up_only_its_own_pod() {
+    simulated(async {
+        let mut world = World::start().await;
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let owners = controlled_by("v1", "Pod", &json!({"metadata": {"name": "db-0", "uid": "earlier"}}));
+        let metadata =
+            json!({"name": "data-db-0", "ownerReferences": owners, "finalizers": ["test.example/hold"]});
+        world
+            .create(&format!("{CORE}/persistentvolumeclaims"), json!({"metadata": metadata, "spec": spec}))
+            .await;
+        let set = json!({
+            "replicas": 2, "podManagementPolicy": "Parallel",
+            "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": spec}],
+        });
+        world.create(&format!("{APPS}/statefulsets"), workload("db", set)).await;
+        assert_eq!(world.names("pods"), ["db-1"]);
+        let path = format!("{CORE}/persistentvolumeclaims/data-db-0");
+        world.patch(&path, json!({"metadata": {"finalizers": null}})).await;
+        assert_eq!(world.names("pods"), ["db-0", "db-1"]);
+    });
+}
+
+#[test]
+fn a_volume_for_a_pvc_that_is_deleted_before_binding_is_released() {
+    simulated(async {
+        let mut world = World::start().await;
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "", "resources": {"requests": {"storage": "2Gi"}}});
+        let claims = format!("{CORE}/persistentvolumeclaims");
+        world.create(&claims, json!({"metadata": {"name": "data"}, "spec": spec})).await;
+        let uid = &world.get("persistentvolumeclaims", "data")["metadata"]["uid"];
+        // Too small, so that the binding is never completed.
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": {"driver": "test.example", "volumeHandle": "d"},
+            "claimRef": {"namespace": "default", "name": "data", "uid": uid},
+        });
+        world.create("/api/v1/persistentvolumes", json!({"metadata": {"name": "disk"}, "spec": spec})).await;
+        assert_eq!(world.get("persistentvolumeclaims", "data")["spec"]["volumeName"], Value::Null);
+        world.delete(&format!("{claims}/data"), "Background").await;
+        assert_eq!(world.get("persistentvolumes", "disk")["status"]["phase"], "Released");
     });
 }

@@ -168,12 +168,14 @@ impl Controller {
         let wait =
             plan.wake.map(|at| Duration::try_from(at.duration_since(self.clock.now())).unwrap_or_default());
         let next = wait.into_iter().chain(delay).min().map_or(Next::Done, Next::After);
-        done.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         let mut used: BTreeSet<String> =
             owned.iter().map(|pod| identity::revision(pod).to_owned()).collect_btree();
         used.extend([names.current, names.update]);
         let limit = set.spec.revision_history_limit.unwrap_or(10);
-        self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await?;
+        // Also after a failure: a set that is stuck, and edited again and again, must keep to its limit.
+        let truncated = self.revisions.delete(key, &revisions::forgettable(&history.all, &used, limit)).await;
+        done.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        truncated?;
         Ok(next)
     }
 
@@ -305,7 +307,6 @@ impl Controller {
         if pvcs_ready.is_err() {
             return self.record_pod_event(set, "Create", &pod_name, pvcs_ready);
         }
-        self.apply_retention_policy(key, replica).await?;
 
         let template = if revision == revisions::name(&history.newest) {
             Some(set.spec.template.clone())
@@ -321,6 +322,8 @@ impl Controller {
             // Usually the terminating pod of an earlier set of this name, which is no cause for a warning.
             Err(error) if api_errors::is_already_exists(&error) => Err(error.into()),
             created => {
+                // Only now is it certain that no pod of another owner has this name, and with it the PVCs.
+                self.apply_retention_policy(key, replica).await?;
                 self.record_pod_event(set, "Create", &pod_name, created.map(drop).map_err(Error::from))
             }
         }

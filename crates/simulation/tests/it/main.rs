@@ -66,6 +66,7 @@ scenarios! {
     service_ranges,
     stateful_claims,
     stateful_faults,
+    stateful_name_taken,
     stateful_node_dies,
     stateful_set,
     stuck_update,

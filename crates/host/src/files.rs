@@ -199,10 +199,16 @@ pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::f
     if !relative.components().all(plain) {
         return Err(io::Error::other("the path leads out of the volume"));
     }
+    // The kernel refuses every absolute link below, even one that leads back into the volume, so links are resolved first.
+    // Only the walk is the safeguard: it fails if one is swapped in meanwhile.
+    let root = root.canonicalize()?;
+    let resolved = crate::paths::resolve(&root.join(relative))?;
+    let relative =
+        resolved.strip_prefix(&root).map_err(|_| io::Error::other("the path leads out of the volume"))?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let base = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
-    // The set-group-ID bit gives a volume's files its fsGroup.
-    let mode = Mode::from_raw_mode(rustix::fs::fstat(&base)?.st_mode & 0o2777);
+    let base = rustix::fs::open(&root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    // The set-group-ID bit gives a volume's files its fsGroup, and the sticky bit keeps users from deleting each other's.
+    let mode = Mode::from_raw_mode(rustix::fs::fstat(&base)?.st_mode & 0o7777);
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let mut walked = PathBuf::new();
     for part in relative.components().filter(|part| matches!(part, Component::Normal(_))) {
@@ -362,6 +368,17 @@ mod tests {
         assert!(dir.path().join("made/on/the/way").is_dir());
         fs::write(dir.path().join("file"), "x").expect("written");
         open_beneath(dir.path(), Path::new("file")).expect("a file will do");
+    }
+
+    #[test]
+    fn absolute_links_within_a_volume_are_followed_and_new_directories_are_sticky() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        set_mode(dir.path(), 0o1777).expect("ours");
+        fs::create_dir(dir.path().join("release")).expect("a directory");
+        std::os::unix::fs::symlink(dir.path().join("release"), dir.path().join("current")).expect("a link");
+        open_beneath(dir.path(), Path::new("current/tmp")).expect("it stays inside");
+        let created = fs::metadata(dir.path().join("release/tmp")).expect("there");
+        assert_eq!(created.mode() & 0o7777, 0o1777);
     }
 
     #[test]

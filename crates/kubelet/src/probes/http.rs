@@ -199,7 +199,7 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
         return exchange(Box::new(stream), target).await;
     }
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let config = component::connect::any_certificate().map_err(|error| error.to_string())?;
+    let config = super::tls::unauthenticated_config().map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
@@ -213,8 +213,14 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
 }
 
 async fn exchange(stream: Stream, target: &HttpTarget) -> Result<Response, String> {
+    let mut builder = http1::Builder::new();
+    // As Go's client does. Health endpoints are often written by hand, and tested only against that.
+    builder
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true);
     let ClientConnection { mut sender, driver } =
-        http_connection::handshake(stream, http1::Builder::new()).await.map_err(|error| error.to_string())?;
+        http_connection::handshake(stream, builder).await.map_err(|error| error.to_string())?;
     let mut request = Request::get(&target.path);
     if !target.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         request = request.header("Host", join(&target.host, target.port));
@@ -261,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    /// `/to?LOCATION` redirects, `/loop` redirects to itself, `/a%20b` is healthy and everything else fails.
+    /// `/to?LOCATION` redirects, `/loop` redirects to itself, `/a%20b` and `/sloppy` are healthy and everything else fails.
     async fn serve(listener: TcpListener) {
         loop {
             let (mut stream, _) = listener.accept().await.expect("a connection");
@@ -274,6 +280,9 @@ mod tests {
             let head = match path.strip_prefix("/to?").or((path == "/loop").then_some(path)) {
                 Some(location) => format!("302 Found\r\nLocation: {location}"),
                 None if path == "/a%20b" => "200 OK".to_owned(),
+                None if path == "/sloppy" && request.contains("\r\nHost: ") => {
+                    "200 OK\r\nA : 1\r\nB: 2\r\n 3".to_owned()
+                }
                 None => "500 Failed".to_owned(),
             };
             let response = format!("HTTP/1.1 {head}\r\nContent-Length: 4\r\n\r\nbody");
@@ -318,6 +327,7 @@ mod tests {
         let failed = || Outcome::Failure("HTTP probe failed with statuscode: 500".to_owned());
         let cases = [
             ("a b".to_owned(), Outcome::Success),
+            ("/sloppy".to_owned(), Outcome::Success),
             ("/to?x/../a%20b".to_owned(), Outcome::Success),
             ("/to?/ill".to_owned(), failed()),
             (format!("/to?http://127.0.0.1:{port}/ill"), failed()),

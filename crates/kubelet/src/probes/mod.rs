@@ -6,6 +6,7 @@ mod http;
 mod manager;
 mod metrics;
 mod prober;
+mod tls;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,9 +1,6 @@
 //! The keyring: matches image repositories against the patterns that credentials are stored under. Pure.
 
-use base64::Engine;
 use cri::messages::AuthConfig;
-use k8s_openapi::api::core::v1::Secret;
-use serde_json::Value;
 use small_code::StableSort;
 
 /// The default registry.
@@ -93,21 +90,8 @@ pub(super) fn choose(
     found.into_iter().map(|(_, auth)| auth).collect()
 }
 
-/// A pull secret's credentials for a repository.
-pub(crate) fn of_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
-    let data = secret.data.as_ref();
-    let whole = data.and_then(|data| data.get(".dockerconfigjson"));
-    let Some(bytes) = whole.or_else(|| data.and_then(|data| data.get(".dockercfg"))) else {
-        return Vec::new();
-    };
-    let Ok(parsed) = serde_json::from_slice::<Value>(&bytes.0) else { return Vec::new() };
-    let auths = if whole.is_some() { parsed.get("auths").cloned().unwrap_or_default() } else { parsed };
-    let entries = auths.as_object().into_iter().flatten();
-    choose(entries.map(|(server, entry)| (pattern(server), auth(entry))), repository)
-}
-
 /// The pattern for a server name in a pull secret. Scheme and API version are ignored.
-fn pattern(server: &str) -> String {
+pub(super) fn pattern(server: &str) -> String {
     let plain = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = split(plain);
     let path = ["/v1", "/v2"]
@@ -119,30 +103,13 @@ fn pattern(server: &str) -> String {
     format!("{host}{}", if path == "/" { "" } else { path })
 }
 
-/// The server address is left empty: runtimes compare it with the host that they contact, which may be a mirror.
-fn auth(entry: &Value) -> AuthConfig {
-    let text = |key: &str| entry.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let mut config = AuthConfig {
-        username: text("username"),
-        password: text("password"),
-        identity_token: text("identitytoken"),
-        ..AuthConfig::default()
-    };
-    let decoded = base64::engine::general_purpose::STANDARD.decode(text("auth")).unwrap_or_default();
-    if let Some((user, password)) = String::from_utf8_lossy(&decoded).split_once(':')
-        && config.username.is_empty()
-    {
-        config.username = user.to_owned();
-        config.password = password.to_owned();
-    }
-    config
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
+    use k8s_openapi::api::core::v1::Secret;
 
     use super::*;
+    use crate::credentials::of_secret;
 
     #[test]
     fn repositories_have_their_full_names() {

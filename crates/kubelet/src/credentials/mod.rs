@@ -1,14 +1,16 @@
-//! Registry credentials, from image pull secrets and from credential provider plugins.
+//! Registry credentials, from image pull secrets, the node's Docker configuration and credential provider plugins.
 
 mod account;
 mod configuration;
+mod docker_config;
 mod keyring;
 mod provider;
 
 use cri::messages::AuthConfig;
 
 pub use configuration::ProviderConfiguration;
-pub(crate) use keyring::{of_secret, repository};
+pub(crate) use docker_config::{NodeDockerConfig, of_secret};
+pub(crate) use keyring::repository;
 pub(crate) use provider::CredentialProviders;
 pub use provider::Provider;
 

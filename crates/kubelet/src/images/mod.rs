@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use self::pull_records::{Access, PullRecords};
 use crate::config::Config;
-use crate::credentials::{CredentialProviders, Credentials, repository};
+use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig, repository};
 use crate::events::EventRecorder;
 use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
@@ -61,6 +61,7 @@ pub(crate) struct ImageManager {
     objects: Arc<ObjectCache>,
     tokens: Arc<TokenManager>,
     providers: CredentialProviders,
+    docker_config: NodeDockerConfig,
     pull_slots: Semaphore,
     pull_rate: RateLimiter,
     pulled: PullRecords,
@@ -152,6 +153,7 @@ impl ImageManager {
             objects,
             tokens,
             providers: CredentialProviders::new(config.credential_providers.clone(), Arc::new(LinuxRunner)),
+            docker_config: NodeDockerConfig::of_node(&config.data_dir),
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pull_rate: RateLimiter::new(config.timing.pull_rate),
             pulled: PullRecords::open(config.paths().pulled_images())?,
@@ -200,27 +202,15 @@ impl ImageManager {
             event(EventType::Warning, "InspectFailed", message.clone());
             return Err(Waiting::new("InvalidImageName", message));
         }
-        let full = with_tag(name);
         let started_at = Instant::now();
-        let _lock = self.locks.lock(full.clone()).await;
-        let found = self.runtime.image(&full).await.map_err(|error| {
-            let message = format!("Failed to inspect image {name:?}: {error}");
-            Waiting::new("ImageInspectError", message)
-        })?;
-        match found {
-            Some(image) if !wanted.is_always_pulled() && self.may_use(pod, &full, &image).await => {
-                let note = format!(
-                    "Container image {name:?} already present on machine and can be accessed by the pod"
-                );
-                event(EventType::Normal, "Pulled", note);
-                return Ok(image);
-            }
-            _ if wanted.policy == Some("Never") => {
-                let message = format!("Container image {name:?} is not present with pull policy of Never");
-                event(EventType::Warning, "ErrImageNeverPull", message.clone());
-                return Err(Waiting::new("ErrImageNeverPull", message));
-            }
-            _ => {}
+        // Before the lock: an image that is present does not wait for another pod's pull of its name.
+        if let Some(image) = self.usable_without_pull(pod, wanted).await? {
+            return Ok(image);
+        }
+        let _lock = self.locks.lock(with_tag(name)).await;
+        // The pull that held the lock may have brought it.
+        if let Some(image) = self.usable_without_pull(pod, wanted).await? {
+            return Ok(image);
         }
         let key = key(pod, name);
         if let Some(error) = self.backoff_error(&key, self.context.clock.now()) {
@@ -250,6 +240,37 @@ impl ImageManager {
         }
     }
 
+    /// The image on the node, if the pull policy and the pod's credentials allow using it. `None` if it must be pulled.
+    async fn usable_without_pull(
+        &self,
+        pod: &Pod,
+        wanted: &ImageRequest<'_>,
+    ) -> Result<Option<Image>, Waiting> {
+        if wanted.is_always_pulled() {
+            return Ok(None);
+        }
+        let name = wanted.name;
+        let full = with_tag(name);
+        let found = self.runtime.image(&full).await.map_err(|error| {
+            let message = format!("Failed to inspect image {name:?}: {error}");
+            Waiting::new("ImageInspectError", message)
+        })?;
+        if let Some(image) = found
+            && self.may_use(pod, &full, &image).await
+        {
+            let note =
+                format!("Container image {name:?} already present on machine and can be accessed by the pod");
+            wanted.event(&self.events, pod, EventType::Normal, "Pulled", &note);
+            return Ok(Some(image));
+        }
+        if wanted.policy == Some("Never") {
+            let message = format!("Container image {name:?} is not present with pull policy of Never");
+            wanted.event(&self.events, pod, EventType::Warning, "ErrImageNeverPull", &message);
+            return Err(Waiting::new("ErrImageNeverPull", message));
+        }
+        Ok(None)
+    }
+
     async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
         match self.pulled.access(name, &image.id) {
             Access::Everybody => true,
@@ -273,7 +294,8 @@ impl ImageManager {
         let begun = Instant::now();
         let held = self.credentials(pod, &name).await;
         if held.iter().any(|held| held.holder.is_some()) {
-            pulled.begin(&name).map_err(|error| {
+            let present = self.runtime.image(&name).await.map_err(|error| error.to_string())?;
+            pulled.begin(&name, present.as_ref()).map_err(|error| {
                 format!("Failed to record image pull intent for container image {:?}: {error}", wanted.name)
             })?;
         }
@@ -313,7 +335,7 @@ impl ImageManager {
             let note = format!("Pulling image {:?}: {progress}", wanted.name);
             wanted.event(&self.events, pod, EventType::Normal, "Pulling", &note);
         };
-        let mut last = String::new();
+        let mut errors = Vec::new();
         for with in candidates {
             let request = PullImageRequest {
                 image: Some(image.clone()),
@@ -322,10 +344,12 @@ impl ImageManager {
             };
             match self.follow(&name, request, report).await {
                 Ok(()) => return Ok(with),
-                Err(error) => last = error.to_string(),
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        Err(last)
+        // The first credentials are the pod's own, and their error is the one that its author needs.
+        errors.dedup();
+        Err(if errors.len() > 1 { format!("[{}]", errors.join(", ")) } else { errors.concat() })
     }
 
     /// Pulls, and reports progress periodically.

@@ -66,9 +66,16 @@ impl PullRecords {
         }
     }
 
-    /// Records the intent to pull with a pod's credentials. The pull must not start if this fails.
-    pub fn begin(&self, name: &str) -> io::Result<()> {
+    /// Records the intent to pull with a pod's credentials. The pull must not start if this fails. `present` is the image
+    /// that has this name now.
+    pub fn begin(&self, name: &str, present: Option<&Image>) -> io::Result<()> {
         let mut records = self.lock();
+        // A preloaded image stays open to all while its name is pulled.
+        if let Some(image) = present.filter(|_| records.pulling.is_empty()) {
+            let names = image.repo_tags.iter().map(String::as_str).chain([name]);
+            let open = names.map(|name| (repository(name), Access::Everybody)).collect_btree();
+            records.pulled.entry(image.id.clone()).or_insert(open);
+        }
         records.pulling.insert(name.to_owned());
         self.write(&records)
     }
@@ -127,13 +134,13 @@ mod tests {
         let open = || PullRecords::open(directory.path().join("pulled")).expect("sound");
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it was here before");
-        pulled.begin("r.example/a:1").expect("written");
+        pulled.begin("r.example/a:1", None).expect("written");
         drop(pulled);
 
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), holders(&[]), "its origin is unknown");
         let here = [image("i", &["r.example/a:1", "local/a:1", "s.example/a:1"]), image("j", &[])];
-        pulled.begin("s.example/a:1").expect("written");
+        pulled.begin("s.example/a:1", None).expect("written");
         pulled.succeed("r.example/a:1", &here[0], Some("x".to_owned()), &here).expect("written");
         pulled.succeed("r.example/a:2", &here[0], Some("y".to_owned()), &here).expect("written");
         let pulled = open();
@@ -145,7 +152,7 @@ mod tests {
 
         pulled.succeed("r.example/b:1", &here[1], Some("x".to_owned()), &here[1..]).expect("written");
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it went, and came by hand");
-        pulled.begin("r.example/c:1").expect("written");
+        pulled.begin("r.example/c:1", None).expect("written");
         pulled.fail("r.example/c:1").expect("written");
         assert_eq!(open().access("r.example/c:1", "k"), Access::Everybody);
         std::fs::write(directory.path().join("pulled"), "{").expect("written");
@@ -153,5 +160,14 @@ mod tests {
             PullRecords::open(directory.path().join("pulled")).is_err(),
             "nothing is given away in doubt"
         );
+    }
+
+    #[test]
+    fn a_preloaded_image_is_open_while_its_name_is_pulled_with_a_secret() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let pulled = PullRecords::open(directory.path().join("pulled")).expect("sound");
+        pulled.begin("r.example/a:1", Some(&image("old", &["r.example/a:1"]))).expect("written");
+        assert_eq!(pulled.access("r.example/a:1", "old"), Access::Everybody);
+        assert_eq!(pulled.access("r.example/a:1", "new"), holders(&[]));
     }
 }

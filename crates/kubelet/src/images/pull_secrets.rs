@@ -32,6 +32,8 @@ impl ImageManager {
         let holder = |auth: &AuthConfig| format!("{:x}", Sha256::digest(auth.encode_to_vec()));
         let own = found.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
         let known = self.providers.credentials(&self.context, &self.tokens, pod, &repository).await;
-        own.chain(known).collect()
+        let of_node = self.docker_config.credentials(&repository);
+        let of_node = of_node.into_iter().map(|auth| Credentials { holder: None, auth });
+        own.chain(known).chain(of_node).collect()
     }
 }

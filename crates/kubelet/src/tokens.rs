@@ -1,5 +1,5 @@
 //! The token manager: requests service account tokens for pods, caches them in memory and renews them after 80% of
-//! their lifetime. If renewal fails, a token is used until it expires.
+//! their lifetime, or after a day. If renewal fails, a token is used until it expires.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,6 +16,8 @@ use crate::api;
 use crate::pod::{name, namespace, spec, uid};
 
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+/// Renewing long-lived tokens daily lets a signing key be retired long before they expire.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// The parameters of a TokenRequest.
 #[derive(Debug, Clone, Copy, Default)]
@@ -113,5 +115,21 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token,
     let expires =
         status.expiration_timestamp.ok_or("the TokenRequest response has no expirationTimestamp")?.0;
     let lifetime = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
-    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8), expires })
+    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8).min(MAX_AGE), expires })
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::clock::Clock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_lived_token_is_renewed_after_a_day() {
+        let context = crate::fake_api::FakeApi::default().context(Clock::simulated(Timestamp::UNIX_EPOCH));
+        let pod = serde_json::json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}});
+        let pod = serde_json::from_value(pod).expect("a pod");
+        let token = TokenManager::default().get(&context, &pod, TokenSpec::default()).await.expect("a token");
+        assert_eq!(token.renew_at.as_second(), 24 * 3600);
+    }
 }

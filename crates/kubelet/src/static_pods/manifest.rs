@@ -24,6 +24,28 @@ const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
 pub(crate) type DesiredPods = BTreeMap<ObjectKey, Pod>;
 
+#[derive(Debug, thiserror::Error)]
+enum ManifestError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error("the manifest is too large: {0} bytes, the limit is {MAX_MANIFEST_BYTES}")]
+    TooLarge(u64),
+    #[error("{0}")]
+    Syntax(String),
+    #[error("the manifest is not a v1 Pod")]
+    NotAPod,
+    #[error("{}", without_position(.0))]
+    Decode(#[from] serde_json::Error),
+    #[error("{0}")]
+    Invalid(String),
+}
+
+/// The position is one in the JSON text, which the user has never seen.
+fn without_position(error: &serde_json::Error) -> String {
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    error.to_string().trim_end_matches(&position).to_owned()
+}
+
 /// Reads the directory. An invalid file keeps the pod that it defined before, so a partial write or a typo stops
 /// nothing.
 pub(crate) fn read(
@@ -42,15 +64,13 @@ pub(crate) fn read(
             continue;
         }
         let read = match about.len() {
-            0..=MAX_MANIFEST_BYTES => std::fs::read(entry.path()).map_err(|error| error.to_string()),
-            length => {
-                Err(format!("the manifest is too large: {length} bytes, the limit is {MAX_MANIFEST_BYTES}"))
-            }
+            0..=MAX_MANIFEST_BYTES => std::fs::read(entry.path()).map_err(ManifestError::Read),
+            length => Err(ManifestError::TooLarge(length)),
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => drop(found.insert(name, pod)),
             Err(error) => {
-                tracing::warn!(file = %entry.path().display(), error, "invalid static pod manifest");
+                tracing::warn!(file = %entry.path().display(), %error, "invalid static pod manifest");
                 found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
             }
         }
@@ -73,23 +93,24 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
     wanted
 }
 
-fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
+fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestError> {
     let node = &config.node_name;
-    let mut text = decode::yaml::text(bytes).map_err(|error| error.to_string())?.into_owned();
+    let mut text =
+        decode::yaml::text(bytes).map_err(|error| ManifestError::Syntax(error.to_string()))?.into_owned();
     // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
     if !text.ends_with('\n') {
         text.push('\n');
     }
     let Decoded { value, findings } =
-        decode::yaml(text.as_bytes(), None).map_err(|error| error.to_string())?;
+        decode::yaml(text.as_bytes(), None).map_err(|error| ManifestError::Syntax(error.to_string()))?;
     for finding in findings {
         tracing::warn!(pod = value["metadata"]["name"].as_str(), finding, "static pod manifest is ambiguous");
     }
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
-        return Err("the manifest is not a v1 Pod".to_owned());
+        return Err(ManifestError::NotAPod);
     }
     let written = decode_pod(&value)?;
-    let mut value = component::api::to_json_value(&written).map_err(|error| error.to_string())?;
+    let mut value = component::api::to_json_value(&written)?;
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));
     (config.default_pod)(&mut value);
@@ -112,7 +133,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
     }
     fill(&mut pod, node);
     check(&pod)?;
-    (config.validate_pod)(serde_json::json!(pod))?;
+    (config.validate_pod)(serde_json::json!(pod)).map_err(ManifestError::Invalid)?;
     Ok(pod)
 }
 
@@ -127,7 +148,7 @@ fn fill(pod: &mut Pod, node: &str) {
     });
 }
 
-fn check(pod: &Pod) -> Result<(), String> {
+fn check(pod: &Pod) -> Result<(), ManifestError> {
     let key = ObjectKey::of(pod);
     let mut wrong = names::is_dns1123_subdomain(&key.name);
     wrong.extend(names::is_dns1123_label(&key.namespace));
@@ -143,15 +164,11 @@ fn check(pod: &Pod) -> Result<(), String> {
         wrong.push("static pods may not reference other objects of the API".to_owned());
     }
     debug_assert!(!uid(pod).is_empty(), "it was just given one");
-    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+    if wrong.is_empty() { Ok(()) } else { Err(ManifestError::Invalid(wrong.join("; "))) }
 }
 
-fn decode_pod(value: &serde_json::Value) -> Result<Pod, String> {
-    component::api::decode_pod_strictly(&value.to_string()).map_err(|error| {
-        // The position is one in the JSON text, which the user has never seen.
-        let position = format!(" at line {} column {}", error.line(), error.column());
-        error.to_string().trim_end_matches(&position).to_owned()
-    })
+fn decode_pod(value: &serde_json::Value) -> Result<Pod, ManifestError> {
+    Ok(component::api::decode_pod_strictly(&value.to_string())?)
 }
 
 #[cfg(test)]
@@ -210,14 +227,15 @@ mod tests {
         for (from, to, detail) in refused {
             let text = WEB.replace(from, to);
             let error = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect_err(to);
-            assert!(error.contains(detail), "{to}: {error}");
+            assert!(error.to_string().contains(detail), "{to}: {error}");
         }
     }
 
     #[test]
     fn the_completed_pod_is_validated() {
         let config = Config { validate_pod: |pod| Err(pod["metadata"]["name"].to_string()), ..config("n1") };
-        assert_eq!(parse(WEB.as_bytes(), &config, Timestamp::UNIX_EPOCH), Err("\"web-n1\"".to_owned()));
+        let error = parse(WEB.as_bytes(), &config, Timestamp::UNIX_EPOCH).expect_err("invalid");
+        assert_eq!(error.to_string(), "\"web-n1\"");
     }
 
     #[test]

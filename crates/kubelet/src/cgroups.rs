@@ -1,21 +1,26 @@
-//! Pod-level cgroups.
+//! The cgroups of pods, and the CPU weights of their QoS classes.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::metrics::CGROUP_DURATION;
-use crate::pod::uid;
-use crate::podspec::PodGroups;
+use crate::pod::{spec, uid};
+use crate::podspec::{PodGroups, cpu_shares, qos_class};
 
 pub(crate) struct CgroupManager {
     /// `None` in tests, which have no cgroups.
     pub cgroups: Option<Groups>,
-    /// The UIDs of the pods whose cgroups this kubelet has set up, which tells an update from a creation.
-    pub known: Mutex<BTreeSet<String>>,
+    /// The pods whose cgroups this kubelet has set up, by UID, with the millicores that each adds to the Burstable class.
+    pub known: Mutex<BTreeMap<String, i64>>,
+    /// The weight that the Burstable class was last given. Held while the classes are written.
+    pub burstable_shares: tokio::sync::Mutex<Option<u64>>,
+    /// The node's allocatable millicores.
+    pub allocatable_cpu: i64,
     pub names: PodGroups,
     /// `cpuCFSQuota`: whether CPU limits are enforced.
     pub cpu_cfs_quota: bool,
@@ -29,15 +34,51 @@ impl CgroupManager {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
         limits.cpu_quota = limits.cpu_quota.filter(|_| self.cpu_cfs_quota);
         limits.pids = self.pids;
-        let is_new = self.known.lock().unwrap_or_else(PoisonError::into_inner).insert(uid(pod).to_owned());
+        let burstable_millis = match qos_class(pod) {
+            "Burstable" => pod_rules::resources::spec_requests(spec(pod)).milli_cpu,
+            _ => 0,
+        };
+        let is_new = self.known().insert(uid(pod).to_owned(), burstable_millis).is_none();
         let started = Instant::now();
         let result = cgroups.apply(&self.names.of(pod), &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
-        result.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())?;
+        self.update_class_weights(cgroups).await;
+        Ok(())
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<String, i64>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The kernel shares CPU time between siblings, so a pod's weight counts only within its class. The Burstable class
+    /// therefore gets the sum of its requests, and BestEffort the minimum. A failure does not keep a pod from running, and the
+    /// next change tries again.
+    async fn update_class_weights(&self, cgroups: &Groups) {
+        let mut written = self.burstable_shares.lock().await;
+        let requested = self.known().values().copied().fold(0, i64::saturating_add);
+        let burstable = cpu_shares(requested);
+        if *written == Some(burstable) {
+            return;
+        }
+        let mut weights = vec![(self.names.burstable(), burstable)];
+        if written.is_none() {
+            weights.push((self.names.best_effort(), cpu_shares(0)));
+            weights.push((self.names.all(), cpu_shares(self.allocatable_cpu)));
+        }
+        *written = None;
+        for (group, shares) in weights {
+            if let Err(error) =
+                cgroups.apply(&group, &Limits { cpu_shares: Some(shares), ..Limits::default() }).await
+            {
+                return tracing::warn!(%error, group, "failed to set the CPU weight of a QoS class");
+            }
+        }
+        *written = Some(burstable);
     }
 
     /// Removes the pod's cgroup. Its QoS class may no longer be known, so all are tried.
-    pub async fn remove(&self, uid: &str) -> std::io::Result<()> {
+    pub async fn remove(&self, uid: &str) -> io::Result<()> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
         let started = Instant::now();
         for group in self.names.possible(uid) {
@@ -47,8 +88,49 @@ impl CgroupManager {
                 return Err(error);
             }
         }
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
         CGROUP_DURATION.with(["destroy"]).observe_duration(started.elapsed());
+        let was_known = self.known().remove(uid).is_some();
+        if was_known {
+            self.update_class_weights(cgroups).await;
+        }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use host::cgroup::{Driver, Hierarchy};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn qos_classes_are_weighted_by_the_requests_of_their_pods() {
+        let root = tempfile::tempdir().expect("a directory");
+        let hierarchy = Hierarchy::V1([("cpu".to_owned(), root.path().to_owned())].into());
+        let manager = CgroupManager {
+            cgroups: Some(Groups::new(hierarchy, Driver::Cgroupfs)),
+            known: Mutex::default(),
+            burstable_shares: tokio::sync::Mutex::default(),
+            allocatable_cpu: 4000,
+            names: PodGroups::new("/skiff-test-weights", Driver::Cgroupfs),
+            cpu_cfs_quota: true,
+            pids: None,
+        };
+        for (uid, cpu) in [("a", "500m"), ("b", "1"), ("a", "250m")] {
+            let container = json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
+            let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": [container]}});
+            manager
+                .apply(&serde_json::from_value(pod).expect("a pod"), Limits::default())
+                .await
+                .expect("written");
+        }
+        let shares = |class: &str| {
+            let group = root.path().join("skiff-test-weights/kubepods").join(class);
+            std::fs::read_to_string(group.join("cpu.shares")).expect("a file")
+        };
+        assert_eq!(["", "burstable", "besteffort"].map(shares), ["4096", "1280", "2"]);
+        manager.remove("b").await.expect("removed");
+        assert_eq!(shares("burstable"), "256");
     }
 }

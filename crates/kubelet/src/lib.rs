@@ -6,9 +6,9 @@
 //! A module imports only from its own layer and those before it:
 //!
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`.
-//! 2. Foundations: `config`, `paths`, `files`, `keyed_lock`, `api`, `events`, `runtime`, `network`, `network_gate`,
-//!    `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers
-//!    without importing them.
+//! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `api`, `events`, `runtime`, `network`,
+//!    `network_gate`, `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach
+//!    pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
 //!    `external_runtime`, `image_archives`, `log_rotation`, `host_setup`, `host_ports`.
@@ -35,6 +35,7 @@ mod events;
 mod eviction;
 mod external_runtime;
 mod files;
+mod filesystems;
 mod host_ports;
 mod host_setup;
 mod image_archives;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec, Volume};
 
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
@@ -125,6 +125,21 @@ pub(crate) fn namespace(pod: &Pod) -> &str {
 /// Init containers, then the regular ones.
 pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
+}
+
+/// The volumes that some container mounts or has as a device. As upstream, the others are not set up: charts list volumes
+/// for features that are switched off, whose Secrets do not exist.
+pub(crate) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    spec(pod).volumes.iter().flatten().filter(move |volume| {
+        let declared =
+            all_containers(pod).map(|container| (&container.volume_mounts, &container.volume_devices));
+        let added =
+            ephemeral_containers(pod).iter().map(|added| (&added.volume_mounts, &added.volume_devices));
+        declared.chain(added).any(|(mounts, devices)| {
+            mounts.iter().flatten().any(|mount| mount.name == volume.name)
+                || devices.iter().flatten().any(|device| device.name == volume.name)
+        })
+    })
 }
 
 const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];

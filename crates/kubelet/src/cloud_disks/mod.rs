@@ -3,13 +3,9 @@
 //! It registers like any driver, under the name of the node's cloud, so a vendor's driver can run beside it. It uses no
 //! cloud API and no credentials.
 
-mod blank;
 mod device;
 #[cfg(test)]
 mod device_tests;
-mod filesystem;
-#[cfg(test)]
-mod filesystem_tests;
 mod node;
 
 use std::path::Path;

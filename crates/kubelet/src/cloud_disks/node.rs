@@ -11,8 +11,8 @@ use host::mount::Mounts;
 use host::process::Runner;
 
 use super::device::{Device, Devices, block_device_at};
-use super::filesystem::{self, Desired, tool};
 use crate::csi::messages::*;
+use crate::filesystems::{self, Blank, Desired, tool};
 
 /// A device appears shortly after the cloud reports the attachment. The kubelet retries if it takes longer.
 const DEVICE_POLLS: usize = 20;
@@ -31,6 +31,14 @@ fn mount_of(capability: Option<&VolumeCapability>) -> Option<&MountVolume> {
 
 fn mountinfo() -> Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
+}
+
+fn require_same_device(staged: &Path, device: &Device) -> Result<()> {
+    ensure!(
+        staged.metadata()?.dev() == device.number,
+        "the volume was detached while it was mounted; delete the pods that use it on this node"
+    );
+    Ok(())
 }
 
 impl NodePlugin {
@@ -58,30 +66,30 @@ impl NodePlugin {
         let (context, target) = (&request.publish_context, Path::new(&request.staging_target_path));
         let device = self.device(&request.volume_id, context.get("devicePath")).await?;
         if self.is_mounted(target)? {
-            ensure!(
-                target.metadata()?.dev() == device.number,
-                "the volume was detached while it was mounted; delete the pods that use it on this node"
-            );
+            require_same_device(target, &device)?;
             return Ok(Empty {});
         }
         device.require_unmounted(&mountinfo()?)?;
-        let allow_noise = context.get("unwrittenBlocks").is_some_and(|blocks| blocks == "random");
+        let blank = match context.get("unwrittenBlocks").map(String::as_str) {
+            Some("random") => Blank::ZeroesOrNoise,
+            _ => Blank::Zeroes,
+        };
         let attachment = context.get("attachmentUID").map_or("", String::as_str);
-        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, allow_noise, attachment };
-        filesystem::mount(&*self.runner, &device, &desired, target).await?;
+        let desired = Desired { kind: &mount.fs_type, options: &mount.mount_flags, blank, attachment };
+        filesystems::mount(&*self.runner, &device.path, device.current_size()?, &desired, target).await?;
         Ok(Empty {})
     }
 
     pub async fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
         let (staged, target) = (Path::new(&request.staging_target_path), Path::new(&request.target_path));
         if !self.is_mounted(target)? {
+            let device = self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
             let source = if mount_of(request.volume_capability.as_ref()).is_some() {
                 ensure!(self.is_mounted(staged)?, "the volume is not staged");
+                require_same_device(staged, &device)?;
                 host::files::make_dir(target, 0o750)?;
                 staged.to_owned()
             } else {
-                let device =
-                    self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
                 device.require_unmounted(&mountinfo()?)?;
                 File::create(target)?;
                 device.path
@@ -139,7 +147,7 @@ impl NodePlugin {
             device.path.display()
         );
         if block_device.is_none() {
-            filesystem::grow(&*self.runner, &device, size, published).await?;
+            filesystems::grow(&*self.runner, &device.path, size, published).await?;
         }
         Ok(NodeExpandVolumeResponse { capacity_bytes })
     }

@@ -10,16 +10,17 @@ use api_machinery::quantity::Quantity;
 use component::Api;
 use component::events::{EventType, reference};
 use grpc::Error;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use kube::api::{Patch, PatchParams};
 use pod_rules::volumes;
 use serde_json::{Value, json};
 
+use super::CsiManager;
+use super::calls::is_final;
 use super::messages::{CapacityRange, EXPAND_VOLUME, NodeExpandVolumeRequest, NodeExpandVolumeResponse};
 use super::records::PodVolume;
 use super::source::CsiVolume;
-use super::{CsiManager, VOLUME_TIMEOUT};
 use crate::api::request;
 
 const PENDING: &str = "NodeResizePending";
@@ -90,6 +91,11 @@ fn plan(
     (is_shared(claim) && required && expanded < reported.units()).then_some((Cause::OtherNode, reported))
 }
 
+/// The size to which the node must expand a volume that only it has.
+pub(crate) fn pending_size(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Quantity> {
+    plan(claim, volumes::capacity(volume), i64::MAX).map(|(_, size)| size)
+}
+
 /// The status patch that completes an expansion.
 fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
     let status = claim.status.as_ref();
@@ -109,13 +115,13 @@ fn finished(claim: &PersistentVolumeClaim, size: Quantity) -> Value {
 
 /// The status patch after a failed call. `None` if the PVC already has that status, or if the call may still succeed.
 fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Value> {
+    if !is_final(error) {
+        return None;
+    }
     let infeasible = match error {
         Error::NotFound(_) | Error::Failed { code: "InvalidArgument" | "OutOfRange", .. } => true,
-        Error::Unavailable(_)
-        | Error::Deadline(_)
-        | Error::Failed { code: "Canceled" | "ResourceExhausted" | "Aborted", .. } => return None,
         // If the user has since requested another size, only the resizer can continue, and it waits for this status.
-        Error::Unimplemented(_) | Error::Failed { .. } => volumes::requested(claim) != allocated(claim),
+        _ => volumes::requested(claim) != allocated(claim),
     };
     let message = format!("failed to expand pvc with {error}");
     let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -140,9 +146,35 @@ impl CsiManager {
     /// Expands the volume that is published at `target`, if its PVC waits for that. A failure is reported in events, and
     /// leaves the volume usable at its old size.
     pub async fn expand(&self, pod: &Pod, wanted: &CsiVolume, claim: &PersistentVolumeClaim, target: &Path) {
-        let about =
-            |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {:?}", wanted.name);
-        let (kind, reason, note) = match self.try_expand(pod, wanted, claim, target).await {
+        let outcome = self.try_expand(pod, wanted, claim, target).await;
+        self.record_expansion(pod, &wanted.name, claim, outcome);
+    }
+
+    /// Completes the PVC's status after an attempt to grow a volume that has no CSI driver, and records the events.
+    pub async fn conclude_expansion(
+        &self,
+        pod: &Pod,
+        claim: &PersistentVolumeClaim,
+        grown: anyhow::Result<Quantity>,
+    ) {
+        let outcome = match grown {
+            Ok(size) => {
+                self.patch_claim_status(claim, &finished(claim, size)).await.map(|written| written.is_some())
+            }
+            Err(error) => Err(format!("{error:#}")),
+        };
+        self.record_expansion(pod, volumes::volume_name(claim).unwrap_or_default(), claim, outcome);
+    }
+
+    fn record_expansion(
+        &self,
+        pod: &Pod,
+        volume: &str,
+        claim: &PersistentVolumeClaim,
+        outcome: Result<bool, String>,
+    ) {
+        let about = |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {volume:?}");
+        let (kind, reason, note) = match outcome {
             Ok(false) => return,
             Ok(true) => (
                 EventType::Normal,
@@ -184,7 +216,7 @@ impl CsiManager {
             }
             _ => return Ok(false),
         }
-        let _lock = self.volume_locks.lock(volume.record.unique_name()).await;
+        let lock = self.lock_volume(&volume.record).await;
         let mut claim = claim.clone();
         if resize_status(&claim) == Some(PENDING) {
             let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
@@ -201,7 +233,7 @@ impl CsiManager {
         };
         let method = "/csi.v1.Node/NodeExpandVolume";
         if let Err(error) =
-            driver.try_call::<_, NodeExpandVolumeResponse>(method, request, VOLUME_TIMEOUT).await
+            self.call_locked::<_, NodeExpandVolumeResponse>(&lock, &driver, method, request).await
         {
             let status = failed(&claim, &error, &self.context.clock.now_rfc3339());
             if let Some(status) = status.filter(|_| cause == Cause::Status) {

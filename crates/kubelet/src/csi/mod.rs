@@ -1,18 +1,20 @@
 //! The node side of CSI: registered drivers, and staging, publishing and expanding their volumes.
 //!
 //! A record is written to the pod's directory before the driver is called, so the volume is unpublished even after a
-//! crash.
+//! crash. Staging is state of the node: it happens once for all pods, and no pod waits for unstaging.
 
+mod calls;
 mod expansion;
 pub mod messages;
 mod records;
 pub(crate) mod registration;
 mod source;
+mod staging;
 mod usage;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,9 +32,10 @@ use crate::metrics::CSI_DURATION;
 use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
-pub(crate) use self::expansion::may_need_expansion;
+pub(crate) use self::expansion::{may_need_expansion, pending_size};
 pub(crate) use self::records::{has_volumes, in_use, is_target};
 pub(crate) use self::source::{CsiVolume, of_pod, of_volume};
+pub(crate) use self::volumes::PublishError;
 
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of volume operations, which may have to format a device.
@@ -99,6 +102,8 @@ struct State {
     registrations: u64,
     /// The CSIDriver of each driver, and when it was read.
     specs: BTreeMap<String, (Instant, CSIDriverSpec)>,
+    /// The staging directories of the volumes that this process has staged.
+    staged: BTreeSet<PathBuf>,
 }
 
 pub(crate) struct CsiManager {

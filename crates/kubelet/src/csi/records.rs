@@ -7,6 +7,7 @@ use pod_rules::attachments;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
 
+use crate::files;
 use crate::paths::Paths;
 
 const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
@@ -16,6 +17,9 @@ const PLUGIN_DIR: &str = "plugins/kubernetes.io/csi";
 /// Below [`PLUGIN_DIR`]. Some drivers recognise a block volume by upstream's path.
 const BLOCK_PUBLISH_DIR: &str = "volumeDevices/publish";
 const BLOCK_STAGING_DIR: &str = "volumeDevices/staging";
+/// Below the agent's directory: a [`UnstageRecord`] for each staged volume whose last pod is gone.
+const UNSTAGING_DIR: &str = "csi-unstaging";
+const UNSTAGE_RECORD_VERSION: u32 = 1;
 
 /// The on-disk record of one volume of one pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,36 @@ pub(super) struct VolumeRecord {
     /// The PVC's capacity when this node last mounted or expanded the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity_bytes: Option<i64>,
+    #[serde(default, skip_serializing_if = "Publication::is_complete")]
+    pub publication: Publication,
+}
+
+/// How far NodePublishVolume got. A mount does not tell: a driver may mount a volume and then fail to fill it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Publication {
+    /// It was not called, or failed for good. There is nothing to unpublish.
+    Absent,
+    /// It was called, and may have done any part of its work.
+    Uncertain,
+    /// Also assumed for the records of earlier releases.
+    #[default]
+    Complete,
+}
+
+impl Publication {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_complete(&self) -> bool {
+        *self == Self::Complete
+    }
+}
+
+/// The on-disk record of a volume that waits for NodeUnstageVolume.
+#[derive(Serialize, Deserialize)]
+struct UnstageRecord {
+    version: u32,
+    name: String,
+    volume: VolumeRecord,
 }
 
 impl VolumeRecord {
@@ -61,7 +95,7 @@ impl PodVolume {
     }
 
     /// `None` without a record: the driver was not called yet.
-    fn read(paths: &Paths, uid: &str, name: &str) -> io::Result<Option<Self>> {
+    pub fn read(paths: &Paths, uid: &str, name: &str) -> io::Result<Option<Self>> {
         let mut volume = Self { uid: uid.to_owned(), name: name.to_owned(), record: VolumeRecord::default() };
         match std::fs::read(volume.directory(paths).join(RECORD_FILE)) {
             Ok(text) => volume.record = serde_json::from_slice(&text)?,
@@ -79,6 +113,37 @@ impl PodVolume {
 
     pub fn remove(&self, paths: &Paths) -> io::Result<()> {
         std::fs::remove_file(self.directory(paths).join(RECORD_FILE))
+    }
+
+    /// The file that exists from when the volume's last pod releases it until it is unstaged.
+    pub fn unstage_file(&self, paths: &Paths) -> PathBuf {
+        let name = if self.record.block { self.name.as_str() } else { "" };
+        let digest = attachments::digest(&[&self.record.unique_name(), name]);
+        paths.agent_dir().join(UNSTAGING_DIR).join(format!("{digest}.json"))
+    }
+
+    pub fn write_unstage_file(&self, paths: &Paths) -> io::Result<()> {
+        let record = UnstageRecord {
+            version: UNSTAGE_RECORD_VERSION,
+            name: self.name.clone(),
+            volume: self.record.clone(),
+        };
+        host::files::make_dir(&paths.agent_dir().join(UNSTAGING_DIR), 0o750)?;
+        host::files::write_atomic(&self.unstage_file(paths), &serde_json::to_vec(&record)?, 0o600)
+    }
+
+    /// Whether the staging target exists. Only its parent is read, since it may be a hung mount.
+    pub fn may_be_staged(&self, paths: &Paths) -> io::Result<bool> {
+        let target = self.staging_target(paths);
+        Ok(files::list(target.parent().unwrap_or(&target))?.contains(&target))
+    }
+
+    /// The records of all pods that have this volume, including this one.
+    pub fn users(&self, paths: &Paths) -> io::Result<Vec<Self>> {
+        let staging = self.staging_dir(paths);
+        let mut users = persistent(paths)?;
+        users.retain(|user| user.staging_dir(paths) == staging);
+        Ok(users)
     }
 
     fn directory(&self, paths: &Paths) -> PathBuf {
@@ -132,7 +197,7 @@ pub(super) fn of_pod(paths: &Paths, uid: &str) -> io::Result<Vec<PodVolume>> {
 }
 
 /// The persistent CSI volumes of all pods.
-pub(super) fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
+fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
     let mut found = Vec::new();
     for uid in entries(&paths.pods_dir())? {
         found.extend(of_pod(paths, &uid)?.into_iter().filter(|volume| !volume.record.ephemeral));
@@ -140,9 +205,32 @@ pub(super) fn persistent(paths: &Paths) -> io::Result<Vec<PodVolume>> {
     Ok(found)
 }
 
+/// The volumes that wait to be unstaged. They belong to no pod.
+pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
+    let mut found = Vec::new();
+    for file in files::list(&paths.agent_dir().join(UNSTAGING_DIR))? {
+        // Otherwise it is the temporary file of a write.
+        if file.extension().is_none_or(|extension| extension != "json") {
+            continue;
+        }
+        let record: UnstageRecord = match std::fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            text => serde_json::from_slice(&text?)?,
+        };
+        if record.version != UNSTAGE_RECORD_VERSION {
+            return Err(io::Error::other(format!("{} was written by a newer release", file.display())));
+        }
+        found.push(PodVolume { uid: String::new(), name: record.name, record: record.volume });
+    }
+    Ok(found)
+}
+
 /// The volumes for the Node's `volumesInUse`, which must not be detached.
 pub(crate) fn in_use(paths: &Paths) -> io::Result<Vec<String>> {
-    let mut found: Vec<_> = persistent(paths)?.iter().map(|volume| volume.record.unique_name()).collect();
+    // In the order in which a record moves, so that none is missed.
+    let mut volumes = persistent(paths)?;
+    volumes.extend(unstaging(paths)?);
+    let mut found: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
     found.stable_sort();
     found.dedup();
     Ok(found)
@@ -187,5 +275,19 @@ mod tests {
             assert!(PodVolume::at(&paths, &other).is_none(), "{other:?}");
         }
         assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/d^1", "kubernetes.io/csi/d^2"]);
+    }
+
+    #[test]
+    fn a_volume_with_an_unstage_record_of_version_1_is_in_use() {
+        let data = tempfile::tempdir().unwrap();
+        let paths = Config::new("n", data.path()).paths();
+        let text =
+            r#"{"version":1,"name":"pv","volume":{"driverName":"d","volumeHandle":"1","ephemeral":false}}"#;
+        let file = paths.agent_dir().join("csi-unstaging");
+        let file = file.join(format!("{}.json", attachments::digest(&["kubernetes.io/csi/d^1"])));
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, text).unwrap();
+        assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/d^1"]);
+        assert_eq!(unstaging(&paths).unwrap()[0].unstage_file(&paths), file);
     }
 }

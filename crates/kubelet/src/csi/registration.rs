@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
-use component::Api;
+use component::informer::{Change, Informer};
+use component::{Api, ObjectKey};
 use grpc::Connection;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
@@ -12,9 +14,11 @@ use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
 use small_code::CollectBTree;
+use tokio::sync::watch;
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};
+use crate::api::request;
 use crate::paths::resolve_plugin_path;
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -97,6 +101,62 @@ fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> Result<(), String>
     Ok(())
 }
 
+/// Keeps a CSINode for the Node that `own` watches, with or without drivers: schedulers and autoscalers take a missing one for
+/// a node that is still starting. Runs until shutdown.
+pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own: Informer<Node>) {
+    let (sender, mut replaced) = watch::channel(());
+    own.on_change(move |change: Change<'_, Node>| {
+        if change.old.map(|node| &node.metadata.uid) != change.new.map(|node| &node.metadata.uid) {
+            sender.send_replace(());
+        }
+    });
+    let key = ObjectKey::new("", &csi.node);
+    loop {
+        let mut backoff = RETRY;
+        replaced.mark_unchanged();
+        while let Some(node) = own.get(&key) {
+            let alone = csi.writer.lock().await;
+            let Err(error) = request(adopt_csi_node(&csi, &node)).await else { break };
+            tracing::warn!(error, "failed to create the CSINode; retrying");
+            drop(alone);
+            backoff.wait().await;
+        }
+        if replaced.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Creates the CSINode, or takes over that of an earlier Node of this name before it is garbage collected.
+async fn adopt_csi_node(csi: &CsiManager, node: &Node) -> kube::Result<()> {
+    let api = Api::<CSINode>::all(csi.context.client.clone());
+    let wanted = new_csi_node(node, Vec::new());
+    let Some(known) = api.get_opt(&csi.node).await? else {
+        return api.create(&PostParams::default(), &wanted).await.map(drop);
+    };
+    if known.metadata.owner_references == wanted.metadata.owner_references {
+        return Ok(());
+    }
+    let change = json!({"metadata": {"ownerReferences": wanted.metadata.owner_references}});
+    api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)
+}
+
+fn new_csi_node(node: &Node, drivers: Vec<CSINodeDriver>) -> CSINode {
+    let owner = OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Node".to_owned(),
+        name: node.metadata.name.clone().unwrap_or_default(),
+        uid: node.metadata.uid.clone().unwrap_or_default(),
+        ..OwnerReference::default()
+    };
+    let metadata = ObjectMeta {
+        name: node.metadata.name.clone(),
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    CSINode { metadata, spec: CSINodeSpec { drivers }, status: None }
+}
+
 /// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `writer`.
 async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
     let client = &csi.context.client;
@@ -132,20 +192,7 @@ async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>
         }
     }));
     let Some(known) = known else {
-        let owner = OwnerReference {
-            api_version: "v1".to_owned(),
-            kind: "Node".to_owned(),
-            name: csi.node.clone(),
-            uid: node.metadata.uid.unwrap_or_default(),
-            ..OwnerReference::default()
-        };
-        let metadata = ObjectMeta {
-            name: Some(csi.node.clone()),
-            owner_references: Some(vec![owner]),
-            ..ObjectMeta::default()
-        };
-        let made = CSINode { metadata, spec: CSINodeSpec { drivers }, status: None };
-        return api.create(&PostParams::default(), &made).await.map(drop);
+        return api.create(&PostParams::default(), &new_csi_node(&node, drivers)).await.map(drop);
     };
     let change = json!({"metadata": {"resourceVersion": known.metadata.resource_version}, "spec": {"drivers": drivers}});
     api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)

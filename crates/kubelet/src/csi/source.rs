@@ -12,6 +12,12 @@ use super::messages::*;
 use super::records::VolumeRecord;
 use crate::pod::{namespace, spec, uid};
 
+const ACCESS_SINGLE_NODE_WRITER: i32 = 1;
+const ACCESS_MULTI_NODE_READER_ONLY: i32 = 3;
+const ACCESS_MULTI_NODE_MULTI_WRITER: i32 = 5;
+const ACCESS_SINGLE_NODE_SINGLE_WRITER: i32 = 6;
+const ACCESS_SINGLE_NODE_MULTI_WRITER: i32 = 7;
+
 pub(super) type Map = BTreeMap<String, String>;
 /// A Secret's namespace and name.
 pub(super) type SecretName = (String, String);
@@ -48,9 +54,9 @@ pub(crate) fn of_volume(
         record: VolumeRecord {
             driver_name: source.driver,
             volume_handle: source.volume_handle,
-            ephemeral: false,
             block: spec.volume_mode.as_deref() == Some("Block"),
             capacity_bytes: reported_capacity(claim).map(Quantity::units),
+            ..VolumeRecord::default()
         },
         fs_type: source.fs_type.unwrap_or_default(),
         read_only: read_only || source.read_only == Some(true),
@@ -84,14 +90,15 @@ pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
 }
 
 impl CsiVolume {
+    /// As upstream, only the first of a PersistentVolume's access modes counts, and an inline volume is ReadWriteOnce.
     fn access_mode(&self, driver: &Driver) -> i32 {
-        let has = |mode: &str| self.modes.iter().any(|one| one == mode);
-        match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
-            _ if has("ReadWriteMany") => 5,
-            _ if has("ReadOnlyMany") && !has("ReadWriteOnce") => 3,
-            true if has("ReadWriteOncePod") => 6,
-            true if has("ReadWriteOnce") => 7,
-            _ => 1,
+        let counts_writers = driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER);
+        match self.modes.first().map(String::as_str) {
+            Some("ReadWriteMany") => ACCESS_MULTI_NODE_MULTI_WRITER,
+            Some("ReadOnlyMany") => ACCESS_MULTI_NODE_READER_ONLY,
+            _ if !counts_writers => ACCESS_SINGLE_NODE_WRITER,
+            Some("ReadWriteOncePod") => ACCESS_SINGLE_NODE_SINGLE_WRITER,
+            _ => ACCESS_SINGLE_NODE_MULTI_WRITER,
         }
     }
 
@@ -148,8 +155,8 @@ mod tests {
             (&["ReadWriteOncePod"], 1, 6),
             (&["ReadOnlyMany"], 3, 3),
             (&["ReadWriteMany", "ReadWriteOnce"], 5, 5),
-            (&["ReadOnlyMany", "ReadWriteOnce"], 1, 7),
-            (&[], 1, 1),
+            (&["ReadOnlyMany", "ReadWriteOnce"], 3, 3),
+            (&[], 1, 7),
         ];
         for (modes, old, new) in cases {
             let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();

@@ -1,9 +1,9 @@
-//! Stages, publishes, unpublishes and unstages the CSI volumes of pods.
+//! Publishes and unpublishes the CSI volumes of pods.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use component::Api;
@@ -15,10 +15,11 @@ use serde_json::json;
 use small_code::CollectBTree;
 use tokio::time::Instant;
 
+use super::calls::{VolumeLock, is_final};
 use super::messages::*;
-use super::records::{self, PodVolume, VolumeRecord};
+use super::records::{self, PodVolume, Publication, VolumeRecord};
 use super::source::{CsiVolume, Map, SecretName};
-use super::{CHECK_INTERVAL, CsiManager, Driver, VOLUME_TIMEOUT};
+use super::{CHECK_INTERVAL, CsiManager, Driver};
 use crate::api::{REQUEST_TIMEOUT, request};
 use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
@@ -32,6 +33,21 @@ const ATTACH_WAIT: Duration = Duration::from_secs(3);
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Shorter than the first publication's, because the refresh of the pod's other volumes waits meanwhile.
 const REPUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+
+const PUBLISH_METHOD: &str = "/csi.v1.Node/NodePublishVolume";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PublishError {
+    /// The driver is not registered, or an API object that the calls need is missing.
+    #[error("{0}")]
+    NotReady(String),
+    #[error(transparent)]
+    Stage(grpc::Error),
+    #[error(transparent)]
+    Publish(grpc::Error),
+    #[error(transparent)]
+    Files(#[from] io::Error),
+}
 
 async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
     request(api.get_opt(name)).await
@@ -154,41 +170,69 @@ impl CsiManager {
     }
 
     /// Stages and publishes a volume for the pod. Returns its mount point, or the device of a block volume.
-    pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, String> {
+    pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, PublishError> {
+        use PublishError::NotReady;
         let record = &wanted.record;
-        let driver = self.driver(&record.driver_name)?;
-        let _lock = self.volume_locks.lock(record.unique_name()).await;
-        let about = self.driver_spec(&record.driver_name, Duration::ZERO).await?;
-        check_lifecycle_mode(record, &about)?;
-        let volume = pod_volume(pod, wanted);
-        let text = |error: io::Error| error.to_string();
-        volume.write(&self.paths).map_err(text)?;
+        let driver = self.driver(&record.driver_name).map_err(NotReady)?;
+        let lock = self.lock_volume(record).await;
+        let about = self.driver_spec(&record.driver_name, Duration::ZERO).await.map_err(NotReady)?;
+        check_lifecycle_mode(record, &about).map_err(NotReady)?;
+        let mut volume = pod_volume(pod, wanted);
+        let earlier = PodVolume::read(&self.paths, &volume.uid, &volume.name)?;
+        volume.record.publication = earlier.map_or(Publication::Absent, |earlier| earlier.record.publication);
+        volume.write(&self.paths)?;
 
         let mut publish_context = Map::new();
         if is_attached(record, &about) {
             // In this order, so that the attachment cannot be detached after it was checked.
-            self.wait_until_reported_in_use(&record.unique_name()).await?;
-            publish_context = self.attachment_metadata(record).await?;
+            self.wait_until_reported_in_use(&record.unique_name()).await.map_err(NotReady)?;
+            publish_context = self.attachment_metadata(record).await.map_err(NotReady)?;
         }
-        if driver.stages(record) {
-            create_staging_target(&volume.staging_target(&self.paths)).map_err(text)?;
+        if driver.stages(record) && !self.is_staged(&volume) {
             let request = NodeStageVolumeRequest {
                 volume_id: record.volume_handle.clone(),
                 publish_context: publish_context.clone(),
                 staging_target_path: self.staging_path(&driver, &volume),
                 volume_capability: Some(wanted.capability(&driver, pod)),
-                secrets: self.secret(wanted.stage_secret.as_ref()).await?,
+                secrets: self.secret(wanted.stage_secret.as_ref()).await.map_err(NotReady)?,
                 volume_context: wanted.attributes.clone(),
             };
-            driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, VOLUME_TIMEOUT).await?;
+            self.stage(&lock, &driver, &volume, request).await?;
         }
+        let request =
+            self.publish_request(pod, wanted, &driver, &about, publish_context).await.map_err(NotReady)?;
+        self.call_publish(&lock, &driver, &mut volume, request).await?;
         let target = volume.target(&self.paths);
-        host::files::make_dir(target.parent().unwrap_or(&target), 0o750).map_err(text)?;
-        self.node_publish(pod, wanted, &driver, &about, publish_context).await?;
         if wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
             apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
         }
+        volume.record.publication = Publication::Complete;
+        volume.write(&self.paths)?;
         Ok(target)
+    }
+
+    /// Calls NodePublishVolume, and records whether the volume will have to be unpublished.
+    async fn call_publish(
+        &self,
+        lock: &VolumeLock,
+        driver: &Driver,
+        volume: &mut PodVolume,
+        request: NodePublishVolumeRequest,
+    ) -> Result<(), PublishError> {
+        let target = volume.target(&self.paths);
+        host::files::make_dir(target.parent().unwrap_or(&target), 0o750)?;
+        let was_absent = volume.record.publication == Publication::Absent;
+        volume.record.publication = Publication::Uncertain;
+        volume.write(&self.paths)?;
+        let Err(error) = self.call_locked::<_, Empty>(lock, driver, PUBLISH_METHOD, request).await else {
+            return Ok(());
+        };
+        // A driver that refuses a volume may refuse to unpublish it too, and the pod could then never be deleted.
+        if was_absent && is_final(&error) && self.mounts.under(&target)?.is_empty() {
+            volume.record.publication = Publication::Absent;
+            volume.write(&self.paths)?;
+        }
+        Err(PublishError::Publish(error))
     }
 
     /// Whether a driver's CSIDriver has `requiresRepublish`.
@@ -200,13 +244,18 @@ impl CsiManager {
     pub async fn republish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<(), String> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
-        let _lock = self.volume_locks.lock(record.unique_name()).await;
         let about = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
         let publish_context =
             if is_attached(record, &about) { self.attachment_metadata(record).await? } else { Map::new() };
-        let publish = self.node_publish(pod, wanted, &driver, &about, publish_context);
-        let published = tokio::time::timeout(REPUBLISH_TIMEOUT, publish).await;
-        published.map_err(|_| format!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))??;
+        let request = self.publish_request(pod, wanted, &driver, &about, publish_context).await?;
+        let publish = async {
+            let lock = self.lock_volume(record).await;
+            self.call_locked::<_, Empty>(&lock, &driver, PUBLISH_METHOD, request).await
+        };
+        tokio::time::timeout(REPUBLISH_TIMEOUT, publish)
+            .await
+            .map_err(|_| format!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))?
+            .map_err(|error| error.to_string())?;
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, wanted).target(&self.paths);
@@ -215,14 +264,14 @@ impl CsiManager {
         Ok(())
     }
 
-    async fn node_publish(
+    async fn publish_request(
         &self,
         pod: &Pod,
         wanted: &CsiVolume,
         driver: &Driver,
         about: &CSIDriverSpec,
         publish_context: Map,
-    ) -> Result<(), String> {
+    ) -> Result<NodePublishVolumeRequest, String> {
         let volume = pod_volume(pod, wanted);
         let mut request = NodePublishVolumeRequest {
             volume_id: wanted.record.volume_handle.clone(),
@@ -235,7 +284,7 @@ impl CsiManager {
             volume_context: self.volume_context(pod, wanted, about).await?,
         };
         move_tokens_to_secrets(&mut request, about);
-        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, VOLUME_TIMEOUT).await.map(drop)
+        Ok(request)
     }
 
     /// The staging path as the driver sees it; empty if the volume is not staged.
@@ -251,14 +300,20 @@ impl CsiManager {
         PodVolume::at(&self.paths, path).map(|volume| volume.record.driver_name)
     }
 
+    /// Whether the publication of a CSI volume at `path` has begun and not completed.
+    pub fn is_incomplete_at(&self, path: &Path) -> bool {
+        PodVolume::at(&self.paths, path)
+            .is_some_and(|volume| volume.record.publication != Publication::Complete)
+    }
+
     /// Whether the pod's volume at `path` is this one.
     pub fn is_published_at(&self, pod: &Pod, wanted: &CsiVolume, path: &Path) -> bool {
         let published = PodVolume::at(&self.paths, path).map(|volume| volume.record.unique_name());
         published == Some(wanted.record.unique_name()) && pod_volume(pod, wanted).target(&self.paths) == path
     }
 
-    /// Unpublishes the pod's volumes, and unstages those that no other pod uses. Its containers must have stopped.
-    pub async fn unpublish_all(&self, uid: &str) -> Result<(), String> {
+    /// Unpublishes the pod's volumes, and starts unstaging those that no other pod uses. Its containers must have stopped.
+    pub async fn unpublish_all(self: &Arc<Self>, uid: &str) -> Result<(), String> {
         let mut result = Ok(());
         // A driver that is down must not keep another one's volumes attached.
         for volume in records::of_pod(&self.paths, uid).map_err(|error| error.to_string())? {
@@ -267,33 +322,37 @@ impl CsiManager {
         result
     }
 
-    async fn unpublish(&self, volume: &PodVolume) -> Result<(), String> {
-        let text = |error: io::Error| error.to_string();
-        let (paths, record) = (&self.paths, &volume.record);
-        let driver = self.driver(&record.driver_name)?;
-        let _lock = self.volume_locks.lock(record.unique_name()).await;
-        let request = |path: &Path| NodeTeardownRequest {
-            volume_id: record.volume_handle.clone(),
-            path: self.seen_by(&driver, path),
-        };
-        let target = volume.target(paths);
-        driver.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), VOLUME_TIMEOUT).await?;
-        let others = records::persistent(paths).map_err(text)?;
-        let mut others =
-            others.iter().filter(|other| (&other.uid, &other.name) != (&volume.uid, &volume.name));
-        let staging = volume.staging_dir(paths);
-        let is_last = !others.any(|other| other.staging_dir(paths) == staging);
-        if record.block {
-            let unused = target.parent().filter(|_| is_last).unwrap_or(&target);
-            unmount_and_remove(self.mounts.as_ref(), unused).map_err(text)?;
+    async fn unpublish(self: &Arc<Self>, volume: &PodVolume) -> Result<(), String> {
+        let record = &volume.record;
+        let lock = self.lock_volume(record).await;
+        if record.publication != Publication::Absent {
+            let driver = self.driver(&record.driver_name)?;
+            let request = NodeTeardownRequest {
+                volume_id: record.volume_handle.clone(),
+                path: self.seen_by(&driver, &volume.target(&self.paths)),
+            };
+            let call =
+                self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnpublishVolume", request);
+            call.await.map_err(|error| error.to_string())?;
         }
-        if is_last && staging.exists() {
-            let request = request(&volume.staging_target(paths));
-            driver.call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request, VOLUME_TIMEOUT).await?;
-            unmount_and_remove(self.mounts.as_ref(), &staging).map_err(text)?;
+        self.release(volume).map_err(|error| error.to_string())
+    }
+
+    /// Removes what the kubelet keeps for an unpublished volume. The caller holds its lock.
+    fn release(self: &Arc<Self>, volume: &PodVolume) -> io::Result<()> {
+        let paths = &self.paths;
+        let is_last =
+            volume.users(paths)?.iter().all(|user| user.uid == volume.uid && user.name == volume.name);
+        if volume.record.block {
+            let target = volume.target(paths);
+            let unused = target.parent().filter(|_| is_last).unwrap_or(&target);
+            unmount_and_remove(self.mounts.as_ref(), unused)?;
+        }
+        if is_last && !volume.record.ephemeral {
+            self.release_staging(volume)?;
         }
         // Last: until the record is gone, the volume counts as in use and the calls are retried.
-        volume.remove(paths).map_err(text)?;
+        volume.remove(paths)?;
         self.changed.send_replace(());
         Ok(())
     }
@@ -306,15 +365,6 @@ fn pod_volume(pod: &Pod, wanted: &CsiVolume) -> PodVolume {
 /// Whether the volume needs a VolumeAttachment.
 fn is_attached(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
     !record.ephemeral && driver.attach_required != Some(false)
-}
-
-/// An existing directory is not touched: it may be the root of the volume, staged for another pod, or a hung mount.
-fn create_staging_target(path: &Path) -> io::Result<()> {
-    host::files::make_dir(path.parent().unwrap_or(path), 0o750)?;
-    match std::fs::DirBuilder::new().mode(0o750).create(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.

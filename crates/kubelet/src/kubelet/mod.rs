@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::system::Machine;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
@@ -140,7 +140,7 @@ impl Kubelet {
             Arc::new(Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), sources));
         let pressure = self.start_eviction(&stats, &pods, &machine);
         let ending = self.start_shutdown_manager();
-        self.start_plugins();
+        self.start_plugins(&own);
         let (beat, beats) = watch::channel(tokio::time::Instant::now());
         let manager = NodeStatusManager {
             context: context.clone(),
@@ -240,7 +240,9 @@ impl Kubelet {
     }
 
     /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.
-    fn start_plugins(&self) {
+    fn start_plugins(&self, own: &Informer<Node>) {
+        self.spawn(crate::csi::registration::keep_csi_node(self.csi.clone(), own.clone()));
+        self.csi.resume_unstaging();
         self.dra.start();
         self.devices.serve();
         let service = pod_resources::service(&self.devices, &self.dra, &self.workers);

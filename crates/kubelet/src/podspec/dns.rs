@@ -79,7 +79,7 @@ fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
         add_new(&mut config.searches, own.searches.iter().flatten());
         for option in own.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or_default();
-            match &option.value {
+            match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => set_option(&mut config.options, &format!("{name}:{value}")),
                 None => set_option(&mut config.options, name),
             }

@@ -62,6 +62,16 @@ impl PodGroups {
         self.driver().place(&self.root)
     }
 
+    /// The parent cgroup of Burstable pods.
+    pub(crate) fn burstable(&self) -> String {
+        self.driver().place(&format!("{}/burstable", self.root))
+    }
+
+    /// The parent cgroup of BestEffort pods.
+    pub(crate) fn best_effort(&self) -> String {
+        self.driver().place(&format!("{}/besteffort", self.root))
+    }
+
     /// A pod's cgroup.
     pub fn of(&self, pod: &Pod) -> String {
         let class = match qos_class(pod) {

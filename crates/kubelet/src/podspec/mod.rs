@@ -30,7 +30,8 @@ pub(crate) use expand::expand;
 pub use groups::PodGroups;
 pub(crate) use hosts::hosts_file;
 pub(crate) use resources::{
-    NodeResources, OomScope, container_resources, limit, pod_limits, qos_class, quantity, total_limit,
+    NodeResources, OomScope, container_resources, cpu_shares, limit, overhead_resources, pod_limits,
+    qos_class, quantity, sandbox_resources, total_limit,
 };
 pub(crate) use sandbox::{hostname, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};

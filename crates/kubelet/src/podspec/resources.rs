@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use super::swap::SwapLimit;
-use crate::pod::{CRITICAL_PRIORITY, all_containers, spec};
+use crate::pod::{all_containers, init_containers, is_critical, is_sidecar, spec};
 
 const CFS_PERIOD: u64 = 100_000;
 const MIN_CFS_QUOTA: i64 = 1000;
@@ -127,22 +127,64 @@ pub fn container_resources(
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
     let mut resources = LinuxContainerResources {
-        cpu_period: i64::try_from(CFS_PERIOD).expect("a small constant"),
-        cpu_quota: if cpu > 0 && !node.cpu_quota_disabled { quota(cpu) } else { 0 },
         cpu_shares: shares(requested),
         memory_limit_in_bytes: limit("memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),
         unified,
         hugepage_limits: super::huge_pages::container_limits(pod, container),
-        ..LinuxContainerResources::default()
+        ..cpu_limit(cpu, node)
     };
     let memory_request = request(container, "memory").map_or(0, Quantity::units);
     node.swap.apply(pod, memory_request, node.memory_capacity, &mut resources);
     resources
 }
 
+/// The pod's summed requests and limits without its overhead, for its sandbox. Unlike in its cgroup, a limit counts even if
+/// only some containers have one.
+pub fn sandbox_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResources {
+    let pod_level = spec(pod).resources.as_ref();
+    let total = |name: &str, amount: fn(Quantity) -> i64| {
+        let own = quantity(pod_level.and_then(|resources| resources.limits.as_ref()), name);
+        own.map_or_else(|| most_at_once(pod, |container| limit(container, name).map_or(0, amount)), amount)
+    };
+    let cpu_request = quantity(pod_level.and_then(|resources| resources.requests.as_ref()), "cpu")
+        .map_or_else(
+            || most_at_once(pod, |container| request(container, "cpu").map_or(0, Quantity::millis)),
+            Quantity::millis,
+        );
+    LinuxContainerResources {
+        memory_limit_in_bytes: total("memory", Quantity::units),
+        cpu_shares: shares(cpu_request),
+        ..cpu_limit(total("cpu", Quantity::millis), node)
+    }
+}
+
+/// The RuntimeClass's overhead, as both request and limit.
+pub fn overhead_resources(pod: &Pod, node: &NodeResources) -> LinuxContainerResources {
+    let Some(overhead) = &spec(pod).overhead else { return LinuxContainerResources::default() };
+    let cpu = quantity(Some(overhead), "cpu").map_or(0, Quantity::millis);
+    LinuxContainerResources {
+        memory_limit_in_bytes: quantity(Some(overhead), "memory").map_or(0, Quantity::units),
+        cpu_shares: shares(cpu),
+        ..cpu_limit(cpu, node)
+    }
+}
+
+fn cpu_limit(millis: i64, node: &NodeResources) -> LinuxContainerResources {
+    LinuxContainerResources {
+        cpu_period: i64::try_from(CFS_PERIOD).expect("a small constant"),
+        cpu_quota: if millis > 0 && !node.cpu_quota_disabled { quota(millis) } else { 0 },
+        ..LinuxContainerResources::default()
+    }
+}
+
+/// The CPU weight of a request, in the unit of cgroup v1.
+pub fn cpu_shares(millis: i64) -> u64 {
+    shares(millis).unsigned_abs()
+}
+
 fn shares(millis: i64) -> i64 {
-    (millis * 1024 / 1000).clamp(MIN_CPU_SHARES, 262_144)
+    (millis.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, 262_144)
 }
 
 fn quota(millis: i64) -> i64 {
@@ -151,16 +193,33 @@ fn quota(millis: i64) -> i64 {
 
 /// The smaller a Burstable container's memory request, the higher its OOM score.
 fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
-    if spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY {
+    // A cluster-critical pod can run elsewhere, so it gets no protection.
+    if is_critical(pod) && spec(pod).priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
     }
     match qos_class(pod) {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let requested = request(container, "memory").map_or(0, Quantity::units);
+            let requested = protected_memory(pod, container);
             let share = i128::from(requested) * 1000 / i128::from(node.memory_capacity.max(1));
             i64::try_from(1000 - share).unwrap_or(3).clamp(3, 999)
         }
     }
+}
+
+/// The memory request that a Burstable container's OOM score is computed from.
+fn protected_memory(pod: &Pod, container: &Container) -> i64 {
+    let requested = |container: &Container| request(container, "memory").map_or(0, Quantity::units);
+    let mut own = requested(container);
+    // A sidecar is not killed before the containers that it serves.
+    if is_sidecar(container) && init_containers(pod).iter().any(|init| init.name == container.name) {
+        own = own.max(spec(pod).containers.iter().map(requested).min().unwrap_or(0));
+    }
+    // What only the pod requests is shared evenly.
+    let pod_level = spec(pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    let unassigned = quantity(pod_level, "memory")
+        .map_or(0, |total| (total.units() - most_at_once(pod, requested)).max(0));
+    let containers = i64::try_from(all_containers(pod).count()).unwrap_or(i64::MAX);
+    own.saturating_add(unassigned / containers.max(1))
 }

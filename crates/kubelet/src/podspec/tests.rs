@@ -97,8 +97,41 @@ fn quality_of_service_follows_requests_and_limits() {
         let found = container_resources(&pod, main(&pod), &NODE, OomScope::Process);
         assert_eq!((found.oom_score_adj, found.cpu_shares), (score, shares), "{container}");
     }
-    let critical = pod(&json!({"priority": 2_000_001_000}));
+    let critical = pod(&json!({"priority": 2_000_001_000, "priorityClassName": "system-node-critical"}));
     assert_eq!(container_resources(&critical, main(&critical), &NODE, OomScope::Process).oom_score_adj, -997);
+}
+
+#[test]
+fn oom_scores_protect_sidecars_and_pod_level_requests_but_not_cluster_critical_pods() {
+    let node = NodeResources { memory_capacity: 1000, ..NODE };
+    let score = |spec: Value| {
+        let pod = pod(&spec);
+        let first = crate::pod::all_containers(&pod).next().expect("a container");
+        container_resources(&pod, first, &node, OomScope::Process).oom_score_adj
+    };
+    let requesting = |bytes: &str| json!({"requests": {"memory": bytes}});
+    assert_eq!(
+        score(json!({"priority": 2_000_000_000, "priorityClassName": "system-cluster-critical"})),
+        1000
+    );
+    let containers = json!([{"name": "main", "resources": requesting("300")}]);
+    let sidecars = json!([{"name": "proxy", "restartPolicy": "Always", "resources": requesting("10")}]);
+    assert_eq!(score(json!({"initContainers": sidecars, "containers": containers})), 700);
+    assert_eq!(score(json!({"resources": requesting("500"), "containers": containers})), 500);
+}
+
+#[test]
+fn a_sandbox_has_the_summed_resources_and_the_overhead_apart() {
+    let limited = json!({"name": "a", "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}}});
+    let unlimited = json!({"name": "b", "resources": {"requests": {"cpu": "500m"}}});
+    let pod = pod(&json!({"containers": [limited, unlimited], "overhead": {"cpu": "250m", "memory": "1Mi"}}));
+    let summed = sandbox_resources(&pod, &NODE);
+    assert_eq!((summed.cpu_shares, summed.cpu_quota, summed.memory_limit_in_bytes), (1024, 50_000, 64 << 20));
+    let overhead = overhead_resources(&pod, &NODE);
+    assert_eq!(
+        (overhead.cpu_shares, overhead.cpu_quota, overhead.memory_limit_in_bytes),
+        (256, 25_000, 1 << 20)
+    );
 }
 
 #[test]
@@ -543,4 +576,10 @@ fn seccomp_default_applies_only_without_a_profile() {
     assert_eq!(profile(false, json!({})), ProfileType::Unconfined);
     assert_eq!(profile(true, json!({})), ProfileType::RuntimeDefault);
     assert_eq!(profile(true, json!({"seccompProfile": {"type": "Unconfined"}})), ProfileType::Unconfined);
+}
+
+#[test]
+fn a_dns_option_with_an_empty_value_is_a_flag() {
+    let pod = pod(&json!({"dnsPolicy": "None", "dnsConfig": {"options": [{"name": "edns0", "value": ""}]}}));
+    assert_eq!(sandbox_dns(&pod, &cluster(), &Resolver::default()).options, ["edns0"]);
 }

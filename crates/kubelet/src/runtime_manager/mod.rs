@@ -31,7 +31,9 @@ use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
 use crate::paths::Paths;
 use crate::pod::uid;
-use crate::podspec::{dns_warnings, pod_limits, sandbox_config};
+use crate::podspec::{
+    ConfigError, dns_warnings, overhead_resources, pod_limits, sandbox_config, sandbox_resources,
+};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::volumes::{VolumeManager, termination_file};
@@ -87,7 +89,13 @@ impl RuntimeManager {
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
         let resolver = resolver::load(&self.resolv_conf).unwrap_or_default();
         let log_dir = self.paths.log_dir(pod);
-        sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy())
+        let mut config =
+            sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy());
+        // Runtimes with a virtual machine per pod size it by these.
+        let linux = config.linux.get_or_insert_default();
+        linux.resources = Some(sandbox_resources(pod, &self.node.resources));
+        linux.overhead = Some(overhead_resources(pod, &self.node.resources));
+        config
     }
 
     fn warn_about_dns(&self, pod: &Pod) {
@@ -110,9 +118,24 @@ impl RuntimeManager {
         self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);
         isolation.apply_to_sandbox(&mut config);
+        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+        self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(|error| error.to_string())?;
         let runtime_handler = self.classes.handler(pod).await?;
         let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
         self.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Adds the groups that the pod's PersistentVolumes grant.
+    fn add_volume_groups(&self, pod: &Pod, groups: &mut Vec<i64>) -> Result<(), ConfigError> {
+        let granted = self.volumes.supplemental_groups(pod);
+        let granted = granted
+            .map_err(|error| ConfigError::new(format!("failed to read the groups of volumes: {error}")))?;
+        for group in granted {
+            if !groups.contains(&group) {
+                groups.push(group);
+            }
+        }
+        Ok(())
     }
 
     pub async fn stop_sandboxes(&self, ids: &[String]) -> Result<(), String> {

@@ -92,6 +92,8 @@ impl RuntimeManager {
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);
         default_user(&mut config, &image);
+        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+        self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(config_error)?;
         self.limit_bandwidth(pod, &start.sandbox).await;
         let log = log_dir.join(&config.log_path);
         let request = CreateContainerRequest {

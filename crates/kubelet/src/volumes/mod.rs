@@ -1,10 +1,12 @@
 //! The volume manager: sets up volumes before containers start, refreshes them while they run, and tears them down.
 //! Unsupported types are rejected with an error. Attaching and provisioning happen elsewhere.
 
+mod claim_records;
 mod csi_checks;
 mod empty_dir;
 mod env_files;
 mod images;
+mod local;
 mod mounts;
 mod nfs;
 mod pvc;
@@ -30,7 +32,7 @@ use crate::images::ImageManager;
 use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
 use crate::paths::{Paths, resolve_host_path};
-use crate::pod::{spec, uid};
+use crate::pod::{uid, used_volumes};
 use crate::runtime::Runtime;
 use crate::volume_ownership;
 
@@ -44,12 +46,27 @@ pub(crate) use pvc::claim_name;
 pub(crate) enum VolumeError {
     #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
     SetUp { volume: String, reason: String },
+    /// Staging a CSI volume failed, or mounting a local device.
+    #[error("MountVolume.MountDevice failed for volume {volume:?} : {reason}")]
+    MountDevice { volume: String, reason: String },
+    #[error("MountVolume.NodeAffinity check failed for volume {volume:?} : {reason}")]
+    NodeAffinity { volume: String, reason: String },
     /// Its PVC or PersistentVolume could not be resolved.
     #[error(
         "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], failed to process \
          volumes=[{volume}]: {reason}"
     )]
     Unprocessed { volume: String, reason: String },
+}
+
+impl VolumeError {
+    fn set_up(volume: &str, reason: impl std::fmt::Display) -> Self {
+        Self::SetUp { volume: volume.to_owned(), reason: format!("{reason:#}") }
+    }
+
+    fn mount_device(volume: &str, reason: impl std::fmt::Display) -> Self {
+        Self::MountDevice { volume: volume.to_owned(), reason: format!("{reason:#}") }
+    }
 }
 
 pub(crate) struct VolumeManager {
@@ -62,9 +79,25 @@ pub(crate) struct VolumeManager {
     pub images: Arc<ImageManager>,
     /// Held while an image volume is mounted.
     pub image_mounts: KeyedLock<PathBuf>,
+    /// By pod UID. Held during a set-up, so that the teardown waits until a cancelled one has really stopped.
+    pub set_ups: KeyedLock<String>,
+    /// By the name of a PersistentVolume. Held while what a pod gets depends on the volume's other pods.
+    pub claim_locks: KeyedLock<String>,
+    /// By pod UID. Held while a local device is formatted and mounted, which outlives a cancelled set-up.
+    pub device_mounts: KeyedLock<String>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
     pub states: states::VolumeStates,
+}
+
+/// A CSI or local volume, which is checked periodically.
+struct MountedVolume<'a> {
+    volume: &'a Volume,
+    /// `None` for a local volume.
+    driver: Option<String>,
+    target: PathBuf,
+    /// This process had set it up before this pass.
+    was_mounted: bool,
 }
 
 pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
@@ -119,12 +152,14 @@ fn kind(volume: &Volume) -> &'static str {
 }
 
 impl VolumeManager {
-    /// Sets up or refreshes all volumes of the pod. Returns when the next refresh is due.
+    /// Sets up or refreshes the volumes that the pod's containers use. Returns when the next refresh is due.
     pub async fn prepare(&self, pod: &Pod, pod_ips: &[String]) -> Result<Option<Timestamp>, VolumeError> {
+        let _set_up = self.set_ups.lock(uid(pod).to_owned()).await;
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
         let mut to_check = Vec::new();
-        for volume in spec(pod).volumes.iter().flatten() {
+        let volumes: Vec<&Volume> = used_volumes(pod).collect();
+        for volume in volumes {
             let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
             let (started, mut plugin) = (Instant::now(), plugin(volume));
             let prepared = if pvc::is_claimed(volume) {
@@ -138,8 +173,10 @@ impl VolumeManager {
             }
             if prepared.is_ok() && (volume.csi.is_some() || pvc::is_claimed(volume)) {
                 let target = volume_path(&self.paths.pod_dir(uid(pod)), volume);
-                to_check
-                    .extend(self.csi.driver_at(&target).map(|driver| (volume, driver, target, was_mounted)));
+                let driver = self.csi.driver_at(&target);
+                if driver.is_some() || self.is_local_volume(pod, volume) {
+                    to_check.push(MountedVolume { volume, driver, target, was_mounted });
+                }
             }
             // A deleted ConfigMap must not stop the other volumes, such as the token's, from being refreshed.
             match prepared {
@@ -148,9 +185,11 @@ impl VolumeManager {
             }
         }
         // Last, and not in the first pass after a kubelet restart: containers must not wait for a slow driver.
-        for (volume, driver, target, was_mounted) in to_check {
-            if was_mounted {
-                self.check_csi_volume(pod, volume, &driver, &target).await;
+        for MountedVolume { volume, driver, target, was_mounted } in to_check {
+            match driver {
+                _ if !was_mounted => {}
+                Some(driver) => self.check_csi_volume(pod, volume, &driver, &target).await,
+                None => self.check_local_volume(pod, volume, &target).await,
             }
             refresh = refresh.into_iter().chain([self.context.clock.now() + csi::CHECK_INTERVAL]).min();
         }
@@ -161,9 +200,11 @@ impl VolumeManager {
         Ok(self.mounts.under(path).map_err(|error| error.to_string())?.iter().any(|at| at == path))
     }
 
-    /// Whether this process has set the volume up, or finds it mounted. Not every CSI driver publishes with a mount.
+    /// Whether this process has set the volume up, or finds it mounted by a set-up that completed. Not every CSI driver
+    /// publishes with a mount.
     fn is_mounted(&self, pod: &Pod, volume: &Volume, path: &Path) -> Result<bool, String> {
-        Ok(self.states.is_mounted(uid(pod), &volume.name) || self.is_mount_point(path)?)
+        Ok(self.states.is_mounted(uid(pod), &volume.name)
+            || (self.is_mount_point(path)? && !self.csi.is_incomplete_at(path)))
     }
 
     async fn prepare_one(
@@ -183,7 +224,7 @@ impl VolumeManager {
         }
         if let Some(wanted) = csi::of_pod(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
-                self.csi.publish(pod, &wanted).await?;
+                self.csi.publish(pod, &wanted).await.map_err(|error| error.to_string())?;
             }
             return Ok(None);
         }
@@ -222,6 +263,8 @@ impl VolumeManager {
 
     async fn unmount_all(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
+        let _no_set_up_in_progress = self.set_ups.lock(uid.to_owned()).await;
+        let _no_mount_in_progress = self.device_mounts.lock(uid.to_owned()).await;
         // A subPath keeps its volume's file system mounted, so it goes before the driver unstages the volume.
         self.unmount_under(directory.join("volume-subpaths")).await?;
         self.csi.unpublish_all(uid).await?;

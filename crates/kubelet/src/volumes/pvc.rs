@@ -1,22 +1,26 @@
 //! PVC volumes. The pod's directory gets a symlink to the PersistentVolume's path, so it stays known while the API
 //! server is down, and teardown removes the link and no data.
 //!
-//! CSI volumes are mounted by [`crate::csi`], and NFS volumes by [`super::nfs`]. hostPath and local volumes are used where they
-//! are. The link of a block volume is in a directory of its own, so that it is never taken for a file system.
+//! CSI volumes are mounted by [`crate::csi`], NFS volumes by [`super::nfs`] and local ones by [`super::local`]. hostPath volumes
+//! are used where they are. The link of a block volume is in a directory of its own, so that it is never taken for a file system.
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use component::Api;
 use component::events::EventType;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{
+    HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
+};
 use pod_rules::volumes;
 
+use super::claim_records::ClaimRecord;
 use super::{VolumeError, VolumeManager, nfs, volume_dir};
 use crate::api::request;
-use crate::csi;
+use crate::csi::{self, PublishError};
+use crate::paths::Paths;
 use crate::pod::{all_containers, name, namespace, uid};
-use crate::volume_ownership::apply_fs_group;
+use crate::podspec::ConfigError;
 
 /// The plugin name of hostPath and local PersistentVolumes in metrics.
 const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
@@ -48,8 +52,40 @@ pub(super) fn read_link(pod_dir: &Path, volume: &Volume) -> Option<(PathBuf, Pat
     links.into_iter().find_map(|link| std::fs::read_link(&link).ok().map(|target| (link, target)))
 }
 
-fn is_block(volume: &PersistentVolume) -> bool {
-    volume.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
+/// Whether a link leads to something that the kubelet or a CSI driver mounts, and not to a path of the host.
+fn is_own_mount(paths: &Paths, target: &Path) -> bool {
+    target.starts_with(paths.pods_dir()) || csi::is_target(paths, target)
+}
+
+/// A PVC volume of a pod, with its API objects.
+pub(super) struct BoundVolume<'a> {
+    pub volume: &'a Volume,
+    pub claim: PersistentVolumeClaim,
+    pub persistent: PersistentVolume,
+}
+
+impl BoundVolume<'_> {
+    /// The name of the PersistentVolume.
+    pub fn name(&self) -> &str {
+        self.persistent.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub fn is_block(&self) -> bool {
+        self.persistent.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
+    }
+
+    fn is_for_one_pod(&self) -> bool {
+        let mut modes = self.persistent.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+        modes.any(|mode| mode == "ReadWriteOncePod")
+    }
+}
+
+fn plugin_name(driver: Option<&str>, is_nfs: bool) -> String {
+    match driver {
+        Some(driver) => csi::plugin_name(driver),
+        None if is_nfs => nfs::PLUGIN.to_owned(),
+        None => LOCAL_PLUGIN.to_owned(),
+    }
 }
 
 /// Upstream's message if a container uses a volume in the other mode.
@@ -81,49 +117,114 @@ impl VolumeManager {
         plugin: &mut Option<String>,
     ) -> Result<(), VolumeError> {
         let Some(claim_name) = claim_name(pod, volume) else { return Ok(()) };
-        let (pod_dir, about) = (self.paths.pod_dir(uid(pod)), &volume.name);
-        let set_up = |reason| VolumeError::SetUp { volume: about.clone(), reason };
-        let nfs_dir = nfs::mount_point(&pod_dir, about);
-        let plugin_of = |driver: Option<&str>, is_nfs: bool| match driver {
-            Some(driver) => csi::plugin_name(driver),
-            None if is_nfs => nfs::PLUGIN.to_owned(),
-            None => LOCAL_PLUGIN.to_owned(),
-        };
+        let pod_dir = self.paths.pod_dir(uid(pod));
         if let Some((link, target)) = read_link(&pod_dir, volume) {
-            // What the kubelet or a driver mounted is gone after a reboot.
-            let is_mount = target == nfs_dir || csi::is_target(&self.paths, &target);
-            if !is_mount || self.is_mounted(pod, volume, &target).map_err(set_up)? {
-                *plugin = Some(plugin_of(self.csi.driver_at(&target).as_deref(), target == nfs_dir));
+            // The link outlives a reboot. Mounts do not, and the disk of a host path may be missing.
+            let is_intact = if is_own_mount(&self.paths, &target) {
+                self.is_mounted(pod, volume, &target)
+                    .map_err(|reason| VolumeError::set_up(&volume.name, reason))?
+            } else {
+                self.states.is_mounted(uid(pod), &volume.name) || target.exists()
+            };
+            if is_intact {
+                let is_nfs = target == nfs::mount_point(&pod_dir, &volume.name);
+                *plugin = Some(plugin_name(self.csi.driver_at(&target).as_deref(), is_nfs));
                 return Ok(());
             }
-            std::fs::remove_file(link).map_err(|error| set_up(error.to_string()))?;
+            std::fs::remove_file(link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
-        let unprocessed = |reason| VolumeError::Unprocessed { volume: about.clone(), reason };
-        let (claim, found) = self.usable_claim(pod, volume, &claim_name).await.map_err(|reason| {
+        let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };
+        let (claim, persistent) = self.usable_claim(pod, volume, &claim_name).await.map_err(|reason| {
             unprocessed(format!("error processing PVC {}/{claim_name}: {reason}", namespace(pod)))
         })?;
-        let (block, read_only) = (is_block(&found), is_read_only(volume));
-        check_volume_mode(pod, about, block).map_err(unprocessed)?;
-        let spec = found.spec.clone().unwrap_or_default();
-        *plugin = Some(plugin_of(spec.csi.as_ref().map(|source| source.driver.as_str()), spec.nfs.is_some()));
-        let target = async {
-            if let Some(wanted) = csi::of_volume(&found, &claim, read_only) {
-                let target = self.csi.publish(pod, &wanted).await?;
-                self.csi.expand(pod, &wanted, &claim, &target).await;
-                Ok(target)
-            } else if block {
-                local_device(&found)
-            } else if let Some(source) = &spec.nfs {
-                self.mount_nfs(source, &nfs::mount_options(&found), read_only, &nfs_dir).await?;
-                Ok(nfs_dir.clone())
-            } else {
-                self.local_directory(pod, &found, read_only).await
+        let bound = BoundVolume { volume, claim, persistent };
+        check_volume_mode(pod, &volume.name, bound.is_block()).map_err(unprocessed)?;
+        let spec = bound.persistent.spec.as_ref();
+        let driver = spec.and_then(|spec| spec.csi.as_ref()).map(|source| source.driver.as_str());
+        *plugin = Some(plugin_name(driver, spec.is_some_and(|spec| spec.nfs.is_some())));
+        self.check_node_affinity(&bound).await?;
+
+        let lock = self.claim_locks.lock(bound.name().to_owned()).await;
+        self.record_claim(pod, &bound)?;
+        // Only for a local volume does the set-up depend on that of other pods.
+        let _lock = spec.is_some_and(|spec| spec.local.is_some()).then_some(lock);
+        let target = self.set_up_claim(pod, &bound).await?;
+        let place =
+            if bound.is_block() { device_link(&pod_dir, &volume.name) } else { volume_dir(&pod_dir, volume) };
+        link(&target, &place).map_err(|error| VolumeError::set_up(bound.name(), error))
+    }
+
+    /// A pod with `nodeName` never meets the scheduler, and the volume's path on another node holds other data.
+    async fn check_node_affinity(&self, bound: &BoundVolume<'_>) -> Result<(), VolumeError> {
+        if bound.persistent.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none()) {
+            return Ok(());
+        }
+        let failed = |reason| VolumeError::NodeAffinity { volume: bound.name().to_owned(), reason };
+        let nodes = Api::<Node>::all(self.context.client.clone());
+        let node = request(nodes.get(&self.projector.node_name)).await.map_err(failed)?;
+        if volumes::reaches(&node, &bound.persistent) {
+            return Ok(());
+        }
+        Err(failed("no matching NodeSelectorTerms".to_owned()))
+    }
+
+    /// Records that the pod has the volume, unless that is ReadWriteOncePod and another pod has it.
+    fn record_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<(), VolumeError> {
+        let failed = |error: std::io::Error| VolumeError::set_up(bound.name(), error);
+        if bound.is_for_one_pod() && self.is_claimed_by_another_pod(pod, bound.name()).map_err(failed)? {
+            let reason = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
+            return Err(VolumeError::set_up(bound.name(), reason));
+        }
+        ClaimRecord::of(&bound.persistent)
+            .write(&self.paths.pod_dir(uid(pod)), &bound.volume.name)
+            .map_err(failed)
+    }
+
+    /// Returns the directory or the device that containers get.
+    async fn set_up_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<PathBuf, VolumeError> {
+        let failed = |reason: String| VolumeError::set_up(bound.name(), reason);
+        let read_only = is_read_only(bound.volume);
+        if let Some(wanted) = csi::of_volume(&bound.persistent, &bound.claim, read_only) {
+            let target = self.csi.publish(pod, &wanted).await.map_err(|error| match error {
+                PublishError::Stage(error) => VolumeError::mount_device(bound.name(), error),
+                other => VolumeError::set_up(bound.name(), other),
+            })?;
+            self.csi.expand(pod, &wanted, &bound.claim, &target).await;
+            return Ok(target);
+        }
+        if bound.is_block() {
+            return local_device(&bound.persistent).map_err(failed);
+        }
+        let spec = bound.persistent.spec.clone().unwrap_or_default();
+        let options = nfs::mount_options(&bound.persistent);
+        if let Some(source) = &spec.nfs {
+            let target = nfs::mount_point(&self.paths.pod_dir(uid(pod)), &bound.volume.name);
+            self.mount_nfs(source, &options, read_only, &target).await.map_err(failed)?;
+            Ok(target)
+        } else if let Some(source) = &spec.local {
+            self.set_up_local_volume(pod, bound, source).await
+        } else if let Some(source) = &spec.host_path {
+            self.check_mount_options(pod, bound.name(), &options).map_err(failed)?;
+            self.host_directory(source).map_err(failed)
+        } else {
+            Err(failed(
+                "this PersistentVolume type is not supported; use csi, hostPath, local or nfs".to_owned(),
+            ))
+        }
+    }
+
+    /// The runtime would create a missing path, and the container would start on an empty directory of another disk.
+    pub(super) fn check_linked_path(&self, pod_dir: &Path, volume: &Volume) -> Result<(), ConfigError> {
+        match read_link(pod_dir, volume) {
+            Some((_, target)) if !is_own_mount(&self.paths, &target) && !target.exists() => {
+                Err(ConfigError::new(format!(
+                    "path {} of volume {:?} does not exist",
+                    target.display(),
+                    volume.name
+                )))
             }
-        };
-        let place = if block { device_link(&pod_dir, about) } else { volume_dir(&pod_dir, volume) };
-        let linked = target.await.and_then(|target| link(&target, &place));
-        linked
-            .map_err(|reason| VolumeError::SetUp { volume: found.metadata.name.unwrap_or_default(), reason })
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn read_claim(&self, pod: &Pod, name: &str) -> Result<PersistentVolumeClaim, String> {
@@ -165,55 +266,34 @@ impl VolumeManager {
         Ok(found)
     }
 
-    /// The directory of a hostPath or local PersistentVolume.
-    async fn local_directory(
-        &self,
-        pod: &Pod,
-        volume: &PersistentVolume,
-        read_only: bool,
-    ) -> Result<PathBuf, String> {
-        let spec = volume.spec.clone().unwrap_or_default();
-        let name = volume.metadata.name.as_deref().unwrap_or_default();
-        if spec.host_path.is_some() || spec.local.is_some() {
-            self.check_mount_options(pod, name, spec.mount_options.as_deref().unwrap_or_default())?;
+    /// The path of a hostPath PersistentVolume.
+    fn host_directory(&self, source: &HostPathVolumeSource) -> Result<PathBuf, String> {
+        let path = PathBuf::from(&source.path);
+        let mut directories = self.paths.all_storage_dirs().into_iter();
+        if let Some(storage) = directories.find(|storage| path.parent() == Some(storage.as_path()))
+            && !path.exists()
+        {
+            // Any container user may write. The parent directory keeps other users of the host out.
+            host::files::make_dir_if_missing(&storage, 0o700)
+                .and_then(|()| host::files::make_dir(&path, 0o777))
+                .map_err(|error| error.to_string())?;
         }
-        if let Some(source) = spec.host_path {
-            let path = PathBuf::from(source.path);
-            let mut directories = self.paths.all_storage_dirs().into_iter();
-            if let Some(storage) = directories.find(|storage| path.parent() == Some(storage.as_path()))
-                && !path.exists()
-            {
-                // Any container user may write. The parent directory keeps other users of the host out.
-                host::files::make_dir_if_missing(&storage, 0o700)
-                    .and_then(|()| host::files::make_dir(&path, 0o777))
-                    .map_err(|error| error.to_string())?;
-            }
-            super::host_path(&path, source.type_.as_deref().unwrap_or_default())?;
-            return Ok(path);
-        }
-        if let Some(source) = spec.local {
-            let path = PathBuf::from(source.path);
-            if !path.is_dir() {
-                return Err(format!(
-                    "path {:?} does not exist or is not a directory",
-                    path.display().to_string()
-                ));
-            }
-            if !read_only {
-                apply_fs_group(&self.context, &self.events, pod, name, &path).await;
-            }
-            return Ok(path);
-        }
-        Err("this PersistentVolume type is not supported; use csi, hostPath, local or nfs".to_owned())
+        let kind = match source.type_.as_deref().unwrap_or_default() {
+            // As the runtime would. From here on a missing path means that the volume was lost.
+            "" if !path.exists() => "DirectoryOrCreate",
+            kind => kind,
+        };
+        super::host_path(&path, kind)?;
+        Ok(path)
     }
 
-    /// Only CSI and NFS volumes take mount options. Those that restrict access fail closed.
+    /// hostPath volumes take no mount options. Those that restrict access fail closed.
     fn check_mount_options(&self, pod: &Pod, volume: &str, options: &[String]) -> Result<(), String> {
         if options.is_empty() {
             return Ok(());
         }
         let note = format!(
-            "mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI and NFS volumes"
+            "mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI, NFS and local volumes"
         );
         let mut each = options.iter().flat_map(|option| option.split(','));
         if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
@@ -236,9 +316,7 @@ fn local_device(volume: &PersistentVolume) -> Result<PathBuf, String> {
     }
 }
 
-fn link(directory: &Path, place: &Path) -> Result<(), String> {
-    let parent = place.parent().unwrap_or(place);
-    host::files::make_dir(parent, 0o755)
-        .and_then(|()| std::os::unix::fs::symlink(directory, place))
-        .map_err(|error| error.to_string())
+fn link(target: &Path, place: &Path) -> std::io::Result<()> {
+    host::files::make_dir(place.parent().unwrap_or(place), 0o755)?;
+    std::os::unix::fs::symlink(target, place)
 }

@@ -256,6 +256,14 @@ async fn the_driver_reports_usage(authority: &Authority) {
     assert!(page.contains(&format!("/csi:{DRIVER}\",state=\"actual_state_of_world\"}} 2\n")), "{page}");
 }
 
+/// Volumes are unstaged after their pods are gone.
+pub async fn no_volume_is_in_use(machine: &Machine) {
+    let is_free = |node: Option<&Value>| {
+        node?["status"]["volumesInUse"].as_array().is_none_or(Vec::is_empty).then_some(())
+    };
+    within(machine.api.until("nodes/node-1", "without volumes", is_free), "no volume in use").await;
+}
+
 fn reader(volume: &Value) -> Value {
     let mut container = shell(&format!("cat /v/words >/dev/termination-log || exit 3; {FOREVER}"));
     container["volumeMounts"] =
@@ -287,10 +295,10 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
             let second = machine.pod("second", reader(&claimed));
             machine.status(&second, "ready", is_ready).await;
             let mode = root.metadata().expect("there").permissions().mode();
-            assert_eq!(mode & 0o777, 0o777, "staging again leaves the volume's root alone");
+            assert_eq!(mode & 0o777, 0o777, "a second pod leaves the volume's root alone");
             assert_eq!(
                 driver.calls(),
-                "registered true\nstage v1 {\"device\": \"sdb\"}\npublish for first\nstage v1 {\"device\": \"sdb\"}\npublish for second"
+                "registered true\nstage v1 {\"device\": \"sdb\"}\npublish for first\npublish for second"
             );
             let in_use = |node: Option<&Value>| {
                 (node?["status"]["volumesInUse"] == json!([format!("kubernetes.io/csi/{DRIVER}^v1")]))
@@ -309,6 +317,7 @@ fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
             assert_eq!(driver.calls(), "registered true\nunpublish");
             machine.api.delete_pod(&second, 1);
             machine.gone(&second).await;
+            no_volume_is_in_use(&machine).await;
             assert_eq!(driver.calls(), "unpublish\nunstage v1");
             assert_eq!(
                 std::fs::read_to_string(data.join("store/v1/words")).expect("kept"),
@@ -452,6 +461,9 @@ fn block_volumes_are_published_and_expanded() {
             the_mounts_of_a_driver_in_a_pod_reach_the_node(&machine, &driver.agent).await;
             machine.api.delete_pod(&pod, 1);
             machine.gone(&pod).await;
+            let unstaging = data.join("agent/csi-unstaging");
+            crate::machine::until("it is unstaged", || unstaging.read_dir().expect("there").count() == 0)
+                .await;
             assert_eq!(driver.calls(), "registered true\nunpublish\nunstage v1");
             let published = data.join("agent/plugins/kubernetes.io/csi/volumeDevices/publish");
             assert_eq!(published.read_dir().expect("there").count(), 0);

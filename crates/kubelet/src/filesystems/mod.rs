@@ -1,4 +1,8 @@
-//! Creates, checks, mounts and grows file systems, with the host's programs.
+//! Creates, checks, mounts and grows file systems, with the host's programs. For cloud disks and local volumes.
+
+mod blank;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -9,26 +13,34 @@ use anyhow::{Context as _, Result, bail, ensure};
 use host::process::{Command, Runner};
 use host::system::{CAP_SYS_RESOURCE, has_capability};
 
-use super::blank::first_written_block;
-use super::device::Device;
+use self::blank::first_written_block;
 
 const SUPPORTED: [&str; 4] = ["ext4", "ext3", "ext2", "xfs"];
 /// Only detects a hang: checking a large file system takes long.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
+/// Which devices without a known signature may be formatted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blank {
+    Zeroes,
+    /// Some clouds return random bytes for unwritten blocks.
+    ZeroesOrNoise,
+    /// Local disks are handed out again after `wipefs`, which leaves the old data.
+    AnyContent,
+}
+
 /// The parameters for staging a volume.
-pub(super) struct Desired<'a> {
+pub(crate) struct Desired<'a> {
     /// Empty for any supported type.
     pub kind: &'a str,
     pub options: &'a [String],
-    /// Whether the cloud returns random bytes for unwritten blocks.
-    pub allow_noise: bool,
-    /// The UID of the VolumeAttachment; empty for one that an earlier version attached.
+    pub blank: Blank,
+    /// The UID of the VolumeAttachment; empty if there is none, or an earlier version attached it.
     pub attachment: &'a str,
 }
 
 /// A program whose last argument is a path.
-pub(super) fn tool(program: &str, arguments: &[&str], path: &Path) -> Command {
+pub(crate) fn tool(program: &str, arguments: &[&str], path: &Path) -> Command {
     Command::new(program).args(arguments.iter().copied()).args([OsString::from(path)]).limit(TOOL_TIMEOUT)
 }
 
@@ -37,8 +49,8 @@ fn is_ext(kind: &str) -> bool {
 }
 
 /// The type of the file system or other content that has a known signature.
-async fn probe(runner: &dyn Runner, device: &Device) -> Result<Option<String>> {
-    let output = runner.output(&tool("blkid", &["-p", "-o", "export"], &device.path)).await?;
+async fn probe(runner: &dyn Runner, device: &Path) -> Result<Option<String>> {
+    let output = runner.output(&tool("blkid", &["-p", "-o", "export"], device)).await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     match (output.status, field("PTTYPE="), field("TYPE=")) {
@@ -47,19 +59,25 @@ async fn probe(runner: &dyn Runner, device: &Device) -> Result<Option<String>> {
         (2, ..) => Ok(None),
         (status, ..) => bail!(
             "blkid cannot tell what {} holds (exit code {status}); it was left untouched",
-            device.path.display()
+            device.display()
         ),
     }
 }
 
-/// Mounts a device at `target`, after formatting it if it is blank.
-pub(super) async fn mount(
+pub(crate) async fn has_signature(runner: &dyn Runner, device: &Path) -> Result<bool> {
+    Ok(probe(runner, device).await?.is_some())
+}
+
+/// Mounts a device of `size` bytes at `target`, after formatting it if it is blank.
+pub(crate) async fn mount(
     runner: &dyn Runner,
-    device: &Device,
+    device: &Path,
+    size: u64,
     desired: &Desired<'_>,
     target: &Path,
 ) -> Result<()> {
-    let (name, wanted) = (device.path.display(), desired.kind);
+    let name = device.display();
+    let wanted = desired.kind;
     ensure!(
         wanted.is_empty() || SUPPORTED.contains(&wanted),
         "fsType {wanted:?} is not supported; use one of {}",
@@ -67,7 +85,6 @@ pub(super) async fn mount(
     );
     let is_read_only =
         desired.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
-    let size = device.current_size()?;
     // Exists while `mkfs` runs, so that what an interrupted one wrote is not taken for the user's data. It counts only
     // within one attachment, during which no other node can have written.
     let marker = target.with_file_name("formatting");
@@ -89,14 +106,14 @@ pub(super) async fn mount(
         }
         None => {
             ensure!(!is_read_only, "{name} has no file system, and a read-only volume is not formatted");
-            if !was_interrupted {
-                require_blank(device, size, desired.allow_noise).await?;
+            if !was_interrupted && desired.blank != Blank::AnyContent {
+                require_blank(device, size, desired.blank == Blank::ZeroesOrNoise).await?;
             }
             let kind = if wanted.is_empty() { SUPPORTED[0] } else { wanted };
             host::files::write_atomic(&marker, desired.attachment.as_bytes(), 0o600)?;
             tracing::info!(device = %name, kind, "formatting a blank disk");
             let arguments: &[&str] = if is_ext(kind) { &["-F", "-m0"] } else { &["-f"] };
-            runner.run(&tool(&format!("mkfs.{kind}"), arguments, &device.path)).await?;
+            runner.run(&tool(&format!("mkfs.{kind}"), arguments, device)).await?;
             kind.to_owned()
         }
     };
@@ -108,18 +125,19 @@ pub(super) async fn mount(
     // A disk that was restored from a snapshot has its origin's UUID.
     let own = if is_ext(&kind) { "defaults" } else { "nouuid" };
     let options: Vec<&str> = std::iter::once(own).chain(desired.options.iter().map(String::as_str)).collect();
-    runner.run(&tool("mount", &["-t", &kind, "-o", &options.join(",")], &device.path).args([target])).await?;
+    runner.run(&tool("mount", &["-t", &kind, "-o", &options.join(",")], device).args([target])).await?;
     Ok(())
 }
 
 /// Fails if the device is mounted anywhere, or otherwise claimed.
-fn open_exclusively(device: &Device) -> std::io::Result<File> {
+fn open_exclusively(device: &Path) -> std::io::Result<File> {
     use rustix::fs::{Mode, OFlags};
-    Ok(rustix::fs::open(&device.path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())?.into())
+    Ok(rustix::fs::open(device, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
-async fn require_blank(device: &Device, size: u64, allow_noise: bool) -> Result<()> {
-    let (name, owned) = (device.path.display(), device.clone());
+async fn require_blank(device: &Path, size: u64, allow_noise: bool) -> Result<()> {
+    let name = device.display();
+    let owned = device.to_owned();
     let written = small_code::spawn_blocking(move || {
         first_written_block(&open_exclusively(&owned)?, size, allow_noise)
     });
@@ -132,18 +150,17 @@ async fn require_blank(device: &Device, size: u64, allow_noise: bool) -> Result<
 }
 
 /// Makes the repairs that are safe without a user, as a boot does.
-async fn check(runner: &dyn Runner, device: &Device, size: u64) -> Result<()> {
+async fn check(runner: &dyn Runner, device: &Path, size: u64) -> Result<()> {
     // Still mounted in some container's namespace.
     if open_exclusively(device).is_err() {
         return Ok(());
     }
     let must_grow_now = !can_grow_ext_online() && is_ext_smaller_than(device, size)?;
-    let output =
-        runner.output(&tool("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], &device.path)).await?;
+    let output = runner.output(&tool("e2fsck", &[if must_grow_now { "-pf" } else { "-p" }], device)).await?;
     ensure!(
         output.status < 4,
         "e2fsck could not repair {} (exit code {}): {}",
-        device.path.display(),
+        device.display(),
         output.status,
         String::from_utf8_lossy(&[output.stderr, output.stdout].concat())
             .chars()
@@ -151,7 +168,7 @@ async fn check(runner: &dyn Runner, device: &Device, size: u64) -> Result<()> {
             .collect::<String>()
     );
     if must_grow_now {
-        runner.run(&tool("resize2fs", &[], &device.path)).await?;
+        runner.run(&tool("resize2fs", &[], device)).await?;
     }
     Ok(())
 }
@@ -162,11 +179,11 @@ fn can_grow_ext_online() -> bool {
 }
 
 /// Compares the size in the superblock, allowing for a last block group that was too small to use.
-fn is_ext_smaller_than(device: &Device, size: u64) -> Result<bool> {
+fn is_ext_smaller_than(device: &Path, size: u64) -> Result<bool> {
     use std::os::unix::fs::FileExt as _;
     const SLACK: u64 = 64 << 20;
     let mut superblock = [0; 1024];
-    File::open(&device.path)?.read_exact_at(&mut superblock, 1024)?;
+    File::open(device)?.read_exact_at(&mut superblock, 1024)?;
     let field = |at: usize| {
         superblock[at..at + 4].iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte))
     };
@@ -175,11 +192,11 @@ fn is_ext_smaller_than(device: &Device, size: u64) -> Result<bool> {
 }
 
 /// Grows the file system that is mounted at `mount_point` to the size of its device.
-pub(super) async fn grow(runner: &dyn Runner, device: &Device, size: u64, mount_point: &Path) -> Result<()> {
+pub(crate) async fn grow(runner: &dyn Runner, device: &Path, size: u64, mount_point: &Path) -> Result<()> {
     if !is_ext(&host::mount::filesystem_of(mount_point)?) {
         runner.run(&tool("xfs_growfs", &["-d"], mount_point)).await?;
     } else if can_grow_ext_online() {
-        runner.run(&tool("resize2fs", &[], &device.path)).await?;
+        runner.run(&tool("resize2fs", &[], device)).await?;
     } else {
         ensure!(
             !is_ext_smaller_than(device, size)?,

@@ -6,8 +6,7 @@ use std::sync::Mutex;
 
 use host::process::{Command, Output, ProcessError, Runner};
 
-use super::device::Device;
-use super::filesystem::{Desired, mount};
+use super::{Blank, Desired, mount};
 
 const SIZE: u64 = 1 << 20;
 
@@ -34,9 +33,9 @@ impl Runner for Programs {
 
 /// The programs that ran, and the error.
 async fn stage(directory: &Path, programs: Programs, attachment: &str, options: &[String]) -> String {
-    let device = Device { path: directory.join("disk"), number: 0, sysfs: directory.to_owned() };
-    let desired = Desired { kind: "xfs", options, allow_noise: false, attachment };
-    let result = mount(&programs, &device, &desired, &directory.join("globalmount")).await;
+    let device = directory.join("disk");
+    let desired = Desired { kind: "xfs", options, blank: Blank::Zeroes, attachment };
+    let result = mount(&programs, &device, SIZE, &desired, &directory.join("globalmount")).await;
     let run = programs.run.lock().expect("a lock").join(" ");
     format!("{run}: {}", result.map_or_else(|error| error.to_string(), |()| "mounted".to_owned()))
 }
@@ -47,7 +46,6 @@ async fn only_a_blank_disk_or_an_interrupted_format_of_this_attachment_is_format
     let directory = directory.path();
     let disk = std::fs::File::create(directory.join("disk")).expect("a file");
     disk.set_len(SIZE).expect("a size");
-    std::fs::write(directory.join("size"), (SIZE / 512).to_string()).expect("a file");
     let finding = |signature| Programs { signature, ..Programs::default() };
     let assert_refused = |outcome: String, cause: &str| {
         assert!(outcome.starts_with("blkid: ") && outcome.contains(cause), "{outcome}");

@@ -1,0 +1,192 @@
+//! `local` PersistentVolumes with a file system. A directory is used where it is, unless it has mount options. A block device is
+//! formatted if it is blank, and mounted for each pod: the kernel shares the file system between those mounts.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::ensure;
+use component::events::EventType;
+use host::process::{LinuxRunner, Runner};
+use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod, Volume};
+
+use super::claim_records::ClaimRecord;
+use super::pvc::{self, BoundVolume};
+use super::{VolumeError, VolumeManager, nfs};
+use crate::csi;
+use crate::filesystems::{self, Blank, Desired, tool};
+use crate::pod::{full_name, uid};
+use crate::volume_ownership::{apply_fs_group, fs_group};
+
+fn mount_point(pod_dir: &Path, volume: &str) -> PathBuf {
+    pod_dir.join("volumes/kubernetes.io~local-volume").join(volume).join("mount")
+}
+
+fn device_size(device: &Path) -> std::io::Result<u64> {
+    File::open(device)?.seek(SeekFrom::End(0))
+}
+
+impl VolumeManager {
+    /// Returns the directory that containers mount. The caller holds the volume's lock in `claim_locks`.
+    pub(super) async fn set_up_local_volume(
+        &self,
+        pod: &Pod,
+        bound: &BoundVolume<'_>,
+        source: &LocalVolumeSource,
+    ) -> Result<PathBuf, VolumeError> {
+        let name = bound.name();
+        let path = Path::new(&source.path);
+        let found = path.metadata().map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => {
+                VolumeError::set_up(name, format!("path {:?} does not exist", source.path))
+            }
+            _ => VolumeError::set_up(name, format!("path {:?}: {error}", source.path)),
+        })?;
+        let options = nfs::mount_options(&bound.persistent);
+        let mut target = mount_point(&self.paths.pod_dir(uid(pod)), &bound.volume.name);
+        if found.file_type().is_block_device() {
+            let mounted = self.mount_device(pod, bound, source, options, &target).await;
+            mounted.map_err(|error| VolumeError::mount_device(name, error))?;
+        } else if !found.is_dir() {
+            return Err(VolumeError::set_up(name, "only directory and block device are supported"));
+        } else if options.is_empty() {
+            path.clone_into(&mut target);
+        } else {
+            self.bind_with_options(path, &options, &target)
+                .await
+                .map_err(|error| VolumeError::set_up(name, error))?;
+        }
+        let owned = self.apply_fs_group_if_first(pod, bound, path, &target).await;
+        owned.map_err(|error| VolumeError::set_up(name, error))?;
+        self.expand_local_volume(pod, bound, &target).await;
+        Ok(target)
+    }
+
+    async fn mount_device(
+        &self,
+        pod: &Pod,
+        bound: &BoundVolume<'_>,
+        source: &LocalVolumeSource,
+        mut options: Vec<String>,
+        target: &Path,
+    ) -> anyhow::Result<()> {
+        let lock = self.device_mounts.lock(uid(pod).to_owned()).await;
+        if !self.mounts.under(target)?.is_empty() {
+            return Ok(());
+        }
+        host::files::make_dir(target, 0o750)?;
+        let device = PathBuf::from(&source.path);
+        let kind = source.fs_type.clone().unwrap_or_default();
+        let target = target.to_owned();
+        // A pod that only reads never formats the device. Any other file system is mounted writable, since it cannot be
+        // mounted both ways; the pod's containers get it read-only.
+        if pvc::is_read_only(bound.volume) && !filesystems::has_signature(&LinuxRunner, &device).await? {
+            options.push("ro".to_owned());
+        }
+        // In a task, so that deleting the pod kills no `mkfs` or `fsck`.
+        let mount = self.context.tasks.spawn(async move {
+            let size = device_size(&device)?;
+            let desired =
+                Desired { kind: &kind, options: &options, blank: Blank::AnyContent, attachment: "" };
+            let mounted = filesystems::mount(&LinuxRunner, &device, size, &desired, &target).await;
+            drop(lock);
+            mounted
+        });
+        mount.await?
+    }
+
+    async fn bind_with_options(
+        &self,
+        directory: &Path,
+        options: &[String],
+        target: &Path,
+    ) -> anyhow::Result<()> {
+        if self.mounts.under(target)?.is_empty() {
+            host::files::make_dir(target, 0o750)?;
+            self.mounts.bind(directory, target)?;
+        }
+        // A bind mount takes options only on remount. No container gets the mount before that has succeeded.
+        let options = format!("remount,bind,{}", options.join(","));
+        LinuxRunner.run(&tool("mount", &["-o", &options], target)).await?;
+        Ok(())
+    }
+
+    /// Changing the group under a running pod would take its access away.
+    async fn apply_fs_group_if_first(
+        &self,
+        pod: &Pod,
+        bound: &BoundVolume<'_>,
+        local_path: &Path,
+        target: &Path,
+    ) -> std::io::Result<()> {
+        let Some(wanted) = fs_group(pod) else { return Ok(()) };
+        if !self.is_mounted_by_another_pod(pod, local_path)? {
+            if !pvc::is_read_only(bound.volume) {
+                apply_fs_group(&self.context, &self.events, pod, bound.name(), target).await;
+            }
+            return Ok(());
+        }
+        let actual = target.metadata()?.gid();
+        if actual != wanted {
+            let note = format!(
+                "The requested fsGroup is {wanted}, but the volume {} has GID {actual}. The volume may not be shareable.",
+                bound.name()
+            );
+            self.events.pod_event(pod, EventType::Warning, "AlreadyMountedVolume", note);
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_local_volume(&self, pod: &Pod, volume: &Volume) -> bool {
+        match ClaimRecord::read(&self.paths.pod_dir(uid(pod)), &volume.name) {
+            Ok(record) => record.is_some_and(|record| record.local_path.is_some()),
+            Err(error) => {
+                tracing::warn!(%error, pod = full_name(pod), volume = volume.name, "failed to read a volume's record");
+                false
+            }
+        }
+    }
+
+    /// The periodic check of a volume that is set up at `target`. A failure never keeps containers from starting.
+    pub(super) async fn check_local_volume(&self, pod: &Pod, volume: &Volume, target: &Path) {
+        let Some(claim_name) = pvc::claim_name(pod, volume) else { return };
+        let failed = |error: String| {
+            tracing::warn!(
+                error,
+                pod = full_name(pod),
+                volume = volume.name,
+                "failed to check a local volume"
+            );
+        };
+        let claim = match self.read_claim(pod, &claim_name).await {
+            Ok(claim) if csi::may_need_expansion(&claim) => claim,
+            Ok(_) => return,
+            Err(error) => return failed(error),
+        };
+        match self.bound_volume(&claim).await {
+            Ok(persistent) => {
+                self.expand_local_volume(pod, &BoundVolume { volume, claim, persistent }, target).await
+            }
+            Err(error) => failed(error),
+        }
+    }
+
+    /// Completes an expansion, after an administrator has grown the storage and raised the PersistentVolume's capacity.
+    async fn expand_local_volume(&self, pod: &Pod, bound: &BoundVolume<'_>, target: &Path) {
+        let Some(size) = csi::pending_size(&bound.claim, &bound.persistent) else { return };
+        let grown = grow_file_system(bound, target).await;
+        self.csi.conclude_expansion(pod, &bound.claim, grown.map(|()| size)).await;
+    }
+}
+
+/// A directory and a raw block volume need nothing.
+async fn grow_file_system(bound: &BoundVolume<'_>, target: &Path) -> anyhow::Result<()> {
+    let Some(path) = ClaimRecord::of(&bound.persistent).local_path else { return Ok(()) };
+    if bound.is_block() || path.is_dir() {
+        return Ok(());
+    }
+    ensure!(!pvc::is_read_only(bound.volume), "requested read-only file system");
+    let size = device_size(&path)?;
+    filesystems::grow(&LinuxRunner, &path, size, target).await
+}

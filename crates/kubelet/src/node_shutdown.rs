@@ -20,6 +20,8 @@ use crate::worker_registry::{Eviction, WorkerRegistry};
 
 const TERMINATED_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 const REJECTED_MESSAGE: &str = "Pod was rejected as the node is shutting down.";
+/// How long the machine waits for the final statuses, which are written only once containers have stopped.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// The rejection of a pod that has not started yet, during a shutdown.
@@ -89,7 +91,8 @@ impl ShutdownManager {
     }
 
     async fn terminate_pods(&self) {
-        for (time, pods) in self.settings.groups(self.workers.active()) {
+        let active = self.workers.active();
+        for (time, pods) in self.settings.groups(active.clone()) {
             let all = join_all(pods.iter().map(|pod| self.end(pod, time)));
             if tokio::time::timeout(time, all).await.is_err() {
                 let pods = pods.iter().map(|pod| full_name(pod)).collect::<Vec<_>>().join(", ");
@@ -99,6 +102,10 @@ impl ShutdownManager {
                     "not all of these pods terminated within their shutdown grace period"
                 );
             }
+        }
+        let reported = join_all(active.iter().map(|pod| self.workers.wait_until_reported_terminal(uid(pod))));
+        if tokio::time::timeout(STATUS_TIMEOUT, reported).await.is_err() {
+            tracing::warn!("not all pod statuses were written before the shutdown");
         }
     }
 

@@ -3,9 +3,10 @@
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::{Condition, Conditions, IMMEDIATE_GRACE};
+use crate::lifecycle::EVICTED;
 use crate::pod::is_critical;
 use crate::podspec::qos_class;
-use crate::worker_registry::{EVICTED, Eviction};
+use crate::worker_registry::Eviction;
 
 /// The rejection of a pod that has not started yet, if the conditions call for one.
 pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {

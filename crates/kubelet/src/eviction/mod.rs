@@ -1,5 +1,6 @@
-//! The eviction manager. Under node pressure it sets node conditions, removes unused images, and evicts one pod at a
-//! time until the threshold is no longer met. It also evicts pods that exceed their ephemeral storage limits.
+//! The eviction manager. Under node pressure it sets node conditions, removes the containers of finished pods and unused
+//! images, and evicts one pod at a time until the threshold is no longer met. It also evicts pods that exceed their
+//! ephemeral storage limits.
 //!
 //! `thresholds`, `rank` and `limits` decide, and are pure. Dead containers are removed by their pod's worker, not here.
 
@@ -22,15 +23,16 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use self::limits::{exceeded_limit, has_limits};
-use self::rank::{Candidate, PodUsage, message, rank};
+use self::rank::{Candidate, ContainerUsage, PodUsage, message, rank};
 use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate};
 use crate::config::eviction::{Condition, Settings, Signal};
 use crate::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
+use crate::lifecycle::EVICTED;
 use crate::metrics::{Kind, Page};
 use crate::pod::{is_critical, uid};
-use crate::stats::{Disks, PodDisks, Stats, StatsError};
-use crate::worker_registry::{EVICTED, Eviction, WorkerRegistry};
+use crate::stats::{ContainerSample, PodDisks, Stats, StatsError};
+use crate::worker_registry::{Eviction, WorkerRegistry};
 
 pub(crate) use self::admit::refusal;
 
@@ -39,6 +41,8 @@ const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 const IMMEDIATE_GRACE: Duration = Duration::from_secs(1);
 /// How long beyond its grace period an evicted pod is waited for before the next eviction.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// containerd deletes the files of a container or an image shortly after it has confirmed the removal.
+const SNAPSHOT_REMOVAL_DELAY: Duration = Duration::from_secs(3);
 
 pub(crate) type Conditions = BTreeSet<Condition>;
 
@@ -167,7 +171,7 @@ impl EvictionManager {
         Ok(first)
     }
 
-    /// Removes unused images under disk pressure; if the threshold is still met, evicts a pod.
+    /// Frees unused disk space, or else evicts a pod.
     async fn reclaim(
         &self,
         shortage: &MetThreshold,
@@ -177,7 +181,8 @@ impl EvictionManager {
         let resource = signal.resource();
         let note = format!("Attempting to reclaim {resource}");
         self.events.node_event(EventType::Warning, "EvictionThresholdMet", note);
-        if signal.condition() == Condition::DiskPressure && self.images.remove_unused().await {
+        if signal.condition() == Condition::DiskPressure && self.reclaim_unused_disk(signal).await {
+            tokio::time::sleep(SNAPSHOT_REMOVAL_DELAY).await;
             let now = self.clock.now();
             if evaluate(&self.settings, &self.observe().await?, &mut memory.clone(), now).shortage.is_none() {
                 return Ok(None);
@@ -200,43 +205,43 @@ impl EvictionManager {
         Ok(None)
     }
 
-    /// Evictable pods with running containers, and their usage.
+    /// Removes the containers of finished pods, and then unused images. Returns whether there were any.
+    async fn reclaim_unused_disk(&self, signal: Signal) -> bool {
+        let is_node_fs = matches!(signal, Signal::NodeFsAvailable | Signal::NodeFsInodesFree);
+        if is_node_fs && self.images.is_apart().await {
+            return false;
+        }
+        let removed_containers = self.workers.remove_finished_containers(TERMINATION_TIMEOUT).await;
+        let removed_images = self.images.remove_unused().await;
+        removed_containers || removed_images
+    }
+
+    /// The evictable pods and their usage. One without a running container counts too: it may crash because it has filled
+    /// its volume.
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
         let samples = self.stats.samples().await?;
-        let disks = match signal.condition() {
-            Condition::DiskPressure => Some(self.stats.disks().await?),
-            _ => None,
-        };
         let apart = self.images.is_apart().await;
-        let candidate = |pod: Arc<Pod>| {
-            let seen = self.workers.observed(&pod)?.borrow().clone();
-            if !seen.has_running_containers() {
-                return None;
+        let mut candidates = Vec::new();
+        for pod in self.pods() {
+            let Some(observed) = self.workers.observed(&pod) else { continue };
+            let is_running = observed.borrow().has_running_containers();
+            // Measured now: cached figures may be from before the culprit began to write.
+            let disks = match signal.condition() {
+                Condition::DiskPressure => self.stats.pod_disks(&pod).await?,
+                Condition::MemoryPressure | Condition::PidPressure => PodDisks::default(),
+            };
+            let mut used = PodUsage { disk: on_short_disk(&disks, signal, apart), ..PodUsage::default() };
+            let sample = samples.now.pods.iter().find(|sample| sample.uid == uid(&pod));
+            if let Some(sample) = sample {
+                used.memory = sample.usage.memory.working_set();
+                used.processes = sample.usage.processes;
+                used.containers =
+                    sample.containers.iter().map(|found| container_usage(found, &disks)).collect();
             }
-            let look = samples.now.pods.iter().find(|look| look.uid == uid(&pod));
-            let used = look.map(|look| {
-                let of_pod = disks.as_deref().and_then(|disks: &Disks| disks.pods.get(uid(&pod)));
-                let of_pod = of_pod.cloned().unwrap_or_default();
-                let on_disk = |name: &str| {
-                    [&of_pod.logs, &of_pod.layers]
-                        .iter()
-                        .filter_map(|list| list.get(name))
-                        .map(|space| space.bytes)
-                        .sum()
-                };
-                let container = |found: &crate::stats::ContainerSample| {
-                    (found.name.clone(), found.usage.memory.working_set(), on_disk(&found.name))
-                };
-                PodUsage {
-                    memory: look.usage.memory.working_set(),
-                    disk: on_short_disk(&of_pod, signal, apart),
-                    processes: look.usage.processes,
-                    containers: look.containers.iter().map(container).collect(),
-                }
-            });
-            Some(Candidate { pod, used })
-        };
-        Ok(self.pods().into_iter().filter_map(candidate).collect())
+            let is_known = sample.is_some() || !is_running;
+            candidates.push(Candidate { pod, used: is_known.then_some(used) });
+        }
+        Ok(candidates)
     }
 
     fn evict(&self, pod: &Pod, eviction: Eviction, signal: &'static str) -> bool {
@@ -250,16 +255,25 @@ impl EvictionManager {
         evicted
     }
 
-    /// No other pod is evicted while one is terminating.
+    /// No other pod is evicted until this one's containers are removed, with their writable layers.
     async fn wait_for_termination(&self, pod: &Pod, grace: Duration) {
         let Some(mut observed) = self.workers.observed(pod) else { return };
-        let ended = observed.wait_for(|seen| !seen.has_running_containers());
+        let ended = observed.wait_for(|seen| seen.containers.is_empty());
         if tokio::time::timeout(grace + TERMINATION_TIMEOUT, ended).await.is_err() {
             tracing::warn!(
                 pod = crate::pod::full_name(pod),
                 "timed out waiting for an evicted pod to terminate"
             );
         }
+    }
+}
+
+fn container_usage(sample: &ContainerSample, disks: &PodDisks) -> ContainerUsage {
+    let on_disk = [&disks.logs, &disks.layers].into_iter().filter_map(|by_name| by_name.get(&sample.name));
+    ContainerUsage {
+        name: sample.name.clone(),
+        memory: sample.usage.memory.working_set(),
+        disk: on_disk.map(|used| used.bytes).sum(),
     }
 }
 

@@ -18,8 +18,15 @@ pub(crate) struct PodUsage {
     /// On the file system that is under pressure.
     pub disk: DiskUsage,
     pub processes: u64,
-    /// Name, memory and disk usage of each container.
-    pub containers: Vec<(String, u64, u64)>,
+    pub containers: Vec<ContainerUsage>,
+}
+
+/// In bytes.
+#[derive(Debug, Clone)]
+pub(crate) struct ContainerUsage {
+    pub name: String,
+    pub memory: u64,
+    pub disk: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -63,7 +70,7 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         shown(threshold),
         shown(shortage.observation.available)
     ));
-    for (name, memory, disk) in candidate.used.iter().flat_map(|used| &used.containers) {
+    for ContainerUsage { name, memory, disk } in candidate.used.iter().flat_map(|used| &used.containers) {
         let used = match resource {
             "memory" => *memory,
             "ephemeral-storage" => *disk,
@@ -107,7 +114,7 @@ mod tests {
             memory,
             disk: DiskUsage { bytes: memory, inodes: 1000_u64.saturating_sub(memory) },
             processes: memory,
-            containers: vec![("c".to_owned(), memory, memory)],
+            containers: vec![ContainerUsage { name: "c".to_owned(), memory, disk: memory }],
         };
         Candidate { pod: Arc::new(serde_json::from_value(pod).expect("a pod")), used: Some(used) }
     }

@@ -6,10 +6,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::admit::refusal;
+use super::lost::{UNKNOWN_EXIT_CODE, last_termination, next_restart_count};
 use super::resize::{Change, change, resize};
 use super::restart::{Restart, init_restarts, replaces_failed, restarts};
 use super::status::{deadline, phase_of};
-use super::{Action, Backoff, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
+use super::{
+    Action, Backoff, Container, Decision, EVICTED, Inputs, Op, Probe, RuntimePod, Sandbox, State, living,
+};
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted,
     is_host_network, is_sidecar, is_terminal, spec,
@@ -22,29 +25,36 @@ const MIN_GRACE: Duration = Duration::from_secs(2);
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
     let removing = inputs.gone || is_deleted(inputs.pod);
-    if removing || is_over(inputs, &mut decision) {
+    if removing || is_over(inputs) {
         end(inputs, removing, &mut decision);
-    } else {
-        run(inputs, &mut decision);
-        collect(inputs, &mut decision);
+        return decision;
     }
+    if let Some(deadline) = deadline(inputs) {
+        decision.wake_at(deadline);
+    }
+    run(inputs, &mut decision);
+    start_one_at_a_time(inputs, &mut decision);
+    collect(inputs, &mut decision);
     decision
 }
 
-/// Whether the pod has reached a terminal phase by itself.
-fn is_over(inputs: &Inputs<'_>, decision: &mut Decision) -> bool {
-    let refused = refusal(inputs.pod, inputs.node).is_some();
-    if refused || is_terminal(inputs.pod) || matches!(phase_of(inputs), "Succeeded" | "Failed") {
-        return true;
-    }
-    match deadline(inputs) {
-        Some(time) if time <= inputs.now => true,
-        Some(time) => {
-            decision.wake_at(time);
-            false
-        }
-        None => false,
-    }
+/// Whether the pod has finished by itself. Containers that still run, such as sidecars, are then stopped.
+pub fn is_over(inputs: &Inputs<'_>) -> bool {
+    is_terminal(inputs.pod)
+        || refusal(inputs.pod, inputs.node).is_some()
+        || deadline(inputs).is_some_and(|deadline| deadline <= inputs.now)
+        || matches!(phase_of(inputs), "Succeeded" | "Failed")
+}
+
+/// As upstream, containers start in the order of the spec, each after the postStart hook of the one before, and after those
+/// that are replaced have stopped. Service meshes rely on that. A start that fails lets the next one go ahead.
+fn start_one_at_a_time(inputs: &Inputs<'_>, decision: &mut Decision) {
+    let is_busy = inputs.memory.in_flight.keys().any(|op| matches!(op, Op::Start(_) | Op::Kill(_)))
+        || decision.actions.iter().any(|action| matches!(action, Action::Kill { .. }));
+    let mut may_start = !is_busy;
+    decision
+        .actions
+        .retain(|action| !matches!(action, Action::Start { .. }) || std::mem::take(&mut may_start));
 }
 
 fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
@@ -62,6 +72,10 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
+    // Does not wait for the teardown, which a CSI driver can hold up.
+    if !removing && must_free_disk(inputs) && !inputs.runtime.containers.is_empty() {
+        propose(inputs, collect_all(inputs.runtime), decision);
+    }
     if !inputs.memory.torn_down {
         return propose(inputs, Action::Teardown, decision);
     }
@@ -71,12 +85,24 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
     if !inputs.memory.deleted && !inputs.gone {
         return propose(inputs, Action::Delete, decision);
     }
-    let containers: Vec<_> = inputs.runtime.containers.iter().map(|container| container.id.clone()).collect();
-    let sandboxes: Vec<_> = inputs.runtime.sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect();
-    if containers.is_empty() && sandboxes.is_empty() {
+    if inputs.runtime.containers.is_empty() && inputs.runtime.sandboxes.is_empty() {
         decision.actions.push(Action::Finish);
     } else {
-        propose(inputs, Action::Collect { containers, sandboxes }, decision);
+        propose(inputs, collect_all(inputs.runtime), decision);
+    }
+}
+
+/// A finished pod keeps its containers for their logs, unless it was evicted or the disk is short: an eviction that frees
+/// no writable layer is followed by that of the next pod.
+fn must_free_disk(inputs: &Inputs<'_>) -> bool {
+    let reason = inputs.pod.status.as_ref().and_then(|status| status.reason.as_deref());
+    inputs.memory.reclaims_disk || reason == Some(EVICTED)
+}
+
+fn collect_all(runtime: &RuntimePod) -> Action {
+    Action::Collect {
+        containers: runtime.containers.iter().map(|container| container.id.clone()).collect(),
+        sandboxes: runtime.sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect(),
     }
 }
 
@@ -99,12 +125,33 @@ fn kill_all(inputs: &Inputs<'_>, decision: &mut Decision) {
     }
     let since = inputs.memory.ending_since.unwrap_or(inputs.now);
     let limit = since + grace_period(inputs.pod);
-    for name in now {
+    for name in &now {
         for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
             let message = format!("Stopping container {name}");
             kill(inputs, container, limit, message, false, decision);
         }
     }
+    for sidecar in sidecars.iter().filter(|sidecar| !now.contains(&sidecar.name.as_str())) {
+        run_pre_stop_hook_early(inputs, sidecar, limit, decision);
+    }
+}
+
+/// A sidecar's preStop hook runs when termination begins, and only its signal waits for its turn. A proxy drains its
+/// connections that way while the application stops.
+fn run_pre_stop_hook_early(
+    inputs: &Inputs<'_>,
+    sidecar: &ContainerSpec,
+    limit: Timestamp,
+    decision: &mut Decision,
+) {
+    let has_hook = sidecar.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some());
+    let running = inputs.runtime.newest(&sidecar.name).filter(|found| found.state == State::Running);
+    let Some(found) = running.filter(|_| has_hook) else { return };
+    if inputs.memory.container(&sidecar.name).pre_stopped.as_ref() == Some(&found.id) {
+        return;
+    }
+    let grace = Duration::try_from(limit.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
+    propose(inputs, Action::PreStop { name: sidecar.name.clone(), id: found.id.clone(), grace }, decision);
 }
 
 /// Stops a container by `limit`. One that is already stopping is affected only by an earlier limit.
@@ -190,7 +237,8 @@ fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     if !ids.is_empty() {
         return propose(inputs, Action::StopSandboxes { ids }, decision);
     }
-    if needs_sandbox(inputs) {
+    // A pod that waits for its volumes holds no IP address and no host port.
+    if inputs.memory.volumes_ready && needs_sandbox(inputs) {
         let attempt = inputs.runtime.sandboxes.first().map_or(0, |newest| newest.attempt + 1);
         propose(inputs, Action::CreateSandbox { attempt }, decision);
     }
@@ -242,8 +290,13 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
         .containers
         .iter()
         .any(|container| inputs.runtime.named(&container.name).any(|found| found.sandbox == active.id));
-    for container in init_containers(inputs.pod) {
-        let here = inputs.runtime.newest(&container.name).filter(|found| found.sandbox == active.id);
+    let in_sandbox = |container: &ContainerSpec| {
+        inputs.runtime.newest(&container.name).filter(|found| found.sandbox == active.id)
+    };
+    // Those before it have completed, even if the runtime no longer has them.
+    let furthest = init_containers(inputs.pod).iter().rposition(|container| in_sandbox(container).is_some());
+    for (position, container) in init_containers(inputs.pod).iter().enumerate() {
+        let here = in_sandbox(container);
         if is_sidecar(container) {
             keep(inputs, active, container, init_restarts, decision);
             if !regular_began && !here.is_some_and(|found| has_started(inputs, container, found)) {
@@ -251,7 +304,7 @@ fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) ->
             }
             continue;
         }
-        if regular_began {
+        if regular_began || Some(position) < furthest {
             continue;
         }
         match here {
@@ -305,14 +358,27 @@ fn keep(
                 return;
             }
         }
+        // It has run, and is reported as terminated.
+        Some(found) if found.started_at.is_some() && !restarts(inputs.pod, container, UNKNOWN_EXIT_CODE) => {
+            return;
+        }
         Some(found) => {
             // Created but never started: the kubelet or the runtime exited in between.
             let containers = vec![found.id.clone()];
             return propose(inputs, Action::Collect { containers, sandboxes: Vec::new() }, decision);
         }
+        None if has_finished_for_good(inputs.pod, container, restarts) => return,
         None => {}
     }
     start(inputs, active, container, ended_here, decision);
+}
+
+/// Whether a container that the runtime does not have has run, and may not run again. An init container that succeeded
+/// starts over with the sandbox.
+fn has_finished_for_good(pod: &Pod, container: &ContainerSpec, restarts: Restarts) -> bool {
+    let Some(ended) = last_termination(pod, &container.name) else { return false };
+    let starts_over = ended.exit_code == 0 && init_containers(pod).contains(container);
+    !starts_over && !restarts(pod, container, ended.exit_code)
 }
 
 fn start(
@@ -335,7 +401,7 @@ fn start(
     }
     let restart_count = match ended {
         Some(found) => found.restart_count + 1,
-        None => known_restarts(inputs.pod, &container.name),
+        None => next_restart_count(inputs.pod, &container.name),
     };
     decision.actions.push(Action::Start {
         name: container.name.clone(),
@@ -361,16 +427,6 @@ pub(super) fn crash_backoff(
 
 fn is_outdated(container: &ContainerSpec, found: &Container) -> bool {
     !found.hash.is_empty() && found.hash != container_hash(container)
-}
-
-/// The runtime lost its containers but the API remembers that there were some.
-fn known_restarts(pod: &Pod, name: &str) -> u32 {
-    let status = pod.status.as_ref();
-    let regular = status.and_then(|status| status.container_statuses.as_ref());
-    let init = status.and_then(|status| status.init_container_statuses.as_ref());
-    let mut all = regular.into_iter().chain(init).flatten();
-    let known = all.find(|status| status.name == name && status.container_id.is_some());
-    known.and_then(|status| u32::try_from(status.restart_count + 1).ok()).unwrap_or(0)
 }
 
 /// Stops a container that must be replaced, or that has failed its probes.

@@ -4,6 +4,7 @@
 mod admit;
 mod backoff;
 mod decide;
+mod lost;
 pub mod resize;
 mod restart;
 mod status;
@@ -20,10 +21,12 @@ use small_code::{CollectBTree, StableSort};
 
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
 pub use backoff::Backoff;
-pub use decide::decide;
-
-pub(crate) use status::go_duration;
+pub use decide::{decide, is_over};
 pub use status::pod_status;
+pub(crate) use status::{delay_terminal_phase, go_duration};
+
+/// The `status.reason` of a pod that was evicted, or rejected under node pressure.
+pub(crate) const EVICTED: &str = "Evicted";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
@@ -157,6 +160,8 @@ pub struct ContainerRecord {
     pub has: Option<(String, ResourceRequirements)>,
     /// The ID of a container that was stopped to be replaced, regardless of its exit code.
     pub replaced: Option<String>,
+    /// The ID of a sidecar whose preStop hook has been started ahead of its stop.
+    pub pre_stopped: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -215,6 +220,8 @@ pub struct WorkerState {
     pub ending_since: Option<Timestamp>,
     /// Volumes and the cgroup were released.
     pub torn_down: bool,
+    /// The pod has finished, and the node needs the disk space of its containers.
+    pub reclaims_disk: bool,
     /// The API object is gone, or never was.
     pub deleted: bool,
     pub started_at: Option<Timestamp>,
@@ -252,6 +259,14 @@ pub struct Inputs<'a> {
     pub memory: &'a WorkerState,
     pub node: &'a NodeFacts,
     pub now: Timestamp,
+}
+
+impl Inputs<'_> {
+    /// Whether a container runs, or the runtime may be starting one.
+    pub fn may_have_running_containers(&self) -> bool {
+        self.runtime.has_running_containers()
+            || self.memory.in_flight.keys().any(|op| matches!(op, Op::Start(_)))
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -298,6 +313,12 @@ pub enum Action {
         /// It is replaced regardless of its exit code.
         replace: bool,
     },
+    /// Run the preStop hook of a sidecar whose turn to stop has not come.
+    PreStop {
+        name: String,
+        id: String,
+        grace: Duration,
+    },
     /// Apply the granted resources to running containers.
     Resize {
         /// The containers whose resources differ.
@@ -325,7 +346,7 @@ impl Action {
             Self::PrepareVolumes => Op::Volumes,
             Self::CreateSandbox { .. } | Self::StopSandboxes { .. } => Op::Sandbox,
             Self::Start { name, .. } => Op::Start(name.clone()),
-            Self::Kill { name, .. } => Op::Kill(name.clone()),
+            Self::Kill { name, .. } | Self::PreStop { name, .. } => Op::Kill(name.clone()),
             Self::Resize { .. } => Op::Resize,
             Self::Collect { .. } => Op::Collect,
             Self::Teardown => Op::Teardown,

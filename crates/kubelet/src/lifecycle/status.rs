@@ -13,6 +13,7 @@ use small_code::StableSort;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
+use super::lost::{last_termination, reported_status, unknown_termination};
 use super::resize::has;
 use super::restart::{init_restarts, restarts};
 use super::{Container, Inputs, ResizeState, State};
@@ -57,6 +58,9 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     } else if is_torn_down(inputs) && phase != "Succeeded" {
         // Controllers wait for a deleted pod's terminal phase, however far it got.
         phase = "Failed";
+    } else if matches!(phase, "Succeeded" | "Failed") && inputs.may_have_running_containers() {
+        // Sidecars and ephemeral containers are still stopping.
+        phase = if statuses.has_regular_begun() { "Running" } else { "Pending" };
     }
     let conditions = conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
@@ -82,6 +86,23 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         message: failure.map(|(_, message)| message).filter(|message| !message.is_empty()),
         ..old
     }
+}
+
+/// Keeps the phase that the API has in `reported`, for a pod that is failed while its containers may still run. A terminal phase
+/// makes controllers replace the pod, the scheduler reuse its resources, and NetworkPolicies forget its address.
+pub(crate) fn delay_terminal_phase(reported: &Pod, status: &mut PodStatus) {
+    if is_terminal(reported) || !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        return;
+    }
+    let old = reported.status.clone().unwrap_or_default();
+    status.phase = old.phase;
+    status.reason = old.reason;
+    status.message = old.message;
+    // A Job's podFailurePolicy reads the condition together with the phase.
+    let is_disruption = |condition: &PodCondition| condition.type_ == "DisruptionTarget";
+    let conditions = status.conditions.get_or_insert_default();
+    conditions.retain(|condition| !is_disruption(condition));
+    conditions.extend(old.conditions.into_iter().flatten().filter(is_disruption));
 }
 
 /// Whether the pod is deleted and none of its containers will run again.
@@ -120,12 +141,28 @@ struct Statuses {
     ephemeral: Vec<ContainerStatus>,
 }
 
+impl Statuses {
+    fn has_regular_begun(&self) -> bool {
+        self.regular.iter().any(|status| status.container_id.is_some())
+    }
+}
+
 /// Which of the pod's lists a container is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Init,
     Regular,
     Ephemeral,
+}
+
+impl Kind {
+    fn restarts(self, pod: &Pod, container: &ContainerSpec, exit_code: i32) -> bool {
+        match self {
+            Self::Init => init_restarts(pod, container, exit_code),
+            Self::Regular => restarts(pod, container, exit_code),
+            Self::Ephemeral => false,
+        }
+    }
 }
 
 fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
@@ -220,16 +257,19 @@ fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) 
 
 /// The runtime has nothing under this name.
 fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
-    let old = old_status(inputs.pod, &container.name);
+    let old = reported_status(inputs.pod, &container.name);
+    let lost = last_termination(inputs.pod, &container.name);
+    let has_begun = old.is_some_and(|old| old.container_id.is_some());
     let ended = is_terminal(inputs.pod)
         || is_torn_down(inputs)
-        || (kind == Kind::Ephemeral && old.is_some_and(|old| old.container_id.is_some()));
+        || (kind == Kind::Ephemeral && has_begun)
+        || lost.as_ref().is_some_and(|lost| !kind.restarts(inputs.pod, container, lost.exit_code));
     if let Some(old) =
         old.filter(|old| ended && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
     {
         return old.clone();
     }
-    let state = if ended && !never_began(inputs, container) {
+    let state = if ended && (lost.is_some() || !never_began(inputs, container)) {
         unknown_state()
     } else {
         let memory = inputs.memory.container(&container.name);
@@ -241,11 +281,13 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
     ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
+        // With these two, the status goes on saying that the container has run.
+        container_id: old.filter(|_| lost.is_some()).and_then(|old| old.container_id.clone()),
+        last_state: Some(ContainerState { terminated: lost, ..ContainerState::default() }),
         restart_count: old.map_or(0, |old| old.restart_count),
         ready: false,
         started: (kind != Kind::Ephemeral).then_some(false),
         state: Some(state),
-        last_state: Some(ContainerState::default()),
         ..ContainerStatus::default()
     }
 }
@@ -260,13 +302,6 @@ fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
         && !initialized.any(|condition| condition.status == "True")
 }
 
-fn old_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
-    let status = pod.status.as_ref()?;
-    let lists =
-        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
-    lists.into_iter().flatten().flatten().find(|status| status.name == name)
-}
-
 /// The waiting state of an exited container that will be restarted.
 fn waiting(
     inputs: &Inputs<'_>,
@@ -274,15 +309,15 @@ fn waiting(
     newest: &Container,
     kind: Kind,
 ) -> Option<ContainerState> {
-    if is_deleted(inputs.pod) || is_terminal(inputs.pod) || inputs.gone {
+    if is_deleted(inputs.pod)
+        || is_terminal(inputs.pod)
+        || inputs.gone
+        || inputs.memory.ending_since.is_some()
+    {
         return None;
     }
-    let again = match kind {
-        Kind::Init => init_restarts,
-        Kind::Regular => restarts,
-        Kind::Ephemeral => return None,
-    };
-    if !again(inputs.pod, container, newest.exit_code) && !inputs.memory.is_replaced(newest) {
+    let is_replaced = kind != Kind::Ephemeral && inputs.memory.is_replaced(newest);
+    if !kind.restarts(inputs.pod, container, newest.exit_code) && !is_replaced {
         return None;
     }
     let memory = inputs.memory.container(&container.name);
@@ -307,12 +342,7 @@ fn creating_state(pod: &Pod) -> ContainerState {
 }
 
 fn unknown_state() -> ContainerState {
-    let terminated = ContainerStateTerminated {
-        reason: Some("ContainerStatusUnknown".to_owned()),
-        message: Some("The container could not be located when the pod was terminated".to_owned()),
-        exit_code: 137,
-        ..ContainerStateTerminated::default()
-    };
+    let terminated = unknown_termination("The container could not be located when the pod was terminated");
     ContainerState { terminated: Some(terminated), ..ContainerState::default() }
 }
 
@@ -409,7 +439,7 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
         (0, 1.., _) => "Running",
         (0, 0, 1..) if ending && !sidecars_run => finished(stopped == succeeded),
         (0, 0, 1..) if ending || restartable => "Running",
-        // Sidecars are stopped first; their exit codes do not affect the phase.
+        // The exit codes of sidecars do not affect the phase.
         (0, 0, 1..) => finished(stopped == succeeded),
         _ => "Pending",
     }
@@ -425,7 +455,7 @@ fn is_running(status: &ContainerStatus) -> bool {
 
 /// Pending until the init containers complete; Failed if one fails and is not restarted.
 fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
-    let began = statuses.regular.iter().any(|status| status.container_id.is_some());
+    let began = statuses.has_regular_begun();
     for (container, status) in init_containers(pod).iter().zip(&statuses.init) {
         if is_sidecar(container) {
             if !began && status.started != Some(true) {
@@ -538,7 +568,7 @@ fn initialized(inputs: &Inputs<'_>, statuses: &Statuses, phase: &str) -> Verdict
     if phase == "Succeeded" {
         return Verdict { kind, holds: true, reason: "PodCompleted", message: String::new() };
     }
-    let began = statuses.regular.iter().any(|status| status.container_id.is_some());
+    let began = statuses.has_regular_begun();
     let incomplete: Vec<_> = init_containers(inputs.pod)
         .iter()
         .zip(&statuses.init)

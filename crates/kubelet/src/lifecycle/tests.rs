@@ -85,7 +85,7 @@ fn op(detail: &[&str]) -> Op {
     }
 }
 
-/// The worker's state, with volumes ready by default: `unprepared`, `bare` (no devices), `torn`, `deleted`, `ending
+/// The worker's state, with volumes ready by default: `unprepared`, `bare` (no devices), `torn`, `reclaims`, `deleted`, `ending
 /// ago=`, `stopped ID`, `flight OP [until=]`, `again OP in=`, `crash NAME after=SECONDS`, `waiting NAME REASON [in=]`,
 /// `probed NAME [started] [ready] [failed]`, `replaced NAME`, `narrow` (the pod's cgroup limits are zero).
 fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
@@ -98,6 +98,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
             "unprepared" => memory.volumes_ready = false,
             "bare" => memory.awaits_devices = true,
             "torn" => memory.torn_down = true,
+            "reclaims" => memory.reclaims_disk = true,
             "deleted" => memory.deleted = true,
             "narrow" => memory.limits = Some(Limits::default()),
             "replaced" => {
@@ -136,7 +137,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
 }
 
 /// A pod with `main` alone unless the spec says otherwise. `meta`: `deleted grace=`, `phase= [initialized]`, `gone`,
-/// `had=` (an ephemeral container that ended).
+/// `had=` (an ephemeral container that ended), `reason=`, and `ran=NAME:EXIT-CODE,NAME:running` (reported states).
 fn pod(spec: &Value, meta: &str) -> Pod {
     let detail: Vec<_> = meta.split(' ').collect();
     let mut whole = json!({"containers": [{"name": "main", "image": "image"}], "restartPolicy": "Always"});
@@ -154,12 +155,27 @@ fn pod(spec: &Value, meta: &str) -> Pod {
     if detail.contains(&"initialized") {
         pod["status"]["conditions"] = json!([{"type": "Initialized", "status": "True"}]);
     }
+    if let Some(reason) = word(&detail, "reason") {
+        pod["status"]["reason"] = json!(reason);
+    }
+    if let Some(states) = word(&detail, "ran") {
+        pod["status"]["containerStatuses"] = states.split(',').map(reported_container).collect();
+    }
     if let Some(name) = word(&detail, "had") {
         let state = json!({"terminated": {"exitCode": 3, "reason": "Error"}});
         pod["status"]["ephemeralContainerStatuses"] = json!([{"name": name, "image": "i", "imageID": "", "ready": false,
             "restartCount": 0, "containerID": "fake://x", "state": state}]);
     }
     serde_json::from_value(pod).expect("a pod")
+}
+
+fn reported_container(text: &str) -> Value {
+    let (name, state) = text.split_once(':').expect("a name and a state");
+    let state = match state.parse::<i32>() {
+        Ok(code) => json!({"terminated": {"exitCode": code, "reason": "Exited"}}),
+        Err(_) => json!({"running": {}}),
+    };
+    json!({"name": name, "image": "i", "imageID": "", "ready": false, "restartCount": 0, "containerID": "fake://x", "state": state})
 }
 
 fn action(action: &Action) -> String {
@@ -172,6 +188,7 @@ fn action(action: &Action) -> String {
             format!("start {name} {restart_count} then {}s", crash.delay().as_secs())
         }
         Action::Kill { id, grace, .. } => format!("kill {id} {}s", grace.as_secs()),
+        Action::PreStop { id, grace, .. } => format!("hook {id} {}s", grace.as_secs()),
         Action::Resize { ids, .. } => format!("resize {}", ids.join(",")),
         Action::Cancel(op) => format!("cancel {op:?}"),
         Action::Collect { containers, sandboxes } => {
@@ -263,11 +280,13 @@ macro_rules! cases {
 #[test]
 fn a_pod_comes_up_step_by_step() {
     check(cases! {
-        "new": {} "", "", "unprepared" => "volumes; sandbox 0", "Pending; main ContainerCreating";
+        "new": {} "", "", "unprepared" => "volumes", "Pending; main ContainerCreating";
+        "the sandbox waits for volumes": {} "", "", "unprepared; flight volumes" => "", "Pending; main ContainerCreating";
+        "and follows them": {} "", "", "" => "sandbox 0", "Pending; main ContainerCreating";
         "devices come first": {} "", "", "unprepared; bare" => "admit", "Pending; main ContainerCreating";
         "until they are there": {} "", "", "unprepared; bare; flight admit" => "", "Pending; main ContainerCreating";
         "or nobody wants them": {} "deleted", "", "bare; flight admit" => "cancel Admit", "Pending; main ContainerCreating";
-        "both under way": {} "", "", "unprepared; flight volumes; flight sandbox" => "", "Pending; main ContainerCreating";
+        "the sandbox is under way": {} "", "", "flight sandbox" => "", "Pending; main ContainerCreating";
         "the sandbox failed": {} "", "", "again sandbox in=2" => "wake +2s", "Pending; main ContainerCreating";
         "no address yet": {} "", "sandbox s0 ready", "" => "stop s0", "Pending; main ContainerCreating";
         "volumes are late": {} "", "sandbox s0 ready ip=1", "unprepared; flight volumes" => "", "Pending; main ContainerCreating";
@@ -321,7 +340,7 @@ fn init_containers_go_one_by_one_and_sidecars_stay() {
         "a sidecar first": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1", "" => "start a 0 then 0s", "Pending; a PodInitializing, main PodInitializing";
         "beside a sidecar": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running", "" => "start main 0 then 0s", "Pending; a running+, main PodInitializing";
         "a sidecar ended": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a exited code=0 ago=0; main running", "" => "start a 1 then 10s", "Running; a Completed:0, main running+";
-        "its pod ended": {"restartPolicy": "Never", "initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running; main exited code=0", "" => "kill a0 30s", "Succeeded; a running+, main Completed:0";
+        "its pod ended": {"restartPolicy": "Never", "initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running; main exited code=0", "" => "kill a0 30s", "Running; a running+, main Completed:0";
         "sidecars last": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main running", "" => "kill main0 30s", "Running Ready; a running+, b running+, main running+";
         "in reverse": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main exited", "" => "kill b0 30s", "Running; a running+, b running+, main Completed:0";
     });
@@ -335,7 +354,7 @@ fn ephemeral_containers_are_started_once() {
         "runs": {"ephemeralContainers": [{"name": "d"}]} "", "sandbox s0 ready ip=1; main running; d running", "" => "", "Running Ready; main running+, d running";
         "ended, and that is that": {"ephemeralContainers": [{"name": "d"}]} "", "sandbox s0 ready ip=1; main running; d exited code=1 ago=0", "" => "", "Running Ready; main running+, d Error:1";
         "the runtime forgot it": {"ephemeralContainers": [{"name": "d"}]} "had=d", "sandbox s0 ready ip=1; main running", "" => "", "Running Ready; main running+, d Error:3";
-        "it holds no pod back": {"restartPolicy": "Never", "ephemeralContainers": [{"name": "d"}]} "", "sandbox s0 ready ip=1; main exited; d running", "" => "kill d0 30s", "Succeeded; main Completed:0, d running";
+        "it holds no pod back": {"restartPolicy": "Never", "ephemeralContainers": [{"name": "d"}]} "", "sandbox s0 ready ip=1; main exited; d running", "" => "kill d0 30s", "Running; main Completed:0, d running";
         "nor does it start in a pod that ends": {"ephemeralContainers": [{"name": "d"}]} "deleted", "sandbox s0 ready ip=1; main running", "" => "kill main0 30s", "Running Ready; main running+, d ContainerCreating";
     });
 }
@@ -522,5 +541,40 @@ fn init_containers_have_their_own_restart_policy() {
 fn container_statuses_are_sorted_by_name() {
     check(cases! {
         "two": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1; a running; b running", "" => "", "Running Ready; a running+, b running+";
+    });
+}
+
+#[test]
+fn containers_start_one_at_a_time_in_the_order_of_the_spec() {
+    check(cases! {
+        "the first": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1", "" => "start b 0 then 0s", "Pending; a ContainerCreating, b ContainerCreating";
+        "its hook runs": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1; b running", "flight start b" => "", "Pending; a ContainerCreating, b running";
+        "the second": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1; b running", "" => "start a 0 then 0s", "Pending; a ContainerCreating, b running+";
+        "the first failed": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1", "waiting b ErrImagePull in=3" => "start a 0 then 0s; wake +3s", "Pending; a ContainerCreating, b ErrImagePull";
+        "the first is being replaced": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1; b running; a exited", "flight kill b until=9" => "", "Running; a Completed:0, b running+";
+    });
+}
+
+#[test]
+fn a_container_that_the_runtime_lost_follows_its_restart_policy() {
+    check(cases! {
+        "never": {"restartPolicy": "Never"} "ran=main:running", "", "" => "teardown", "Failed; main ContainerStatusUnknown:137";
+        "never, done": {"restartPolicy": "Never"} "ran=main:0", "", "" => "teardown", "Succeeded; main Exited:0";
+        "always": {} "ran=main:running", "sandbox s0 ready ip=1", "" => "start main 1 then 0s", "Running; main ContainerCreating";
+        "pruned beside another": {"restartPolicy": "Never", "containers": [{"name": "a"}, {"name": "b"}]} "ran=a:1", "sandbox s0 ready ip=1; b running", "" => "", "Running; a Exited:1, b running+";
+        "only what has not succeeded": {"restartPolicy": "OnFailure", "containers": [{"name": "a"}, {"name": "b"}]} "ran=a:0,b:running", "sandbox s0 ready ip=1", "" => "start b 1 then 0s", "Running; a Exited:0, b ContainerCreating";
+        "unknown beside another": {"restartPolicy": "Never", "containers": [{"name": "a"}, {"name": "b"}]} "", "sandbox s0 ready ip=1; a unknown; b running", "" => "", "Running; a Error:137, b running+";
+        "an init container": {"restartPolicy": "Never", "initContainers": [{"name": "a"}]} "ran=a:running", "", "" => "teardown", "Failed; a ContainerStatusUnknown:137, main PodInitializing";
+        "an earlier init container": {"initContainers": [{"name": "a"}, {"name": "b"}]} "ran=a:0", "sandbox s0 ready ip=1; b running", "" => "", "Pending; a Exited:0, b running, main PodInitializing";
+        "init containers start over": {"initContainers": [{"name": "a"}]} "ran=a:0,main:running", "sandbox s0 ready ip=1", "" => "start a 1 then 0s", "Running; a Exited:0, main PodInitializing";
+    });
+}
+
+#[test]
+fn finished_containers_are_removed_after_an_eviction_and_under_disk_pressure() {
+    check(cases! {
+        "evicted": {} "phase=Failed reason=Evicted", "sandbox s0 dead; main exited code=137", "stopped s0" => "collect main0,s0; teardown", "Failed; main Error:137";
+        "for its logs": {} "phase=Succeeded", "sandbox s0 dead; main exited", "stopped s0; torn" => "", "Succeeded; main Completed:0";
+        "under pressure": {} "phase=Succeeded", "sandbox s0 dead; main exited", "stopped s0; torn; reclaims" => "collect main0,s0", "Succeeded; main Completed:0";
     });
 }

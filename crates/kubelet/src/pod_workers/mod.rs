@@ -16,7 +16,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use component::events::EventType;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 
 use self::operations::Operations;
@@ -27,10 +27,12 @@ use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::lifecycle::resize::{Grants, is_under_way};
-use crate::lifecycle::{Inputs, RuntimePod, WorkerState, decide, pod_status};
+use crate::lifecycle::{
+    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, is_over, pod_status,
+};
 use crate::node_info::NodeInfo;
 use crate::object_cache::ObjectCache;
-use crate::pod::{full_name, is_mirror, is_terminal, uid};
+use crate::pod::{full_name, is_mirror, is_terminal, uid, used_volumes};
 use crate::pod_setup::PodSetup;
 use crate::probes::{PodProbers, ProbeManager};
 use crate::runtime::{Runtime, observe};
@@ -88,6 +90,10 @@ struct PodWorker {
     timings: PodTimings,
     probing: PodProbers,
     report: PodStatusWriter,
+    /// The status from before a finished pod's containers were removed, until the API has it.
+    final_status: Option<PodStatus>,
+    /// The pod uses a volume that it did not use when its volumes were last set up.
+    has_new_volumes: bool,
     /// Containers whose BackOff event was recorded.
     announced: BTreeSet<String>,
     eviction: watch::Receiver<Option<Eviction>>,
@@ -130,6 +136,8 @@ impl PodWorker {
             timings: PodTimings::new(),
             probing,
             report: PodStatusWriter::default(),
+            final_status: None,
+            has_new_volumes: false,
             announced: BTreeSet::new(),
             eviction,
             refused: None,
@@ -186,7 +194,7 @@ impl PodWorker {
         let now = self.now();
         let evicted = self.refused.clone().or_else(|| self.eviction.borrow().clone());
         let removing = self.gone || self.pod.metadata.deletion_timestamp.is_some();
-        let ending = removing || evicted.is_some() || is_terminal(&self.pod);
+        let ending = removing || evicted.is_some() || is_over(&self.inputs(&self.granted, &runtime, now));
         if ending && self.memory.ending_since.is_none() {
             self.memory.ending_since = Some(now);
         }
@@ -201,20 +209,15 @@ impl PodWorker {
         if self.memory.resizing.begun && !is_under_way(&self.inputs(&pod, &runtime, now)) {
             self.resized();
         }
-        let inputs = self.inputs(&pod, &runtime, now);
-        let decision = decide(&inputs);
-        let mut status = pod_status(&inputs);
-        if self.device_updates.is_some() {
-            deps.devices.set_health_status(uid(&pod), &mut status);
-        }
-        if let Some(eviction) = evicted.as_ref().filter(|_| runtime.has_running_containers()) {
-            eviction.delay_failure(&self.pod, &mut status);
-        }
-        deps.dra.delay_terminal_phase(&self.pod, &mut status);
+        let decision = decide(&self.inputs(&pod, &runtime, now));
+        let status = self.status(&pod, &runtime, &decision, now);
         self.report_crash_loops(&status);
         self.timings.phase(&self.pod, status.phase.as_deref(), now);
         if !self.gone && !self.memory.deleted {
             self.report.want(&deps.status, &self.pod, status, now);
+        }
+        if is_terminal(&self.pod) && self.report.pending(&self.pod).is_none() {
+            self.final_status = None;
         }
         for action in decision.actions {
             if !self.begin(action, &runtime, now) {
@@ -227,12 +230,33 @@ impl PodWorker {
         Step::Wait(decision.wake.into_iter().chain(refresh).min())
     }
 
+    /// The status to report. `pod` has its granted resources and its eviction.
+    fn status(&mut self, pod: &Pod, runtime: &RuntimePod, decision: &Decision, now: Timestamp) -> PodStatus {
+        let inputs = self.inputs(pod, runtime, now);
+        let mut status = self.final_status.clone().unwrap_or_else(|| pod_status(&inputs));
+        let may_run = inputs.may_have_running_containers();
+        let removes_containers =
+            decision.actions.iter().any(|action| matches!(action, Action::Collect { .. }));
+        if removes_containers && is_terminal(pod) {
+            // Disk space is freed even while the API server is down, and the exit codes go with the containers.
+            self.final_status = Some(status.clone());
+        }
+        if self.device_updates.is_some() {
+            self.deps.devices.set_health_status(uid(pod), &mut status);
+        }
+        if may_run {
+            delay_terminal_phase(&self.pod, &mut status);
+        }
+        self.deps.dra.delay_terminal_phase(&self.pod, &mut status);
+        status
+    }
+
     fn inputs<'a>(&'a self, pod: &'a Pod, runtime: &'a RuntimePod, now: Timestamp) -> Inputs<'a> {
         Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &self.deps.node.facts, now }
     }
 
     /// Records one BackOff event per container instance in CrashLoopBackOff.
-    fn report_crash_loops(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
+    fn report_crash_loops(&mut self, status: &PodStatus) {
         let init = status.init_container_statuses.iter().flatten();
         let mut held = BTreeSet::new();
         for found in init.chain(status.container_statuses.iter().flatten()) {
@@ -299,6 +323,7 @@ impl PodWorker {
                     self.refresh_at = Some(self.now());
                     self.reset_backoff();
                 }
+                Signal::ReclaimDisk => self.memory.reclaims_disk = is_terminal(&self.pod),
                 Signal::Probes | Signal::Allocation | Signal::Evicted => {}
             }
         }
@@ -318,6 +343,11 @@ impl PodWorker {
         if old.labels != new.labels || old.annotations != new.annotations {
             // Downward API volumes show them.
             self.refresh_at = Some(self.now());
+        }
+        if used_volumes(&pod).count() > used_volumes(&self.pod).count() {
+            // An ephemeral container mounts a volume that no other container does.
+            self.has_new_volumes = true;
+            self.memory.volumes_ready = false;
         }
         self.pod = pod;
         self.deps.objects.follow(uid(&self.pod), &self.pod);

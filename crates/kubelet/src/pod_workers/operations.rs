@@ -144,13 +144,19 @@ impl PodWorker {
             }
             Action::Kill { name, id, grace, message, replace } => {
                 limit = Some(now + grace);
+                let record = self.memory.containers.entry(name.clone()).or_default();
                 if replace {
-                    self.memory.containers.entry(name.clone()).or_default().replaced = Some(id.clone());
+                    record.replaced = Some(id.clone());
                 }
-                let again = self.memory.in_flight.contains_key(&op);
+                let again =
+                    record.pre_stopped.as_ref() == Some(&id) || self.memory.in_flight.contains_key(&op);
                 let kill = Kill { name, id, grace, message, again };
                 let ip = ips.into_iter().next().unwrap_or_default();
                 self.plain(op.clone(), async move { deps.containers.kill(&pod, &kill, &ip).await });
+            }
+            Action::PreStop { name, id, grace } => {
+                limit = Some(now + grace);
+                self.begin_pre_stop(name, id, grace, ips);
             }
             Action::Resize { ids, before } => {
                 let resize = Resize { containers: with_ids(runtime, &ids), before };
@@ -173,6 +179,19 @@ impl PodWorker {
         }
         self.memory.in_flight.insert(op, limit);
         true
+    }
+
+    fn begin_pre_stop(&mut self, name: String, id: String, grace: Duration, pod_ips: Vec<String>) {
+        let deps = self.deps.clone();
+        let pod = self.granted.clone();
+        self.memory.containers.entry(name.clone()).or_default().pre_stopped = Some(id.clone());
+        let op = Op::Kill(name.clone());
+        let kill = Kill { message: format!("Stopping container {name}"), name, id, grace, again: false };
+        let ip = pod_ips.into_iter().next().unwrap_or_default();
+        self.plain(op, async move {
+            deps.containers.announce_stop(&pod, &kill, &ip).await;
+            Ok(())
+        });
     }
 
     fn apply_immediately(&mut self, action: &Action) -> bool {
@@ -208,6 +227,7 @@ impl PodWorker {
     fn prepare(&mut self, ips: Vec<String>) {
         let (deps, pod) = (self.deps.clone(), self.granted.clone());
         self.refresh_at = None;
+        self.has_new_volumes = false;
         // Only a resize changes the limits of a running pod, in the right order.
         let limits = *self.memory.limits.get_or_insert_with(|| pod_limits(&pod));
         self.ops.start(
@@ -252,7 +272,7 @@ impl PodWorker {
             (_, Outcome::Admitted(result)) => self.admitted(result),
             (_, Outcome::Rejected(reason, message)) => self.reject(reason, message),
             (_, Outcome::Volumes(Ok(refresh))) => {
-                self.memory.volumes_ready = true;
+                self.memory.volumes_ready = !self.has_new_volumes;
                 self.refresh_at = self.refresh_at.into_iter().chain(refresh).min();
                 self.succeeded(&op);
             }

@@ -13,14 +13,15 @@ use crate::config::eviction::Condition;
 use crate::eviction::Conditions;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
-use crate::lifecycle::NodeFacts;
+use crate::lifecycle::{EVICTED, NodeFacts};
 use crate::pleg::{PlegOutput, RuntimeHealth};
 use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
 use crate::runtime::fake::{FakeRuntime, Script};
 use crate::runtime_manager::UserNamespaceCounts;
-use crate::worker_registry::{EVICTED, WorkerRegistry};
+use crate::worker_registry::WorkerRegistry;
 
 mod admission;
+mod claims;
 mod evictions;
 mod isolation;
 mod pleg;
@@ -142,12 +143,16 @@ impl Node {
 
     /// Creates a pod with one container.
     fn pod(&self, more: Value, pod: Value) -> String {
+        self.named_pod("p", "u", more, pod)
+    }
+
+    fn named_pod(&self, name: &str, uid: &str, more: Value, pod: Value) -> String {
         let mut container = json!({"name": "main", "image": "image:1", "imagePullPolicy": "IfNotPresent"});
         add(&mut container, more);
         let mut spec = json!({"nodeName": "node-1", "containers": [container]});
         add(&mut spec, pod);
-        let path = "namespaces/default/pods/p".to_owned();
-        self.api.put(&path, json!({"metadata": {"generation": 1, "uid": "u"}, "spec": spec}));
+        let path = format!("namespaces/default/pods/{name}");
+        self.api.put(&path, json!({"metadata": {"generation": 1, "uid": uid}, "spec": spec}));
         path
     }
 
@@ -195,6 +200,12 @@ impl Drop for Node {
 fn add(object: &mut Value, more: Value) {
     let Value::Object(fields) = more else { return };
     object.as_object_mut().expect("an object").extend(fields);
+}
+
+/// The part of a container that mounts these volumes.
+fn mounting(volumes: &[&str]) -> Value {
+    let mounts = volumes.iter().map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    json!({"volumeMounts": mounts.collect::<Vec<_>>()})
 }
 
 fn restarts(status: &Value) -> u64 {
@@ -256,6 +267,21 @@ async fn the_hook_and_the_stop_share_the_grace_period() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sidecars_hook_runs_once_when_termination_begins_and_its_signal_comes_last() {
+    let node = Node::new();
+    node.runtime.set_script(Script { stop: Duration::from_secs(10), ..Script::default() });
+    let sidecar = json!({"name": "proxy", "image": "image:1", "imagePullPolicy": "IfNotPresent",
+        "restartPolicy": "Always", "lifecycle": {"preStop": {"exec": {"command": ["drain"]}}}});
+    let path = node.pod(json!({}), json!({"initContainers": [sidecar]}));
+    node.status(&path, "ready", is_ready).await;
+    node.api.delete_pod(&path, 60);
+    node.gone(&path).await;
+    let stops = seconds(&node.runtime.calls("stop "));
+    assert_eq!(seconds(&node.runtime.calls("exec drain")), [stops[0]]);
+    assert_eq!(stops[1], stops[0] + 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_active_deadline_is_enforced() {
     let node = Node::new();
     let path = node.pod(json!({}), json!({"activeDeadlineSeconds": 60, "terminationGracePeriodSeconds": 1}));
@@ -263,6 +289,7 @@ async fn the_active_deadline_is_enforced() {
     let over = node.status(&path, "failed", |status| status["phase"] == "Failed").await;
     assert!((59..=61).contains(&(node.seconds() - begun)));
     assert_eq!(over["reason"], "DeadlineExceeded");
+    assert!(over.pointer("/containerStatuses/0/state/terminated").is_some(), "{over}");
     tokio::time::sleep(Duration::from_secs(100)).await;
     let message = "Pod was active on the node longer than the specified deadline";
     assert_eq!(node.events("DeadlineExceeded"), [message]);
@@ -341,6 +368,18 @@ async fn pulls_of_a_missing_image_back_off() {
     assert_eq!(reasons[..3], ["ContainerCreating", "ErrImagePull", "ImagePullBackOff"]);
     assert_eq!(node.events("BackOff"), ["Back-off pulling image \"nothing:1\""]);
     assert!(node.events("Failed").contains(&"Error: ImagePullBackOff".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_present_image_does_not_wait_for_another_pods_pull() {
+    let node = Node::new();
+    node.runtime.set_pull_delay(Duration::from_secs(1000));
+    node.named_pod("always", "a", json!({"imagePullPolicy": "Always"}), json!({}));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(node.runtime.calls("pull").len(), 1);
+    let path = node.pod(json!({}), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    assert!(node.seconds() < 10, "{}", node.seconds());
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,6 +40,7 @@ struct State {
     exec_code: i32,
     memory: u64,
     start_delay: Duration,
+    pull_delay: Duration,
     away: bool,
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
@@ -88,6 +89,10 @@ impl FakeRuntime {
 
     pub fn set_start_delay(&self, delay: Duration) {
         self.lock().start_delay = delay;
+    }
+
+    pub fn set_pull_delay(&self, delay: Duration) {
+        self.lock().pull_delay = delay;
     }
 
     /// Sets the memory usage of every container.
@@ -364,6 +369,10 @@ impl Runtime for FakeRuntime {
 
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error> {
         drop(self.call(format!("pull {}", request.image.unwrap_or_default().image))?);
+        let delay = self.lock().pull_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         Err(Error::Failed { code: "Unknown", message: "no such image".to_owned() })
     }
 

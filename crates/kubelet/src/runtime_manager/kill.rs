@@ -19,18 +19,17 @@ pub(crate) struct Kill {
     pub grace: Duration,
     /// For the event.
     pub message: String,
-    /// The container is already stopping, and only its deadline is shortened: the preStop hook is not run again.
+    /// The container is already stopping: the preStop hook is not run again.
     pub again: bool,
 }
 
 impl RuntimeManager {
     /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
     pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> Result<(), String> {
-        let Kill { name, id, grace, message, again } = kill;
+        let Kill { name, id, grace, again, .. } = kill;
         let begun = Instant::now();
         if !again {
-            self.events.container_event(pod, name, EventType::Normal, "Killing", message);
-            self.run_pre_stop_hook(pod, kill, pod_ip).await;
+            self.announce_stop(pod, kill, pod_ip).await;
         }
         let left = grace.saturating_sub(begun.elapsed());
         // The CRI takes whole seconds, so round up.
@@ -40,7 +39,9 @@ impl RuntimeManager {
         stop(self.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
     }
 
-    async fn run_pre_stop_hook(&self, pod: &Pod, kill: &Kill, pod_ip: &str) {
+    /// Records the `Killing` event and runs the preStop hook.
+    pub async fn announce_stop(&self, pod: &Pod, kill: &Kill, pod_ip: &str) {
+        self.events.container_event(pod, &kill.name, EventType::Normal, "Killing", &kill.message);
         let Some(container) = find_container(pod, &kill.name) else { return };
         let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
         else {

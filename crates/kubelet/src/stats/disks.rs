@@ -135,7 +135,11 @@ pub(crate) async fn layers(
         let Some((attributes, layer)) = stats.attributes.zip(stats.writable_layer) else { continue };
         let label = |name: &str| attributes.labels.get(name).cloned().unwrap_or_default();
         let pod = found.entry(label(crate::runtime::POD_UID)).or_default();
-        pod.insert(label(crate::runtime::CONTAINER_NAME), space(&layer));
+        let known = pod.entry(label(crate::runtime::CONTAINER_NAME)).or_default();
+        // A restarted container has two instances, in no order. The small one must not hide the large one.
+        if space(&layer).bytes >= known.bytes {
+            *known = space(&layer);
+        }
     }
     found
 }

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::lifecycle::REJECTED;
-
-pub(crate) const EVICTED: &str = "Evicted";
 
 /// Why the kubelet terminates a pod, and its grace period.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,15 +26,6 @@ impl Eviction {
         Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), disruption_target: false }
     }
 
-    /// Keeps the reported phase of an evicted pod whose containers still run: once it is Failed, the scheduler reuses its
-    /// resources and controllers replace it. A node shutdown is reported at once, since it may not be possible later.
-    pub fn delay_failure(&self, reported: &Pod, status: &mut PodStatus) {
-        if self.reason == EVICTED {
-            let old = reported.status.clone().unwrap_or_default();
-            (status.phase, status.reason, status.message) = (old.phase, old.reason, old.message);
-        }
-    }
-
     /// The pod with phase Failed and this reason, from which `lifecycle` derives its termination.
     pub fn applied(&self, pod: &Pod, now: Timestamp) -> Pod {
         let mut pod = pod.clone();
@@ -44,6 +33,10 @@ impl Eviction {
         let spec = pod.spec.get_or_insert_default();
         let own = spec.termination_grace_period_seconds.unwrap_or(30);
         spec.termination_grace_period_seconds = Some(own.min(grace));
+        // A pod that is being deleted with a long grace period must not hold up an eviction.
+        if let Some(seconds) = &mut pod.metadata.deletion_grace_period_seconds {
+            *seconds = grace.min(*seconds);
+        }
         let status = pod.status.get_or_insert_default();
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             return pod;

@@ -7,15 +7,17 @@ mod signals;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use component::ObjectKey;
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
 use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{is_terminal, uid};
 
-pub(crate) use self::eviction::{EVICTED, Eviction};
+pub(crate) use self::eviction::Eviction;
 pub(crate) use self::signals::{Signal, Signals};
 
 #[derive(Debug, Clone)]
@@ -72,11 +74,35 @@ impl WorkerRegistry {
         true
     }
 
+    /// Has the workers of finished pods remove their containers, and waits for that. Returns whether any pod's were removed.
+    pub async fn remove_finished_containers(&self, timeout: Duration) -> bool {
+        let mut removing = Vec::new();
+        for handle in self.lock().values() {
+            if is_terminal(&handle.view.borrow().pod) && !handle.observed.borrow().containers.is_empty() {
+                handle.signals.raise(Signal::ReclaimDisk);
+                removing.push(handle.observed.clone());
+            }
+        }
+        let removals = removing.into_iter().map(|mut observed| async move {
+            let removed = observed.wait_for(|seen| seen.containers.is_empty());
+            tokio::time::timeout(timeout, removed).await.is_ok()
+        });
+        join_all(removals).await.contains(&true)
+    }
+
     /// The pods that this node runs, or is about to.
     pub fn active(&self) -> Vec<Arc<Pod>> {
         let workers = self.lock();
         let views = workers.values().map(|handle| handle.view.borrow().clone());
         views.filter(|view| !view.gone && !is_terminal(&view.pod)).map(|view| view.pod).collect()
+    }
+
+    /// Waits until the API has a terminal phase for the pod, or no longer has the pod.
+    pub async fn wait_until_reported_terminal(&self, uid: &str) {
+        let Some(mut view) = self.lock().get(uid).map(|handle| handle.view.subscribe()) else { return };
+        if view.wait_for(|view| view.gone || is_terminal(&view.pod)).await.is_err() {
+            tracing::debug!(uid, "the pod's worker has finished");
+        }
     }
 
     pub fn all_observed(&self) -> Vec<Arc<RuntimePod>> {

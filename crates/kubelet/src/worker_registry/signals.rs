@@ -16,15 +16,18 @@ pub(crate) enum Signal {
     /// Resizes may now be requested, or a deferred one was granted.
     Allocation = 16,
     Evicted = 32,
+    /// The node is short of disk space: a finished pod removes its containers.
+    ReclaimDisk = 64,
 }
 
-const ALL: [Signal; 6] = [
+const ALL: [Signal; 7] = [
     Signal::Runtime,
     Signal::RuntimeRecovered,
     Signal::ObjectChanged,
     Signal::Probes,
     Signal::Allocation,
     Signal::Evicted,
+    Signal::ReclaimDisk,
 ];
 
 #[derive(Debug, Default)]

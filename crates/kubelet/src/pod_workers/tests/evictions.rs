@@ -60,3 +60,47 @@ async fn an_evicted_pod_is_failed_only_once_its_containers_have_stopped() {
     let status = node.status(&path, "failed", |status| status["phase"] == "Failed").await;
     assert!(status.pointer("/containerStatuses/0/state/terminated").is_some(), "{status}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_pod_frees_its_disk_without_the_api_and_still_reports_its_exit() {
+    let node = Node::new();
+    let path = node.pod(json!({}), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    node.api.set_away(true);
+    assert!(node.workers.evict("u", eviction(1)));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(node.runtime.calls("remove c").len(), 1);
+    node.api.set_away(false);
+    let status = node.status(&path, "failed", |status| status["phase"] == "Failed").await;
+    assert_eq!(status.pointer("/containerStatuses/0/state/terminated/exitCode"), Some(&json!(0)), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_shortens_the_grace_period_of_a_deletion() {
+    let node = Node::new();
+    node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
+    let path = node.pod(json!({}), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    node.api.delete_pod(&path, 600);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(node.workers.evict("u", eviction(1)));
+    node.gone(&path).await;
+    assert!(node.seconds() < 30, "{}", node.seconds());
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_pressure_removes_the_containers_of_finished_pods_only() {
+    let node = Node::new();
+    node.runtime.set_script(Script { life: Some((Duration::from_secs(100), 0)), ..Script::default() });
+    let path = node.pod(json!({}), json!({"restartPolicy": "Never"}));
+    let reclaim = || node.workers.remove_finished_containers(Duration::from_secs(30));
+    node.status(&path, "ready", is_ready).await;
+    assert!(!reclaim().await);
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    let finished = node.status(&path, "finished", |status| status["phase"] == "Succeeded").await;
+    assert!(node.runtime.calls("remove c").is_empty());
+    assert!(reclaim().await);
+    assert!(!reclaim().await, "nothing is left");
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(node.api.get(&path).expect("it stays")["status"], finished);
+}

@@ -98,7 +98,7 @@ async fn unsupported_volumes_are_named() {
     ];
     for (kind, source, text) in cases {
         let node = Node::new();
-        node.pod(json!({}), json!({"volumes": [{"name": "v", kind: source}]}));
+        node.pod(mounting(&["v"]), json!({"volumes": [{"name": "v", kind: source}]}));
         assert!(!node.expect_event("FailedMount", text).await, "{text}");
     }
 }

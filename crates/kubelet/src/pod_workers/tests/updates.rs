@@ -19,7 +19,9 @@ async fn downward_api_files_follow_the_pod_even_if_another_volume_fails() {
     let volumes =
         json!([{"name": "map", "configMap": {"name": "m"}}, {"name": "v", "downwardAPI": {"items": items}}]);
     node.api.put("namespaces/default/configmaps/m", json!({}));
-    let path = node.pod(json!({"resources": {"limits": {"cpu": "100m"}}}), json!({"volumes": volumes}));
+    let mut container = mounting(&["map", "v"]);
+    container["resources"] = json!({"limits": {"cpu": "100m"}});
+    let path = node.pod(container, json!({"volumes": volumes}));
     node.status(&path, "ready", is_ready).await;
     let read = async |name: &str| {
         tokio::time::sleep(Duration::from_secs(5)).await;

@@ -33,7 +33,8 @@ async fn trust_anchors_follow_their_bundles() {
         {"clusterTrustBundle": {"signerName": "x/y", "labelSelector": {}, "path": "signer.pem"}},
         {"clusterTrustBundle": {"name": "later", "optional": true, "path": "named.pem"}},
     ]);
-    let path = node.pod(json!({}), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
+    let path =
+        node.pod(mounting(&["ca"]), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
     node.status(&path, "ready", is_ready).await;
     let (signer, named) =
         (node.volume_file("projected", "ca/signer.pem"), node.volume_file("projected", "ca/named.pem"));
@@ -49,7 +50,8 @@ async fn trust_anchors_follow_their_bundles() {
 async fn a_pod_waits_for_trust_anchors_that_it_must_have() {
     let node = Node::new();
     let sources = json!([{"clusterTrustBundle": {"name": "missing", "path": "ca.pem"}}]);
-    let path = node.pod(json!({}), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
+    let path =
+        node.pod(mounting(&["ca"]), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(node.runtime.calls("start").is_empty());
     let detail = "MountVolume.SetUp failed for volume \"ca\" : while getting ClusterTrustBundle: \
@@ -89,7 +91,7 @@ async fn pod_certificates_are_issued_and_renewed() {
     let wanted = json!({"signerName": "example.com/mine", "keyType": "ED25519", "credentialBundlePath": "both.pem",
         "certificateChainPath": "chain.pem", "userAnnotations": {"example.com/a": "b"}});
     let volume = json!({"name": "own", "projected": {"sources": [{"podCertificate": wanted}]}});
-    let path = node.pod(json!({}), json!({"volumes": [volume]}));
+    let path = node.pod(mounting(&["own"]), json!({"volumes": [volume]}));
     let block = |letter| format!("-----BEGIN CERTIFICATE-----\nA{letter}==\n-----END CERTIFICATE-----\n");
     // While the signer is silent, the same request stays pending.
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -167,4 +169,23 @@ async fn image_volume_snapshots_are_released() {
     node.api.delete_pod(&path, 1);
     node.gone(&path).await;
     assert_eq!(node.runtime.calls("remove view volume-u-model").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_set_up_only_once_a_container_uses_it() {
+    let node = Node::new();
+    let volumes =
+        json!([{"name": "tls", "secret": {"secretName": "absent"}}, {"name": "later", "emptyDir": {}}]);
+    let path = node.pod(json!({}), json!({"volumes": volumes}));
+    node.status(&path, "ready", is_ready).await;
+    assert!(!node.volume_file("empty-dir", "later").exists());
+
+    let mut debugger = json!({"name": "debugger", "image": "image:1", "imagePullPolicy": "IfNotPresent"});
+    add(&mut debugger, mounting(&["later"]));
+    let mut pod = node.api.get(&path).expect("it is there");
+    pod["spec"]["ephemeralContainers"] = json!([debugger]);
+    node.api.put(&path, pod);
+    let runs = |status: &Value| status.pointer("/ephemeralContainerStatuses/0/state/running").is_some();
+    node.status(&path, "debugged", runs).await;
+    assert!(node.volume_file("empty-dir", "later").is_dir());
 }

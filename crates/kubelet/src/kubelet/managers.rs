@@ -105,22 +105,7 @@ impl Kubelet {
             tokens: tokens.clone(),
             certificates: PodCertificateManager::default(),
         });
-        let volumes = Arc::new(VolumeManager {
-            context: context.clone(),
-            paths: config.paths(),
-            node: node.clone(),
-            events: events.clone(),
-            runtime: runtime.clone(),
-            mounts: self.mounts.clone(),
-            images: images.clone(),
-            image_mounts: KeyedLock::default(),
-            set_ups: KeyedLock::default(),
-            claim_locks: KeyedLock::default(),
-            device_mounts: KeyedLock::default(),
-            csi: self.csi.clone(),
-            projector: projector.clone(),
-            states: Default::default(),
-        });
+        let volumes = Arc::new(self.volume_manager(&node, &images, &projector));
         let cgroups = Arc::new(CgroupManager {
             cgroups,
             known: Mutex::default(),
@@ -154,6 +139,31 @@ impl Kubelet {
             projector,
             images,
         })
+    }
+
+    fn volume_manager(
+        &self,
+        node: &Arc<NodeInfo>,
+        images: &Arc<ImageManager>,
+        projector: &Arc<Projector>,
+    ) -> VolumeManager {
+        let Self { context, config, runtime, events, .. } = self;
+        VolumeManager {
+            context: context.clone(),
+            paths: config.paths(),
+            node: node.clone(),
+            events: events.clone(),
+            runtime: runtime.clone(),
+            mounts: self.mounts.clone(),
+            images: images.clone(),
+            image_mounts: KeyedLock::default(),
+            set_ups: KeyedLock::default(),
+            claim_locks: KeyedLock::default(),
+            device_mounts: KeyedLock::default(),
+            csi: self.csi.clone(),
+            projector: projector.clone(),
+            states: Default::default(),
+        }
     }
 
     fn probe_manager(&self) -> ProbeManager {

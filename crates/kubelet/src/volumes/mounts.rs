@@ -105,7 +105,7 @@ impl VolumeManager {
         if pvc::device_link(&pod_dir, &volume.name).is_symlink() {
             return Err(ConfigError::new(pvc::mounted_block_volume(&volume.name)));
         }
-        self.check_linked_path(&pod_dir, volume)?;
+        self.check_local_path(pod, volume)?;
         let mut path = volume_path(&pod_dir, volume);
         if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
             return Err(ConfigError::new(format!(

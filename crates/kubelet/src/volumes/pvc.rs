@@ -213,18 +213,14 @@ impl VolumeManager {
         }
     }
 
-    /// The runtime would create a missing path, and the container would start on an empty directory of another disk.
-    pub(super) fn check_linked_path(&self, pod_dir: &Path, volume: &Volume) -> Result<(), ConfigError> {
-        match read_link(pod_dir, volume) {
-            Some((_, target)) if !is_own_mount(&self.paths, &target) && !target.exists() => {
-                Err(ConfigError::new(format!(
-                    "path {} of volume {:?} does not exist",
-                    target.display(),
-                    volume.name
-                )))
-            }
-            _ => Ok(()),
+    /// The runtime would create the missing directory of a local volume, and the container would start without its data. For
+    /// a hostPath volume that is intended.
+    pub(super) fn check_local_path(&self, pod: &Pod, volume: &Volume) -> Result<(), ConfigError> {
+        let Some((_, target)) = read_link(&self.paths.pod_dir(uid(pod)), volume) else { return Ok(()) };
+        if is_own_mount(&self.paths, &target) || !self.is_local_volume(pod, volume) || target.exists() {
+            return Ok(());
         }
+        Err(ConfigError::new(format!("path {} of volume {:?} does not exist", target.display(), volume.name)))
     }
 
     pub(super) async fn read_claim(&self, pod: &Pod, name: &str) -> Result<PersistentVolumeClaim, String> {
@@ -278,12 +274,7 @@ impl VolumeManager {
                 .and_then(|()| host::files::make_dir(&path, 0o777))
                 .map_err(|error| error.to_string())?;
         }
-        let kind = match source.type_.as_deref().unwrap_or_default() {
-            // As the runtime would. From here on a missing path means that the volume was lost.
-            "" if !path.exists() => "DirectoryOrCreate",
-            kind => kind,
-        };
-        super::host_path(&path, kind)?;
+        super::host_path(&path, source.type_.as_deref().unwrap_or_default())?;
         Ok(path)
     }
 

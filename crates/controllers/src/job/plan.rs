@@ -231,6 +231,11 @@ impl Snapshot<'_> {
         }
     }
 
+    /// Without `completions`, the first pod that succeeds says that no work is left.
+    fn has_emptied_work_queue(&self) -> bool {
+        self.spec.completions.is_none() && self.tally.succeeded.total > 0
+    }
+
     fn wanted_active(&self) -> usize {
         if self.is_suspended() {
             return 0;
@@ -238,8 +243,8 @@ impl Snapshot<'_> {
         let parallelism = self.spec.parallelism.unwrap_or(1);
         let succeeded = self.tally.succeeded.total;
         let wanted = match self.spec.completions {
-            // The work queue is empty: the remaining pods finish what they have, whatever the parallelism is now.
-            None if succeeded > 0 => return self.active.len(),
+            // The remaining pods finish what they have, whatever the parallelism is now.
+            None if self.has_emptied_work_queue() => return self.active.len(),
             None => parallelism,
             Some(completions) => completions.saturating_sub(succeeded).min(parallelism),
         };
@@ -290,7 +295,16 @@ impl Snapshot<'_> {
         } else if self.is_deleting() {
             // Its pods are neither stopped nor started any more, so `Suspended` stays as it is.
         } else if self.is_suspended() {
-            conditions::report(&mut reported, "Suspended", "True", ("JobSuspended", "Job suspended"), now);
+            // Such a Job is not suspended, but complete, once its other pods have stopped.
+            if !self.has_emptied_work_queue() {
+                conditions::report(
+                    &mut reported,
+                    "Suspended",
+                    "True",
+                    ("JobSuspended", "Job suspended"),
+                    now,
+                );
+            }
         } else if conditions::has(&reported, "Suspended") {
             conditions::report(&mut reported, "Suspended", "False", ("JobResumed", "Job resumed"), now);
             start_time = Some(Time(now));

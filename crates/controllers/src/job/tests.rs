@@ -357,6 +357,14 @@ fn a_suspended_job_starts_anew() {
 }
 
 #[test]
+fn a_work_queue_job_that_has_succeeded_is_not_reported_as_suspended() {
+    let spec = json!({"completions": null, "parallelism": 2, "suspend": true});
+    let plan = planned(&spec, &json!({"succeeded": 1}), "a");
+    assert_eq!(plan.discard.len(), 1);
+    assert_eq!(plan.status.conditions.unwrap_or_default(), []);
+}
+
+#[test]
 fn pauses_grow() {
     let wake =
         |pods: &str| planned(&json!({}), &json!({}), pods).wake.map(|at| at.duration_since(now()).as_secs());

@@ -305,6 +305,9 @@ impl Volumes {
             let offers = volumes::offers_for(claim);
             let offered = offers.iter().filter_map(|offer| self.offers.get(offer)).flatten();
             let free = offered.filter(|(name, _)| !chosen.contains(name)).map(|(_, volume)| volume);
+            // As upstream, a pre-bound PV of another class is left to the volume binder, which may refuse it.
+            let free =
+                free.filter(|volume| volumes::class_of_volume(volume) == volumes::class_of_claim(claim));
             if let Some(volume) = volumes::best_match(claim, free, Some(node), true) {
                 return Ok(Some(volume.clone()));
             }

@@ -206,6 +206,18 @@ fn an_assumed_pv_is_reserved_until_forgotten() {
     assert_eq!(decided(&cache, &using(&["second"])), "b");
 }
 
+#[test]
+fn a_pre_bound_pv_of_another_class_does_not_prevent_provisioning() {
+    let mut cache = cluster();
+    let spec = json!({"accessModes": ["ReadOnlyMany"], "storageClassName": "local", "capacity": {"storage": "1Gi"},
+                      "claimRef": {"namespace": "default", "name": "data"}});
+    let volume = json!({"metadata": {"name": "other"}, "status": {"phase": "Available"}, "spec": spec});
+    cache.volumes_mut().set_volume("other", Some(parsed(&volume)));
+    set_claim(&mut cache, "data", "made", &json!({}), &json!({}));
+    let choices = cache.volumes().choose(&pending(&using(&["data"])), &node("a", &json!({})));
+    assert!(choices.expect("it can be provisioned")[0].volume.is_none());
+}
+
 /// A PV of the class `local` that every node reaches.
 fn set_network_volume(cache: &mut SchedulerCache, size: &str) {
     let spec =

@@ -30,7 +30,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def read_known_signatures() -> set[str]:
-    """Indented lines are signatures, below their reason."""
+    """Indented lines are signatures or seeds, below their reason."""
     lines = (Path(__file__).parent / "known.txt").read_text().splitlines()
     return {line.strip() for line in lines if line.startswith("  ")}
 
@@ -58,6 +58,8 @@ def run_scenarios(runner: Runner, seeds: list[int], options: argparse.Namespace,
             if finished % 100 == 0:
                 print(f"{finished} of {len(seeds)} scenarios have run", flush=True)
             signatures = {difference.signature for difference in outcome.differences}
+            if (listed := f"seed {outcome.seed}") in known and not signatures <= known:
+                signatures = {listed}
             if shown := signatures if options.show_known else signatures - known:
                 print_outcome(outcome, shown)
             counts.update(signatures)

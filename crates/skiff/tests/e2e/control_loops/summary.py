@@ -71,13 +71,21 @@ def fields_of(view: View, kind: Kind, thing: Json) -> Fields:
     content = {
         "terminating": is_terminating(thing),
         "labels": metadata.get("labels"),
-        "annotations": metadata.get("annotations"),
+        "annotations": _annotations_of(kind, thing),
         "finalizers": sorted(metadata.get("finalizers", [])),
         "owners": sorted(_describe_owner(owner) for owner in metadata.get("ownerReferences", [])),
         "spec": _spec_of(kind, thing),
         "status": _status_of(view, kind, thing),
     }
     return dict(_flatten(content))
+
+
+def _annotations_of(kind: Kind, thing: Json) -> Json:
+    annotations = thing["metadata"].get("annotations", {})
+    if kind is kinds.REPLICA_SET and thing["spec"]["replicas"] == 0:
+        # Nothing reads the Deployment's size from an empty ReplicaSet, and the stock controller leaves it stale there.
+        return {name: value for name, value in annotations.items() if not name.endswith("-replicas")}
+    return annotations
 
 
 def _describe_owner(owner: Json) -> str:

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use pod_rules::partial::PartialPod;
 use small_code::CollectBTree;
 
 use super::pod;
 use crate::revisions::{self, History, REVISION_LABEL};
+
+const DUPLICATE_GRACE: Duration = Duration::from_secs(60);
 
 /// The hash with which the pods of a revision are labelled. The name stands in for a missing label.
 pub(super) fn hash_of(revision: &ControllerRevision) -> &str {
@@ -21,6 +25,14 @@ pub(super) fn duplicates(history: &History) -> Vec<Arc<ControllerRevision>> {
     let newest = &history.newest;
     let others = history.all.iter().filter(|revision| revision.metadata.name != newest.metadata.name);
     others.filter(|revision| revision.data == newest.data).cloned().collect()
+}
+
+/// How much longer the duplicates of the newest revision are kept, if at all. Upstream does not reconcile when a client adds
+/// a revision, so the client can still work with the older one. A conformance test does.
+pub(super) fn grace_of_duplicates(history: &History, now: Timestamp) -> Option<Duration> {
+    let created = history.newest.metadata.creation_timestamp.as_ref()?.0;
+    let age = Duration::try_from(now.duration_since(created)).ok()?;
+    DUPLICATE_GRACE.checked_sub(age).filter(|left| !left.is_zero())
 }
 
 /// The oldest revisions beyond `limit`. Old revisions that still have pods are kept, but count against it.

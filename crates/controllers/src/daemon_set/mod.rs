@@ -156,6 +156,9 @@ impl Controller {
         }
         let next = self.next(&set, &owned, &snapshot, now).or_sooner(delay.map_or(Next::Done, Next::After));
         acted.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
+        if let Some(grace) = history::grace_of_duplicates(&history, now).filter(|_| !duplicates.is_empty()) {
+            return Ok(next.or_sooner(Next::After(grace)));
+        }
         let limit = set.spec.revision_history_limit.unwrap_or(10);
         let obsolete =
             if duplicates.is_empty() { history::beyond_limit(&history, &owned, limit) } else { duplicates };

@@ -124,6 +124,12 @@ fn a_duplicate_or_deleted_revision_restarts_no_daemon() {
         let metadata = json!({"name": "copy", "labels": labels, "ownerReferences": original["metadata"]["ownerReferences"]});
         let copy = json!({"metadata": metadata, "data": original["data"], "revision": 2});
         world.create(&format!("{APPS}/controllerrevisions"), copy).await;
+        assert_eq!(
+            world.list("apps/controllerrevisions").len(),
+            2,
+            "its creator may still need the older one"
+        );
+        world.pass(60).await;
         assert_eq!(world.list("apps/controllerrevisions").len(), 1);
         assert_eq!(world.list("pods")[0]["metadata"]["labels"]["controller-revision-hash"], "copy");
 

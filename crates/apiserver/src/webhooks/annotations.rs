@@ -42,15 +42,14 @@ impl Invocation<'_> {
 
     /// A patch shows parts of the object, so it needs the level `Request`.
     pub fn patched(self, patch: &[u8]) {
-        telemetry::audit(Level::Request, |record| match serde_json::from_slice::<Value>(patch) {
-            Ok(patch) => {
+        telemetry::audit(Level::Request, |record| {
+            // It is empty if the webhook sent no operations.
+            if let Ok(patch) = serde_json::from_slice::<Value>(patch) {
                 record.annotate(
                     &self.key("patch"),
                     self.value(&format!(r#""patch":{patch},"patchType":"JSONPatch""#)),
                 );
             }
-            // The webhook sent no operations.
-            Err(_) => {}
         });
     }
 

@@ -23,6 +23,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--logs", type=Path, required=True, help="directory for the logs of controllers and schedulers")
     parser.add_argument("--seed", type=int, default=0, help="seed of the first scenario; each next one adds 1")
     parser.add_argument("--scenarios", type=int, default=1)
+    parser.add_argument("--also", type=int, nargs="*", default=[], metavar="SEED", help="further seeds to run")
     parser.add_argument("--family", action="append", choices=list(FAMILIES), help="run only the seeds of this family")
     parser.add_argument("--concurrency", type=int, default=20, help="how many scenarios run at once")
     parser.add_argument("--show-known", action="store_true", help="print known differences too")
@@ -75,7 +76,7 @@ def run_scenarios(runner: Runner, seeds: list[int], options: argparse.Namespace,
 
 
 def main(options: argparse.Namespace) -> bool:
-    all_seeds = range(options.seed, options.seed + options.scenarios)
+    all_seeds = [*options.also, *range(options.seed, options.seed + options.scenarios)]
     seeds = [seed for seed in all_seeds if not options.family or family_of(seed) in options.family]
     if not seeds:
         sys.exit("no scenario matches the options")

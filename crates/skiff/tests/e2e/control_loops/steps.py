@@ -1,6 +1,7 @@
 """Steps that several families of scenarios use."""
 
 import json
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
@@ -18,6 +19,8 @@ TAINT_KEY = "test.example/taint"
 #: The pod garbage collector looks every 20 s, and gives a deleted node 40 s to come back.
 POD_GC_SECONDS = 20
 DELETED_NODE_SECONDS = 2 * POD_GC_SECONDS + 40
+#: How long an evicted pod takes to stop.
+EVICTED_POD_SECONDS = 1
 
 
 def outcome(response: Response) -> int:
@@ -167,7 +170,13 @@ def delete_pod(random: Random) -> Step:
 
 def _evict(scope: Scope, pod: Json) -> int:
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name_of(pod)}}
-    return outcome(scope.cluster.api.send("POST", POD.path(scope.name, f"{name_of(pod)}/eviction"), eviction))
+    # A StatefulSet's pod that is back before the budget's controller has seen it go counts as disrupted for two minutes.
+    held_before = scope.view.holds_terminations
+    scope.view.holds_terminations = True
+    result = outcome(scope.cluster.api.send("POST", POD.path(scope.name, f"{name_of(pod)}/eviction"), eviction))
+    time.sleep(EVICTED_POD_SECONDS)
+    hold_terminations(held_before).action(scope)
+    return result
 
 
 def evict_pod(random: Random) -> Step:

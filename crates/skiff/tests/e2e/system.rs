@@ -191,8 +191,10 @@ fn an_upgrade_takes_over_and_no_container_notices() {
 
 /// The machine's state that uninstalling must restore.
 fn machine(cluster: &Cluster) -> String {
+    // `ps` runs before the pipeline, whose programs it would otherwise see under any name while they start.
     cluster.inside(
-        "ps -e -o args= | grep -v -e 'ps -e' -e grep -e 'sh -c' -e 'sleep 3600' -e '^sort' | sort; ip -br link; ip -4 address; ip route; ip rule; \
+        "processes=$(ps -e -o args=); echo \"$processes\" | grep -v -e 'ps -e' -e 'sh -c' -e 'sleep 3600' | sort; \
+         ip -br link; ip -4 address; ip route; ip rule; \
          nft list ruleset; findmnt -rn -o TARGET; ls -A /run/netns /etc/systemd/system /usr/local/bin /run/skiff 2>/dev/null; true",
     )
 }

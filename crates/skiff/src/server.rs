@@ -68,19 +68,20 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let token = ha.token_acceptor()?;
     token.accept(&certificates.pki)?;
     let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
+    let own = server.client(apiserver::loopback::identity());
+    // Before serving, because scripts read the token as soon as the server is ready.
+    join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     components.spawn_boxed(futures::FutureExt::map(serving, Ok));
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, &certificates, datastore.is_shared(), &shutdown, &mut components)?;
-    let own = server.client(apiserver::loopback::identity());
     components.spawn_boxed(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
     let settings = ClusterSettings::of(&flags.node, &flags.node.addressing);
     components.spawn_boxed(settings.publish(context.clone(), &plan.directory).await?);
     let connection = certificates.agent_connection();
-    join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
     components.spawn_boxed(renewal);

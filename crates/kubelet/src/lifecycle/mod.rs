@@ -10,6 +10,7 @@ mod restart;
 mod status;
 #[cfg(test)]
 mod tests;
+mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub use backoff::Backoff;
 pub use decide::{decide, is_over};
 pub use status::pod_status;
 pub(crate) use status::{delay_terminal_phase, go_duration};
+pub(crate) use transitions::keep_terminated_states;
 
 /// The `status.reason` of a pod that was evicted, or rejected under node pressure.
 pub(crate) const EVICTED: &str = "Evicted";

@@ -28,7 +28,8 @@ use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::lifecycle::resize::{Grants, is_under_way};
 use crate::lifecycle::{
-    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, is_over, pod_status,
+    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, is_over,
+    keep_terminated_states, pod_status,
 };
 use crate::node_info::NodeInfo;
 use crate::object_cache::ObjectCache;
@@ -248,6 +249,7 @@ impl PodWorker {
             delay_terminal_phase(&self.pod, &mut status);
         }
         self.deps.dra.delay_terminal_phase(&self.pod, &mut status);
+        keep_terminated_states(&self.pod, &mut status);
         status
     }
 

@@ -16,6 +16,7 @@ pub(crate) mod scheduling;
 mod seccomp_annotations;
 pub(crate) mod section;
 pub(crate) mod security;
+mod state_transitions;
 pub(crate) mod status;
 mod status_update;
 pub(crate) mod update;

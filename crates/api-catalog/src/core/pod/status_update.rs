@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::field::Errors;
 use api_machinery::resource::copy_field;
 use serde_json::{Value, json};
-use small_code::CollectBTree;
 
 use super::security::MAX_ID;
 use crate::at::At;
 use crate::check;
 use crate::check::table::{LABEL, QUALIFIED, SUBDOMAIN};
-use crate::fill::{at, each_mut, get, items, keep_old, object_at, set, text};
+use crate::fill::{each_mut, get, items, keep_old, object_at, set, text};
 
 const NOT_NEGATIVE: &str = "must be a non-negative integer";
 
@@ -73,10 +72,7 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     if status.get("qosClass").is_set() && before.get("qosClass").is_set() {
         check::immutable(&status.get("qosClass"), &before.get("qosClass"), e);
     }
-    no_revival(&status.get("containerStatuses"), &before.get("containerStatuses"), &old["spec"], e);
-    // No restart policy applies to ephemeral containers. Init containers run again in a new sandbox.
-    let ephemeral = "ephemeralContainerStatuses";
-    no_revival(&status.get(ephemeral), &before.get(ephemeral), &Value::Null, e);
+    super::state_transitions::validate(&status, &before, &old["spec"], e);
     claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), e);
     extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], e);
     addresses(&status.get("podIPs"), e);
@@ -204,40 +200,4 @@ fn linux_user(user: &At, spec: &At, e: &mut Errors) {
     check::between(&user.get("uid"), 0, MAX_ID, e);
     check::between(&user.get("gid"), 0, MAX_ID, e);
     user.get("supplementalGroups").items().for_each(|group| check::between(&group, 0, MAX_ID, e));
-}
-
-/// A terminated container that does not restart may not leave that state.
-fn no_revival(new: &At, old: &At, spec: &Value, e: &mut Errors) {
-    let running = new.array().iter().filter(|now| at(now, &["state", "terminated"]).is_none());
-    let running: BTreeSet<&str> = running.map(|now| text(now, "name")).collect_btree();
-    for (index, before) in old.array().iter().enumerate() {
-        let (Some(ended), name) = (at(before, &["state", "terminated"]), text(before, "name")) else {
-            continue;
-        };
-        if running.contains(name) && !restarts(spec, name, ended["exitCode"].as_i64().unwrap_or(0)) {
-            new.index(index).get("state").forbidden(e, "may not be transitioned to non-terminated state");
-        }
-    }
-}
-
-/// Whether the pod's policy, or the container's own policy or rules, restart it after this exit.
-fn restarts(spec: &Value, name: &str, exit_code: i64) -> bool {
-    let by_policy = |holder: &Value| match text(holder, "restartPolicy") {
-        "Always" => true,
-        policy => policy == "OnFailure" && exit_code != 0,
-    };
-    let by_rule = |rule: &Value| {
-        let listed =
-            rule["exitCodes"]["values"].as_array().is_some_and(|codes| codes.contains(&exit_code.into()));
-        listed == (rule["exitCodes"]["operator"] == "In")
-    };
-    // A rule of any container can restart all of them.
-    let restarts_all = |container: &Value| {
-        items(container, "restartPolicyRules").any(|rule| rule["action"] == "RestartAllContainers")
-    };
-    by_policy(spec)
-        || items(spec, "containers").chain(items(spec, "initContainers")).any(restarts_all)
-        || items(spec, "containers")
-            .filter(|container| text(container, "name") == name)
-            .any(|container| by_policy(container) || items(container, "restartPolicyRules").any(by_rule))
 }

@@ -140,6 +140,21 @@ pub(crate) fn unmount_and_remove(mounts: &dyn Mounts, directory: &Path) -> std::
     host::remove::remove_tree(directory)
 }
 
+/// A path without `.`, `..`, and leading, repeated or trailing slashes. Links are not followed.
+pub(crate) fn clean_path(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => {
+                parts.pop();
+            }
+            name => parts.push(name),
+        }
+    }
+    parts.join("/")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

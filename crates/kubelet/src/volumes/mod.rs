@@ -5,9 +5,11 @@ mod claim_records;
 mod csi_checks;
 mod empty_dir;
 mod env_files;
+mod host_path;
 mod images;
 mod local;
 mod mounts;
+mod nested_mounts;
 mod nfs;
 mod pvc;
 mod states;
@@ -23,15 +25,17 @@ use component::Context;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use small_code::CollectBTree;
 use tokio::time::Instant;
 
 use self::empty_dir::Medium;
+use self::payload::Files;
 use crate::csi::{self, CsiManager};
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
-use crate::paths::{Paths, resolve_host_path};
+use crate::paths::{Paths, clean_path, resolve_host_path};
 use crate::pod::{uid, used_volumes};
 use crate::runtime::Runtime;
 use crate::volume_ownership;
@@ -100,6 +104,14 @@ struct MountedVolume<'a> {
     was_mounted: bool,
 }
 
+struct SetUpResult<'a> {
+    volume: &'a Volume,
+    /// This process had set it up before.
+    was_mounted: bool,
+    /// When the volume must be refreshed.
+    prepared: Result<Option<Timestamp>, VolumeError>,
+}
+
 pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if let Some(path) = &volume.host_path {
         return resolve_host_path(pod_dir, Path::new(&path.path));
@@ -158,19 +170,10 @@ impl VolumeManager {
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
         let mut to_check = Vec::new();
-        let volumes: Vec<&Volume> = used_volumes(pod).collect();
-        for volume in volumes {
-            let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
-            let (started, mut plugin) = (Instant::now(), plugin(volume));
-            let prepared = if pvc::is_claimed(volume) {
-                self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
-            } else {
-                let prepared = self.prepare_one(pod, pod_ips, volume).await;
-                prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
-            };
-            if let Some(plugin) = plugin {
-                self.states.set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
-            }
+        // All at once, as upstream: one slow driver or server must not add to the wait for the others.
+        let set_ups: Vec<_> =
+            used_volumes(pod).map(|volume| self.set_up_volume(pod, pod_ips, volume)).collect();
+        for SetUpResult { volume, was_mounted, prepared } in futures::future::join_all(set_ups).await {
             if prepared.is_ok() && (volume.csi.is_some() || pvc::is_claimed(volume)) {
                 let target = volume_path(&self.paths.pod_dir(uid(pod)), volume);
                 let driver = self.csi.driver_at(&target);
@@ -196,6 +199,22 @@ impl VolumeManager {
         first_error.map_or(Ok(refresh), Err)
     }
 
+    async fn set_up_volume<'a>(&self, pod: &Pod, pod_ips: &[String], volume: &'a Volume) -> SetUpResult<'a> {
+        let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
+        let started = Instant::now();
+        let mut plugin = plugin(volume);
+        let prepared = if pvc::is_claimed(volume) {
+            self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
+        } else {
+            let prepared = self.prepare_one(pod, pod_ips, volume).await;
+            prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
+        };
+        if let Some(plugin) = plugin {
+            self.states.set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
+        }
+        SetUpResult { volume, was_mounted, prepared }
+    }
+
     fn is_mount_point(&self, path: &Path) -> Result<bool, String> {
         Ok(self.mounts.under(path).map_err(|error| error.to_string())?.iter().any(|at| at == path))
     }
@@ -215,7 +234,11 @@ impl VolumeManager {
     ) -> Result<Option<Timestamp>, String> {
         let path = volume_path(&self.paths.pod_dir(uid(pod)), volume);
         if let Some(source) = &volume.host_path {
-            host_path(&path, source.type_.as_deref().unwrap_or_default())?;
+            // Only once, as upstream: a refresh must not create what an administrator has removed or unmounted.
+            if !self.states.is_mounted(uid(pod), &volume.name) {
+                host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())
+                    .map_err(|error| error.to_string())?;
+            }
             return Ok(None);
         }
         // An image volume is pulled when the first container that mounts it is created.
@@ -238,19 +261,29 @@ impl VolumeManager {
         }
         let gathered =
             self.projector.gather(pod, pod_ips, volume).await.map_err(|error| error.to_string())?;
-        let Some((mut files, refresh)) = gathered else { return Err(unsupported(volume)) };
+        let Some((files, refresh)) = gathered else { return Err(unsupported(volume)) };
+        self.write_files(pod, volume, &path, files).map_err(|error| error.to_string())?;
+        Ok(refresh)
+    }
+
+    /// Writes a configMap, secret, downwardAPI or projected volume.
+    fn write_files(&self, pod: &Pod, volume: &Volume, path: &Path, files: Files) -> std::io::Result<()> {
+        // The API accepts paths such as `./app.conf`, which charts often have.
+        let mut files: Files =
+            files.into_iter().map(|(path, file)| (clean_path(&path), file)).collect_btree();
         if volume_ownership::fs_group(pod).is_some() {
             files.values_mut().for_each(|file| file.mode |= 0o440);
         }
-        let secret = volume.secret.is_some() || volume.projected.is_some();
-        let medium = if secret { Medium::Memory { size: None } } else { Medium::Disk };
-        let mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
-        let generation = format!("{:016x}", self.context.entropy.u64());
-        self.create_directory(&path, medium)
-            .and_then(|_| volume_ownership::set_root(pod, &path, mode))
-            .and_then(|()| host::files::project(&path, &files, &generation))
-            .map_err(|error| error.to_string())?;
-        Ok(refresh)
+        let is_secret = volume.secret.is_some() || volume.projected.is_some();
+        self.create_directory(path, if is_secret { Medium::Memory { size: None } } else { Medium::Disk })?;
+        volume_ownership::set_root(pod, path, if volume.config_map.is_some() { 0o777 } else { 0o1777 })?;
+        for mount_point in nested_mounts::mount_points(pod, &volume.name, &files) {
+            host::files::make_dir_if_missing(&path.join(mount_point), 0o755)?;
+        }
+        // Upstream's name, by which programs that watch the volume leave the directory out.
+        let time = self.context.clock.now().strftime("%Y_%m_%d_%H_%M_%S");
+        let generation = format!("{time}.{}", self.context.entropy.u64() >> 32);
+        host::files::project(path, &files, &generation).map(drop)
     }
 
     /// Unmounts and removes the pod's volumes. Its containers must have stopped.
@@ -305,26 +338,4 @@ fn unsupported(volume: &Volume) -> String {
          persistentVolumeClaim, projected or secret",
         kind.map_or("", String::as_str)
     )
-}
-
-fn host_path(path: &Path, kind: &str) -> Result<(), String> {
-    use std::os::unix::fs::FileTypeExt;
-    let text = |error: std::io::Error| error.to_string();
-    let shown = path.display();
-    match kind {
-        "DirectoryOrCreate" if !path.exists() => return host::files::make_dir(path, 0o755).map_err(text),
-        "FileOrCreate" if !path.exists() => return host::files::write_atomic(path, b"", 0o644).map_err(text),
-        "" => return Ok(()),
-        _ => {}
-    }
-    let found = std::fs::metadata(path).map(|metadata| metadata.file_type());
-    let (word, fits) = match kind {
-        "DirectoryOrCreate" | "Directory" => ("a directory", found.is_ok_and(|found| found.is_dir())),
-        "FileOrCreate" | "File" => ("a file", found.is_ok_and(|found| found.is_file())),
-        "Socket" => ("a socket file", found.is_ok_and(|found| found.is_socket())),
-        "CharDevice" => ("a character device", found.is_ok_and(|found| found.is_char_device())),
-        "BlockDevice" => ("a block device", found.is_ok_and(|found| found.is_block_device())),
-        _ => return Err(format!("{kind} is an invalid volume type")),
-    };
-    if fits { Ok(()) } else { Err(format!("hostPath type check failed: {shown} is not {word}")) }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMou
 
 use super::{RuntimeImageMounts, VolumeManager, blocking, nfs, pvc, volume_path};
 use crate::isolation::PodIsolation;
-use crate::pod::{spec, uid};
+use crate::pod::{is_host_network, spec, uid};
 use crate::podspec::{ConfigError, expand, hosts_file};
 
 const HOSTS: &str = "/etc/hosts";
@@ -80,7 +80,7 @@ impl VolumeManager {
     }
 
     fn write_hosts_file(&self, pod: &Pod, pod_ips: &[String]) -> Result<PathBuf, ConfigError> {
-        let node = std::fs::read_to_string(HOSTS).unwrap_or_default();
+        let node = if is_host_network(pod) { read_node_hosts()? } else { String::new() };
         let text = hosts_file(pod, pod_ips, &self.node.cluster.domain, &node);
         let path = self.paths.pod_dir(uid(pod)).join("etc-hosts");
         // Written in place: containers that have it mounted hold on to the file, not to its name.
@@ -171,7 +171,7 @@ impl VolumeManager {
         below: &str,
         place: PathBuf,
     ) -> Result<PathBuf, ConfigError> {
-        let (mounts, relative, at) = (self.mounts.clone(), PathBuf::from(below), place.clone());
+        let (mounts, relative, at) = (self.mounts.clone(), without_trailing_slash(below), place.clone());
         let bound =
             blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
         bound.map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
@@ -194,6 +194,20 @@ impl VolumeManager {
         let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
         Ok(has("seclabel") && has("rw") && !pvc::is_read_only(volume))
     }
+}
+
+/// The node's hosts file. A comment in another encoding than UTF-8 must not hide its entries.
+fn read_node_hosts() -> Result<String, ConfigError> {
+    match std::fs::read(HOSTS) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(ConfigError::new(format!("{HOSTS}: {error}"))),
+    }
+}
+
+/// Upstream accepts `app.conf/` for a file. A `..` stays, so that it is refused.
+fn without_trailing_slash(sub_path: &str) -> PathBuf {
+    Path::new(sub_path).components().collect()
 }
 
 /// Whether a volume is read-only in every container.

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{
 use pod_rules::volumes;
 
 use super::claim_records::ClaimRecord;
-use super::{VolumeError, VolumeManager, nfs, volume_dir};
+use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
 use crate::api::request;
 use crate::csi::{self, PublishError};
 use crate::paths::Paths;
@@ -274,7 +274,8 @@ impl VolumeManager {
                 .and_then(|()| host::files::make_dir(&path, 0o777))
                 .map_err(|error| error.to_string())?;
         }
-        super::host_path(&path, source.type_.as_deref().unwrap_or_default())?;
+        host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())
+            .map_err(|error| error.to_string())?;
         Ok(path)
     }
 

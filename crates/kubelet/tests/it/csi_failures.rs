@@ -163,6 +163,19 @@ async fn a_mount_does_not_prove_publication(machine: &Machine, driver: &Driver) 
     assert_eq!(driver.calls(), "publish unpublish");
 }
 
+async fn a_slow_volume_does_not_delay_the_next(machine: &Machine, driver: &Driver) {
+    driver.set_fault("publish", Fault::Hangs);
+    let mut container = shell(FOREVER);
+    container["volumeMounts"] = json!([{"name": "a", "mountPath": "/a"}, {"name": "b", "mountPath": "/b"}]);
+    let volumes = ["a", "b"].map(|name| json!({"name": name, "csi": {"driver": DRIVER}}));
+    let spec = json!({"containers": [container], "terminationGracePeriodSeconds": 1, "volumes": volumes});
+    let pod = machine.pod("two", spec);
+    until("both calls", || driver.calls.lock().expect("a lock").len() == 2).await;
+    driver.lift_faults();
+    machine.status(&pod, "ready", is_ready).await;
+    delete(machine, &pod).await;
+}
+
 async fn failed_unstaging_holds_the_volume_and_no_pod(machine: &mut Machine, driver: &Driver) {
     driver.set_fault("unstage", Fault::Refuses);
     let mut expected = Vec::new();
@@ -208,6 +221,8 @@ fn slow_and_failing_calls_leak_no_volume_and_hold_no_pod() {
             unpublishing_waits_for_publishing(&machine, &driver).await;
             driver.clear_calls();
             a_mount_does_not_prove_publication(&machine, &driver).await;
+            driver.clear_calls();
+            a_slow_volume_does_not_delay_the_next(&machine, &driver).await;
             driver.clear_calls();
             failed_unstaging_holds_the_volume_and_no_pod(&mut machine, &driver).await;
             machine.end().await;

@@ -47,6 +47,38 @@ fn image_volumes_are_read_only() {
     });
 }
 
+#[test]
+fn projected_volumes_take_nested_mounts_and_unclean_paths() {
+    isolated("volumes::projected_volumes_take_nested_mounts_and_unclean_paths", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let mut machine = Machine::new(&data);
+            machine.start();
+            machine.api.put("namespaces/default/configmaps/files", json!({"data": {"a": "1", "b": "2"}}));
+            let mut container = shell("[ $(cat /c/a /c/x/b /c/in/deep/b /file /c/replaced) = 12212 ]");
+            container["volumeMounts"] = json!([
+                {"name": "items", "mountPath": "/c"},
+                {"name": "whole", "mountPath": "/c/in/deep/"},
+                {"name": "whole", "mountPath": "/file", "subPath": "a/"},
+                {"name": "whole", "mountPath": "/c/replaced", "subPath": "b"},
+            ]);
+            let items = [("a", "./a"), ("b", "x//b/"), ("a", "replaced")];
+            let items = items.map(|(key, path)| json!({"key": key, "path": path}));
+            let volumes = json!([
+                {"name": "items", "configMap": {"name": "files", "items": items}},
+                {"name": "whole", "configMap": {"name": "files"}},
+            ]);
+            let spec = json!({"containers": [container], "restartPolicy": "Never", "volumes": volumes});
+            let path = machine.pod("reader", spec);
+            let is_over =
+                |status: &serde_json::Value| status["phase"] == "Succeeded" || status["phase"] == "Failed";
+            let status = machine.status(&path, "over", is_over).await;
+            assert_eq!(status["phase"], "Succeeded", "{status:#}");
+            machine.end().await;
+        });
+    });
+}
+
 /// containerd's snapshots, as `ctr` lists them.
 fn snapshots(data: &Path) -> String {
     let layout = Layout::under(data);

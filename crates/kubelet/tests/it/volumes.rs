@@ -74,6 +74,8 @@ fn projected_volumes_take_nested_mounts_and_unclean_paths() {
                 |status: &serde_json::Value| status["phase"] == "Succeeded" || status["phase"] == "Failed";
             let status = machine.status(&path, "over", is_over).await;
             assert_eq!(status["phase"], "Succeeded", "{status:#}");
+            machine.api.delete_pod(&path, 1);
+            machine.gone(&path).await;
             machine.end().await;
         });
     });

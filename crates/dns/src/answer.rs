@@ -1,21 +1,15 @@
 //! Turns a query into a response, or into the decision to forward it. Pure.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-use simple_dns::rdata::{A, AAAA, CNAME, OPT, PTR, RData, SOA, SRV, TXT};
-use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
+use simple_dns::rdata::RData;
+use simple_dns::{Packet, PacketFlag, ResourceRecord};
 
+pub use crate::message::Transport;
+use crate::message::{InvalidQuery, Name, Query, Record, RecordData, Response, ResponseCode, record_type};
+use crate::records::{self, Resolution};
 use crate::wire;
-use crate::zone::{Lookup, RecordData, Zone};
-
-/// Record TTL in seconds: short, since endpoints change.
-const TTL: u32 = 5;
-/// The UDP payload that every client accepts (RFC 1035), and the largest sent (RFC 9715, to avoid fragmentation).
-const MIN_UDP_PAYLOAD: u16 = 512;
-const MAX_UDP_PAYLOAD: u16 = 1232;
-/// The size of a record with a compressed name and no data.
-const MIN_RECORD_BYTES: usize = 12;
+use crate::zone::Zone;
 
 /// The outcome of resolving a query in the zone.
 #[derive(Debug)]
@@ -30,13 +24,13 @@ pub enum Verdict {
     Ignore,
 }
 
-/// The transport of a response, which limits its size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Transport {
-    /// One datagram.
-    Udp,
-    /// Up to 64 KiB.
-    Tcp,
+impl From<InvalidQuery> for Verdict {
+    fn from(invalid: InvalidQuery) -> Self {
+        match invalid {
+            InvalidQuery::NotAQuery => Self::Ignore,
+            InvalidQuery::Rejected(response) => Self::Answer(response),
+        }
+    }
 }
 
 /// Answers a query from the zone, with the records in the zone's order.
@@ -44,258 +38,88 @@ pub fn answer(zone: &Zone, query: &[u8], transport: Transport) -> Verdict {
     rotated_answer(zone, query, transport, 0)
 }
 
-/// Answers a query from the zone, with the records rotated by `rotation`, since most clients use only the first.
+/// Answers a query from the zone, with the addresses rotated by `rotation`, since most clients use only the first.
 pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation: u64) -> Verdict {
-    let Ok(packet) = Packet::parse(query) else { return malformed(query) };
-    if packet.has_flags(PacketFlag::RESPONSE) {
-        return Verdict::Ignore;
+    let query = match Query::parse(query) {
+        Ok(query) => query,
+        Err(invalid) => return invalid.into(),
+    };
+    if let Some(code) = refusal(&query) {
+        return Verdict::Answer(Response::error(code).encode(&query, transport));
     }
-    let [question] = packet.questions.as_slice() else { return fail(&packet, RCODE::FormatError) };
-    if packet.opcode() != OPCODE::StandardQuery {
-        return fail(&packet, RCODE::NotImplemented);
-    }
-    if matches!(question.qtype, QTYPE::AXFR | QTYPE::IXFR) {
-        return fail(&packet, RCODE::Refused);
-    }
-    let mut reply = reply_to(&packet);
-    match fill(zone, question, &mut reply) {
-        Filled::Complete => {
-            rotate(&mut reply.answers, rotation);
-            finish(reply, &packet, transport)
+    match records::resolve(zone, &query) {
+        Resolution::Complete(mut response) => {
+            rotate_addresses(&mut response.answers, rotation);
+            Verdict::Answer(response.encode(&query, transport))
         }
-        Filled::NotOurs => Verdict::Forward,
-        Filled::NotYet => fail(&packet, RCODE::ServerFailure),
-        Filled::Leads(target) => match question_about(&target, question, &packet) {
-            Ok(query) => Verdict::Follow(query),
-            Err(_) => fail(&packet, RCODE::ServerFailure),
-        },
+        Resolution::Outside => Verdict::Forward,
+        Resolution::External { target, .. } => Verdict::Follow(query.encode_for(&target)),
     }
 }
 
-/// The response to a query for a CNAME of an external name, given the upstream's response for that name.
+fn refusal(query: &Query) -> Option<ResponseCode> {
+    if matches!(query.record_type, record_type::AXFR | record_type::IXFR) {
+        return Some(ResponseCode::Refused);
+    }
+    query.edns.filter(|edns| edns.version != 0).map(|_| ResponseCode::BadVersion)
+}
+
+/// The response to a query for a CNAME of an external name, given the upstream's response for that name, which is empty
+/// if there was none. As in CoreDNS, the CNAME is returned without an error whatever became of its target.
 pub fn followed(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport) -> Verdict {
-    let (Ok(packet), Ok(outside)) = (Packet::parse(query), Packet::parse(upstream)) else {
-        return malformed(query);
+    let query = match Query::parse(query) {
+        Ok(query) => query,
+        Err(invalid) => return invalid.into(),
     };
-    let [question] = packet.questions.as_slice() else { return fail(&packet, RCODE::FormatError) };
-    let mut reply = reply_to(&packet);
-    match fill(zone, question, &mut reply) {
-        Filled::Leads(_) => {}
+    let Resolution::External { aliases, .. } = records::resolve(zone, &query) else {
         // The CNAME was removed during the upstream query.
-        _ => return fail(&packet, RCODE::ServerFailure),
+        return Verdict::Answer(Response::error(ResponseCode::ServerFailure).encode(&query, transport));
+    };
+    let mut response = Response { answers: aliases, ..Response::default() };
+    if let Ok(upstream) = Packet::parse(upstream) {
+        response.answers.extend(upstream.answers.iter().filter_map(address_or_alias));
+        response.is_truncated = upstream.has_flags(PacketFlag::TRUNCATION);
     }
-    reply.answers.extend(outside.answers.iter().map(|record| record.clone().into_owned()));
-    *reply.rcode_mut() = outside.rcode();
-    if outside.has_flags(PacketFlag::TRUNCATION) {
-        reply.set_flags(PacketFlag::TRUNCATION);
-    }
-    finish(reply, &packet, transport)
+    Verdict::Answer(response.encode(&query, transport))
+}
+
+fn address_or_alias(record: &ResourceRecord<'_>) -> Option<Record> {
+    let data = match &record.rdata {
+        RData::A(a) => RecordData::Address(Ipv4Addr::from_bits(a.address).into()),
+        RData::AAAA(aaaa) => RecordData::Address(Ipv6Addr::from_bits(aaaa.address).into()),
+        RData::CNAME(alias) => RecordData::Cname(Name::from_labels(alias.0.as_bytes())?),
+        _ => return None,
+    };
+    Some(Record { owner: Name::from_labels(record.name.as_bytes())?, ttl_seconds: record.ttl, data })
 }
 
 /// The name in a query, in lower case without the final dot.
 pub fn queried_name(query: &[u8]) -> Option<String> {
-    let name = Packet::parse(query).ok()?.questions.first()?.qname.to_string();
-    Some(name.trim_end_matches('.').to_ascii_lowercase())
+    Some(Query::parse(query).ok()?.name.to_lowercase())
 }
 
-/// A response that was received over TCP, truncated for the client that sent `query` over UDP.
+/// An upstream's response, truncated if it is too large for the client that sent `query` over UDP.
 pub fn fit_datagram(query: &[u8], response: Vec<u8>) -> Option<Vec<u8>> {
-    fit(&Packet::parse(query).ok()?, response, Transport::Udp)
-}
-
-/// CNAMEs stay first: resolvers follow the chain in order.
-fn rotate(records: &mut [ResourceRecord<'_>], rotation: u64) {
-    let aliases = records.iter().take_while(|record| matches!(record.rdata, RData::CNAME(_))).count();
-    let rest = &mut records[aliases..];
-    if let Some(steps) = rotation.checked_rem(rest.len() as u64) {
-        rest.rotate_left(usize::try_from(steps).unwrap_or(0));
+    let query = Query::parse(query).ok()?;
+    let limit = query.size_limit(Transport::Udp);
+    if response.len() <= limit {
+        return Some(response);
     }
+    wire::truncate(&response, limit, &query.response_option(ResponseCode::NoError))
 }
 
-/// How far the zone could answer.
-enum Filled {
-    Complete,
-    NotOurs,
-    NotYet,
-    /// Up to a CNAME for this external name.
-    Leads(String),
-}
-
-const MAX_CNAME_CHAIN: usize = 8;
-
-fn fill(zone: &Zone, question: &Question<'_>, reply: &mut Packet<'_>) -> Filled {
-    let mut owner = question.qname.clone().into_owned();
-    for _ in 0..MAX_CNAME_CHAIN {
-        let name = owner.to_string().to_ascii_lowercase();
-        match zone.look_up(name.trim_end_matches('.')) {
-            Lookup::Outside if reply.answers.is_empty() => return Filled::NotOurs,
-            Lookup::Outside => return Filled::Leads(name),
-            Lookup::NotYet => return Filled::NotYet,
-            Lookup::Missing => *reply.rcode_mut() = RCODE::NameError,
-            Lookup::Parent => {}
-            Lookup::Pod(address) => push(reply, &owner, question, &RecordData::Address(address)),
-            Lookup::Found(data) => {
-                data.iter().for_each(|data| push(reply, &owner, question, data));
-                if let Some(target) = alias(data, question) {
-                    owner = owned(target);
-                    continue;
-                }
-            }
-        }
-        break;
+/// CNAMEs stay first, since resolvers follow the chain in order. SRV and PTR records keep their order, as in CoreDNS.
+fn rotate_addresses(records: &mut [Record], rotation: u64) {
+    let others = records.iter().take_while(|record| !matches!(record.data, RecordData::Address(_))).count();
+    let addresses = &mut records[others..];
+    if let Some(steps) = rotation.checked_rem(addresses.len() as u64) {
+        addresses.rotate_left(usize::try_from(steps).unwrap_or(0));
     }
-    if reply.answers.is_empty() {
-        reply.name_servers.extend(authority(zone));
-    }
-    Filled::Complete
-}
-
-/// The CNAME target to follow. A query for the CNAME itself follows none.
-fn alias<'a>(data: &'a BTreeSet<RecordData>, question: &Question<'_>) -> Option<&'a str> {
-    if matches!(question.qtype, QTYPE::ANY | QTYPE::TYPE(TYPE::CNAME)) {
-        return None;
-    }
-    data.iter().find_map(|data| match data {
-        RecordData::Cname(target) => Some(target.as_str()),
-        _ => None,
-    })
-}
-
-/// The same query for another name, with the client's EDNS payload size.
-fn question_about(name: &str, question: &Question<'_>, packet: &Packet<'_>) -> simple_dns::Result<Vec<u8>> {
-    let mut query = Packet::new_query(packet.id());
-    query.set_flags(PacketFlag::RECURSION_DESIRED);
-    query.questions.push(Question::new(owned(name), question.qtype, question.qclass, false));
-    if let Some(option) = packet.opt() {
-        *query.opt_mut() = Some(own_option(option.udp_packet_size));
-    }
-    query.build_bytes_vec()
-}
-
-fn own_option(udp_packet_size: u16) -> OPT<'static> {
-    OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 }
 }
 
 /// A SERVFAIL response.
 pub fn server_failure(query: &[u8]) -> Option<Vec<u8>> {
-    match fail(&Packet::parse(query).ok()?, RCODE::ServerFailure) {
-        Verdict::Answer(bytes) => Some(bytes),
-        Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
-    }
-}
-
-fn reply_to<'a>(packet: &Packet<'a>) -> Packet<'a> {
-    let mut reply = Packet::new_reply(packet.id());
-    reply.questions.clone_from(&packet.questions);
-    reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER | PacketFlag::RECURSION_AVAILABLE);
-    if packet.has_flags(PacketFlag::RECURSION_DESIRED) {
-        reply.set_flags(PacketFlag::RECURSION_DESIRED);
-    }
-    // A query with EDNS gets a response with EDNS (RFC 6891).
-    if packet.opt().is_some() {
-        *reply.opt_mut() = Some(own_option(MAX_UDP_PAYLOAD));
-    }
-    reply
-}
-
-/// Adds a record if it has the queried type. A CNAME matches every type.
-fn push(reply: &mut Packet<'_>, owner: &Name<'_>, question: &Question<'_>, data: &RecordData) {
-    let (kind, data) = match data {
-        RecordData::Address(IpAddr::V4(address)) => (TYPE::A, RData::A(A { address: address.to_bits() })),
-        RecordData::Address(IpAddr::V6(address)) => {
-            (TYPE::AAAA, RData::AAAA(AAAA { address: address.to_bits() }))
-        }
-        RecordData::Cname(target) => (TYPE::CNAME, RData::CNAME(CNAME(owned(target)))),
-        RecordData::Ptr(target) => (TYPE::PTR, RData::PTR(PTR(owned(target)))),
-        RecordData::Srv(port, target) => {
-            (TYPE::SRV, RData::SRV(SRV { priority: 0, weight: 100, port: *port, target: owned(target) }))
-        }
-        RecordData::Txt(text) => match TXT::new().with_string(text) {
-            Ok(text) => (TYPE::TXT, RData::TXT(text.into_owned())),
-            Err(_) => return,
-        },
-    };
-    let requested =
-        matches!(question.qtype, QTYPE::ANY) || question.qtype == QTYPE::TYPE(kind) || kind == TYPE::CNAME;
-    if requested {
-        reply.answers.push(ResourceRecord::new(owner.clone().into_owned(), CLASS::IN, TTL, data));
-    }
-}
-
-/// Names of the zone come from validated objects; the domain from a validated flag.
-fn owned(name: &str) -> Name<'static> {
-    Name::new_unchecked(name).into_owned()
-}
-
-/// The SOA record, which allows negative caching for the usual TTL.
-fn authority(zone: &Zone) -> Option<ResourceRecord<'static>> {
-    let soa = SOA {
-        mname: owned(&format!("ns.dns.{}", zone.domain())),
-        rname: owned(&format!("hostmaster.{}", zone.domain())),
-        serial: 1,
-        refresh: 7200,
-        retry: 1800,
-        expire: 86400,
-        minimum: TTL,
-    };
-    Some(ResourceRecord::new(owned(zone.domain()), CLASS::IN, TTL, RData::SOA(soa)))
-}
-
-fn finish(mut reply: Packet<'_>, query: &Packet<'_>, transport: Transport) -> Verdict {
-    // No more than this can fit, so the rest need not be encoded.
-    reply.answers.truncate(size_limit(query, transport) / MIN_RECORD_BYTES + 1);
-    match reply.build_bytes_vec_compressed().ok().and_then(|bytes| fit(query, bytes, transport)) {
-        Some(bytes) => Verdict::Answer(bytes),
-        None => fail(query, RCODE::ServerFailure),
-    }
-}
-
-fn size_limit(query: &Packet<'_>, transport: Transport) -> usize {
-    match transport {
-        Transport::Tcp => usize::from(u16::MAX),
-        Transport::Udp => {
-            let offered = query.opt().map_or(MIN_UDP_PAYLOAD, |option| option.udp_packet_size);
-            usize::from(offered.clamp(MIN_UDP_PAYLOAD, MAX_UDP_PAYLOAD))
-        }
-    }
-}
-
-/// The response, or as many of its answer records as fit.
-fn fit(query: &Packet<'_>, response: Vec<u8>, transport: Transport) -> Option<Vec<u8>> {
-    let limit = size_limit(query, transport);
-    if response.len() <= limit {
-        return Some(response);
-    }
-    let option = wire::option_record(MAX_UDP_PAYLOAD);
-    wire::truncate(&response, limit, if query.opt().is_some() { &option } else { &[] })
-}
-
-fn fail(query: &Packet<'_>, code: RCODE) -> Verdict {
-    let mut reply = reply_to(query);
-    reply.remove_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-    *reply.rcode_mut() = code;
-    built(&reply)
-}
-
-fn built(reply: &Packet<'_>) -> Verdict {
-    match reply.build_bytes_vec_compressed() {
-        Ok(bytes) => Verdict::Answer(bytes),
-        Err(error) => {
-            tracing::warn!(%error, "failed to encode a DNS response");
-            Verdict::Ignore
-        }
-    }
-}
-
-/// A header is enough for a FORMERR response.
-fn malformed(query: &[u8]) -> Verdict {
-    let Some((header, _)) = query.split_first_chunk::<12>() else { return Verdict::Ignore };
-    if header[2] & 0x80 != 0 {
-        return Verdict::Ignore;
-    }
-    let mut reply = Packet::new_reply(u16::from_be_bytes([header[0], header[1]]));
-    *reply.rcode_mut() = RCODE::FormatError;
-    built(&reply)
+    Some(Response::error(ResponseCode::ServerFailure).encode(&Query::parse(query).ok()?, Transport::Udp))
 }
 
 #[cfg(test)]
@@ -304,22 +128,24 @@ mod tests {
     use k8s_openapi::api::core::v1::Service;
     use k8s_openapi::api::discovery::v1::EndpointSlice;
     use k8s_openapi::serde_json::{from_value, json};
-    use simple_dns::QCLASS;
+    use simple_dns::{CLASS, Name, QCLASS, Question, RCODE, TYPE};
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
 
     fn zone(endpoints: usize) -> Zone {
-        let service: Box<Service> = from_value(json!({
+        let service: Service = from_value(json!({
             "metadata": {"name": "web", "namespace": "shop"}, "spec": {"clusterIP": "None", "ports": [{"port": 80}]}
         }))
         .unwrap();
         let addresses: Vec<_> = (0..endpoints)
             .map(|n| json!({"addresses": [format!("10.42.{}.{}", n / 250, n % 250 + 1)]}))
             .collect();
-        let slice: Box<EndpointSlice> = from_value(json!({
+        let slice: EndpointSlice = from_value(json!({
             "metadata": {"name": "s", "namespace": "shop", "labels": {"kubernetes.io/service-name": "web"}},
             "addressType": "IPv4", "endpoints": addresses, "ports": []
         }))
         .unwrap();
-        Zone::build("cluster.local", &[service], &[slice])
+        Zone::build("cluster.local", &[Arc::new(service)], &[Arc::new(slice)])
     }
 
     fn query(name: &str, kind: TYPE) -> Vec<u8> {

@@ -31,7 +31,8 @@ const DOWN_TIMEOUT: Duration = Duration::from_millis(250);
 const PROBE_DELAY: Duration = Duration::from_millis(500);
 /// The most servers that are remembered as down.
 const MAX_DOWN: usize = 1024;
-const MAX_RESPONSE_BYTES: usize = 4096;
+/// The largest datagram: a client may offer that size, and a smaller buffer would cut the response unnoticed.
+const MAX_RESPONSE_BYTES: usize = 65_535;
 
 /// The upstream name servers, in order.
 #[derive(Clone, Debug)]
@@ -136,7 +137,11 @@ impl Forwarder {
         }
         let mut response = last?;
         response[..2].copy_from_slice(id);
-        Some(response)
+        match transport {
+            // Some servers ignore the client's size, and Go's resolver then fails instead of retrying over TCP.
+            Transport::Udp => fit_datagram(query, response),
+            Transport::Tcp => Some(response),
+        }
     }
 
     fn fresh_id(&self) -> [u8; 2] {
@@ -226,7 +231,7 @@ impl Forwarder {
         }
         let whole =
             self.exchange_and_probe(over_tcp, query).await.filter(|whole| !wire::is_server_error(whole));
-        whole.and_then(|whole| fit_datagram(query, whole)).unwrap_or(response)
+        whole.unwrap_or(response)
     }
 }
 
@@ -242,12 +247,12 @@ async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let socket = UdpSocket::bind(any).await?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
-    let mut answer = vec![0; MAX_RESPONSE_BYTES];
+    let mut answer = Vec::with_capacity(MAX_RESPONSE_BYTES);
     loop {
-        let length = socket.recv(&mut answer).await?;
+        answer.clear();
+        let length = socket.recv_buf(&mut answer).await?;
         // Other datagrams are ignored; the real response may still arrive.
         if length >= 12 && answer[..2] == query[..2] && answer[2] & 0x80 != 0 {
-            answer.truncate(length);
             return Ok(answer);
         }
     }

@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::forward::{Forwarder, Upstreams};
+use crate::namespaces_and_nodes::NamespacesAndNodes;
 use crate::redirect::{self, Role};
 use crate::server::{Error, Server};
 use crate::zone::{SharedZone, Zone};
@@ -80,7 +81,10 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
     };
     let stubs =
         config_maps::follow(context.clone(), config.domain.clone(), config.addresses.clone(), forwarder);
-    let work = async { tokio::join!(follow_services(&context, &config, &zone, &roles), keep_rules, stubs) };
+    let changed = Arc::new(Notify::new());
+    let others = NamespacesAndNodes::default();
+    let keep_zone = follow_services(&context, &config, &zone, &roles, &others, &changed);
+    let work = async { tokio::join!(keep_zone, others.start(&context, &changed), keep_rules, stubs) };
     context.shutdown.run_until_cancelled(work).await;
     if has_rules && let Err(error) = rules.release().await {
         tracing::warn!(%error, "failed to release the DNS packet rules");
@@ -167,10 +171,11 @@ async fn follow_services(
     config: &NodeConfig,
     zone: &SharedZone,
     roles: &watch::Sender<Option<Vec<Role>>>,
+    others: &NamespacesAndNodes,
+    changed: &Arc<Notify>,
 ) {
-    let changed = Arc::new(Notify::new());
-    let services: Informer<Service> = start(context, &changed);
-    let slices: Informer<EndpointSlice> = start(context, &changed);
+    let services: Informer<Service> = start(context, changed);
+    let slices: Informer<EndpointSlice> = start(context, changed);
     services.synced().await;
     slices.synced().await;
     let built_in = ObjectKey::new(role::NAMESPACE, role::SERVICE);
@@ -179,8 +184,11 @@ async fn follow_services(
             || services.is_unreadable(&built_in)
             || services.get(&built_in).is_some_and(|service| role::is_built_in(&service));
         let (services, slices) = (services.list(), slices.list());
-        let new = Arc::new(Zone::build(&config.domain, &services, &slices));
-        *zone.write().unwrap_or_else(PoisonError::into_inner) = new;
+        let new = Zone::build(&config.domain, &services, &slices)
+            .with_namespaces(others.namespace_names())
+            .with_nodes(others.node_addresses())
+            .with_name_server(config.addresses.clone());
+        *zone.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
         let role_of = |address: &IpAddr| match is_enabled && !role::is_replaced(*address, &services, &slices)
         {
             true => Role::Serving,

@@ -183,12 +183,13 @@ impl Shared {
             Verdict::Answer(bytes) => return Some(bytes),
             Verdict::Ignore => return None,
             Verdict::Forward => self.query_upstream(query, transport, tasks).await,
-            Verdict::Follow(other) => self.query_upstream(&other, transport, tasks).await.and_then(
-                |query_upstream| match followed(&self.zone(), query, &query_upstream, transport) {
+            Verdict::Follow(target_query) => {
+                let upstream = self.query_upstream(&target_query, transport, tasks).await.unwrap_or_default();
+                match followed(&self.zone(), query, &upstream, transport) {
                     Verdict::Answer(bytes) => Some(bytes),
                     Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
-                },
-            ),
+                }
+            }
         };
         answer.or_else(|| server_failure(query))
     }

@@ -32,12 +32,6 @@ pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>>
     Some(cut)
 }
 
-/// An OPT record without options that offers this UDP payload size.
-pub fn option_record(payload: u16) -> [u8; 11] {
-    let [high, low] = payload.to_be_bytes();
-    [0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]
-}
-
 /// Whether a response is truncated and has no answer record.
 pub fn is_truncated_and_empty(response: &[u8]) -> bool {
     response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, 6) == Some(0)
@@ -86,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_truncated_response_keeps_the_records_that_fit_and_its_option() {
-        for (option, kept) in [(&[][..], 30), (&option_record(1232)[..], 29)] {
+        for (option, kept) in [(&[][..], 30), (&[0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 0][..], 29)] {
             let cut = truncate(&response(100), 512, option).unwrap();
             let packet = Packet::parse(&cut).unwrap();
             assert!(cut.len() <= 512 && packet.has_flags(PacketFlag::TRUNCATION));

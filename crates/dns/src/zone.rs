@@ -1,41 +1,43 @@
-//! The cluster's names: a pure function of Services and EndpointSlices. Knows nothing of packets.
+//! The cluster's names: a pure function of Services, EndpointSlices, Namespaces and Nodes. Knows nothing of packets.
+//!
+//! The names are those of CoreDNS's `kubernetes` plugin with `pods insecure`, which go beyond the specification.
+//! The zone only indexes the objects and derives records for each query, so that a change is cheap.
+
+mod reverse;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Deref;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use small_code::CollectBTree;
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 /// The current zone. It is read for each query and replaced as a whole.
 pub type SharedZone = Arc<RwLock<Arc<Zone>>>;
 
-/// The data of a record.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RecordData {
-    /// A or AAAA.
-    Address(IpAddr),
-    /// CNAME, for an ExternalName Service.
-    Cname(String),
-    /// PTR.
-    Ptr(String),
-    /// SRV: port and target.
-    Srv(u16, String),
-    /// TXT.
-    Txt(String),
+/// The internal addresses of each node, by its name.
+pub type NodeAddresses = BTreeMap<String, Vec<IpAddr>>;
+
+/// An address and port that a name leads to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The name of this address, for SRV records.
+    pub host: String,
+    /// The address.
+    pub address: IpAddr,
+    /// `None` if the Service or EndpointSlice has no port numbers.
+    pub port: Option<u16>,
 }
 
 /// The result of a lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Lookup<'a> {
-    /// The name exists; it may have no record of the type asked for.
-    Found(&'a BTreeSet<RecordData>),
-    /// A pod name, which encodes its address.
-    Pod(IpAddr),
-    /// The name exists only as the parent of others.
-    Parent,
+    /// One target for each address and matching port. Empty if the name exists only as the parent of others.
+    Targets(Vec<Target>),
+    /// The name is an alias of this one.
+    Alias(&'a str),
+    /// A node's name, which is outside the cluster domain.
+    Node(&'a [IpAddr]),
     /// The name is in the zone and does not exist.
     Missing,
     /// The name is in the zone, but the informers have not synced.
@@ -45,46 +47,113 @@ pub enum Lookup<'a> {
 }
 
 /// All names of the cluster, in lower case without the final dot.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Zone {
     domain: String,
-    known: bool,
-    names: BTreeMap<String, BTreeSet<RecordData>>,
-    parents: BTreeSet<String>,
+    has_synced: bool,
+    /// By namespace and name.
+    services: BTreeMap<String, BTreeMap<String, ServiceObjects>>,
+    /// `None` while the Namespaces are not known.
+    namespaces: Option<BTreeSet<String>>,
+    nodes: NodeAddresses,
+    name_server_addresses: Vec<IpAddr>,
+    /// Built by the first reverse query, since it reads every endpoint.
+    reverse_index: OnceLock<reverse::Index>,
+}
+
+#[derive(Debug, Default)]
+struct ServiceObjects {
+    service: Option<Arc<Service>>,
+    slices: Vec<Arc<EndpointSlice>>,
+}
+
+/// The labels before a Service's name. An empty one matches everything.
+#[derive(Clone, Copy, Default)]
+struct Filter<'a> {
+    hostname: &'a str,
+    port_name: &'a str,
+    protocol: &'a str,
+}
+
+impl<'a> Filter<'a> {
+    /// `labels` are in reverse order. CoreDNS does not require the underscores of `_port._protocol`.
+    fn parse(labels: &[&'a str]) -> Option<Self> {
+        let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
+        match *labels {
+            [] => Some(Self::default()),
+            [hostname] => Some(Self { hostname, ..Self::default() }),
+            [protocol, port] => Some(Self { hostname: "", port_name: bare(port), protocol: bare(protocol) }),
+            _ => None,
+        }
+    }
+
+    fn is_empty(self) -> bool {
+        self.hostname.is_empty() && self.port_name.is_empty() && self.protocol.is_empty()
+    }
+
+    /// The numbers of the matching ports. An object without ports still has addresses, so it counts as having one
+    /// port without a name, protocol or number.
+    fn matching_ports<'p>(
+        self,
+        ports: impl Iterator<Item = (&'p Option<String>, &'p Option<String>, Option<i32>)>,
+    ) -> Vec<Option<u16>> {
+        let matches = |wanted: &str, actual: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(actual);
+        let mut ports = ports.peekable();
+        if ports.peek().is_none() && self.port_name.is_empty() && self.protocol.is_empty() {
+            return vec![None];
+        }
+        ports
+            .filter(|(name, ..)| matches(self.port_name, name.as_deref().unwrap_or_default()))
+            .filter(|(_, protocol, _)| matches(self.protocol, protocol.as_deref().unwrap_or("TCP")))
+            .map(|(.., number)| number.and_then(|number| u16::try_from(number).ok()))
+            .collect()
+    }
 }
 
 impl Zone {
     /// The zone before the informers have synced. It never returns NXDOMAIN, which clients would cache.
     pub fn not_yet(domain: &str) -> Self {
-        Self { domain: domain.to_owned(), known: false, names: BTreeMap::new(), parents: BTreeSet::new() }
+        Self { domain: domain.trim_end_matches('.').to_ascii_lowercase(), ..Self::default() }
     }
 
     /// The zone of all Services and their slices.
-    pub fn build(
-        domain: &str,
-        services: &[impl Deref<Target = Service>],
-        slices: &[impl Deref<Target = EndpointSlice>],
-    ) -> Self {
-        let mut zone = Self { known: true, ..Self::not_yet(domain) };
-        zone.add(format!("dns-version.{domain}"), RecordData::Txt("1.1.0".to_owned()));
-        zone.add_parents(&format!("x.svc.{domain}"));
-        zone.add_parents(&format!("x.pod.{domain}"));
-        let mut by_service: BTreeMap<(&str, &str), Vec<&EndpointSlice>> = BTreeMap::new();
+    pub fn build(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Self {
+        let mut zone = Self { has_synced: true, ..Self::not_yet(domain) };
+        for service in services {
+            if let (Some(namespace), Some(name)) = (&service.metadata.namespace, &service.metadata.name) {
+                zone.objects_of(namespace, name).service = Some(service.clone());
+            }
+        }
         for slice in slices {
             let labels = slice.metadata.labels.as_ref();
             let service = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
             if let (Some(namespace), Some(service)) = (&slice.metadata.namespace, service) {
-                by_service.entry((namespace, service)).or_default().push(slice);
+                zone.objects_of(namespace, service).slices.push(slice.clone());
             }
         }
-        for service in services {
-            let (Some(namespace), Some(name)) = (&service.metadata.namespace, &service.metadata.name) else {
-                continue;
-            };
-            let slices = by_service.remove(&(namespace.as_str(), name.as_str())).unwrap_or_default();
-            zone.add_service(&format!("{name}.{namespace}.svc.{domain}"), service, &slices);
-        }
         zone
+    }
+
+    /// Adds the names of all Namespaces. Without them, pod names resolve in any namespace.
+    #[must_use]
+    pub fn with_namespaces(self, namespaces: Option<BTreeSet<String>>) -> Self {
+        Self { namespaces, ..self }
+    }
+
+    /// Adds the nodes' names, which k3s serves because the upstream servers often do not know them.
+    #[must_use]
+    pub fn with_nodes(self, nodes: NodeAddresses) -> Self {
+        Self { nodes, ..self }
+    }
+
+    /// Adds this server's own addresses.
+    #[must_use]
+    pub fn with_name_server(self, name_server_addresses: Vec<IpAddr>) -> Self {
+        Self { name_server_addresses, ..self }
+    }
+
+    fn objects_of(&mut self, namespace: &str, service: &str) -> &mut ServiceObjects {
+        self.services.entry(namespace.to_owned()).or_default().entry(service.to_owned()).or_default()
     }
 
     /// The domain that this zone is the authority for.
@@ -92,239 +161,144 @@ impl Zone {
         &self.domain
     }
 
+    /// The name for the zone's NS record, and its addresses. That is the DNS Service, if there is one.
+    pub fn name_server(&self) -> (String, &[IpAddr]) {
+        let service =
+            self.name_server_addresses.first().and_then(|address| self.service_with_address(*address));
+        (service.unwrap_or_else(|| format!("ns.dns.{}", self.domain)), &self.name_server_addresses)
+    }
+
     /// Looks a name up; `name` in lower case without the final dot.
     pub fn look_up(&self, name: &str) -> Lookup<'_> {
-        if let Some(data) = self.names.get(name) {
-            return Lookup::Found(data);
-        }
-        if self.parents.contains(name) {
-            return Lookup::Parent;
-        }
-        let Some(below) = name.strip_suffix(&self.domain) else { return Lookup::Outside };
-        if !below.is_empty() && !below.ends_with('.') {
-            return Lookup::Outside;
-        }
-        match pod_address(below) {
-            Some(address) => Lookup::Pod(address),
-            None if self.known => Lookup::Missing,
-            None => Lookup::NotYet,
-        }
-    }
-
-    fn add(&mut self, name: String, data: RecordData) {
-        let name = name.to_ascii_lowercase();
-        self.add_parents(&name);
-        self.names.entry(name).or_default().insert(data);
-    }
-
-    /// Names above a name exist too, though they have no records: NODATA, not NXDOMAIN (RFC 8020).
-    fn add_parents(&mut self, name: &str) {
-        let mut rest = name;
-        while let Some((_, parent)) = rest.split_once('.') {
-            if !parent.ends_with(&self.domain) {
-                return;
-            }
-            if !self.parents.insert(parent.to_owned()) {
-                return;
-            }
-            rest = parent;
-        }
-    }
-
-    fn add_service(&mut self, name: &str, service: &Service, slices: &[&EndpointSlice]) {
-        let Some(spec) = &service.spec else { return };
-        if spec.type_.as_deref() == Some("ExternalName") {
-            if let Some(target) = &spec.external_name {
-                self.add(
-                    name.to_owned(),
-                    RecordData::Cname(target.trim_end_matches('.').to_ascii_lowercase()),
-                );
-            }
-            return;
-        }
-        if spec.cluster_ip.as_deref() == Some("None") {
-            return self.add_headless(name, slices);
-        }
-        let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-        let addresses: BTreeSet<IpAddr> =
-            addresses.filter_map(|address| address.parse().ok()).collect_btree();
-        if addresses.is_empty() {
-            return;
-        }
-        for address in addresses {
-            self.add(name.to_owned(), RecordData::Address(address));
-            self.names.insert(reverse(address), BTreeSet::from([RecordData::Ptr(name.to_owned())]));
-        }
-        for port in spec.ports.as_deref().unwrap_or_default() {
-            let Ok(number) = u16::try_from(port.port) else { continue };
-            self.add_port(name, port.name.as_deref(), port.protocol.as_deref(), number, name);
-        }
-    }
-
-    /// Every ready endpoint by its own name, and all of them under the Service's.
-    fn add_headless(&mut self, name: &str, slices: &[&EndpointSlice]) {
-        for slice in slices.iter().filter(|slice| slice.address_type != "FQDN") {
-            for endpoint in slice.endpoints.as_deref().unwrap_or_default() {
-                let ready =
-                    endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true);
-                let address: Option<IpAddr> =
-                    endpoint.addresses.first().and_then(|address| address.parse().ok());
-                let (true, Some(address)) = (ready, address) else { continue };
-                let host =
-                    endpoint.hostname.clone().unwrap_or_else(|| address.to_string().replace(['.', ':'], "-"));
-                let host = format!("{host}.{name}");
-                self.add(name.to_owned(), RecordData::Address(address));
-                self.add(host.clone(), RecordData::Address(address));
-                self.names.insert(reverse(address), BTreeSet::from([RecordData::Ptr(host.clone())]));
-                for port in slice.ports.as_deref().unwrap_or_default() {
-                    let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) else { continue };
-                    self.add_port(name, port.name.as_deref(), port.protocol.as_deref(), number, &host);
-                }
-            }
-        }
-    }
-
-    fn add_port(
-        &mut self,
-        service: &str,
-        name: Option<&str>,
-        protocol: Option<&str>,
-        port: u16,
-        target: &str,
-    ) {
-        if let Some(name) = name.filter(|name| !name.is_empty()) {
-            let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
-            self.add(format!("_{name}._{protocol}.{service}"), RecordData::Srv(port, target.to_owned()));
-        }
-    }
-}
-
-/// `10.42.0.7` -> `7.0.42.10.in-addr.arpa`; of IPv6 each digit is a label below `ip6.arpa`.
-fn reverse(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("{d}.{c}.{b}.{a}.in-addr.arpa")
-        }
-        IpAddr::V6(address) => {
-            let digits =
-                address.octets().into_iter().rev().map(|octet| format!("{:x}.{:x}.", octet & 15, octet >> 4));
-            digits.chain(["ip6.arpa".to_owned()]).collect()
-        }
-    }
-}
-
-/// The address in `10-42-0-7.NAMESPACE.pod.` or `fd00--7.NAMESPACE.pod.`
-fn pod_address(below: &str) -> Option<IpAddr> {
-    let (address, namespace) = below.strip_suffix(".pod.")?.split_once('.')?;
-    if namespace.is_empty() || namespace.contains('.') {
-        return None;
-    }
-    [".", ":"].into_iter().find_map(|separator| address.replace('-', separator).parse().ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use k8s_openapi::serde_json::{Value, from_value, json};
-
-    fn zone(services: &[Value], slices: &[Value]) -> Zone {
-        let services: Vec<Box<Service>> =
-            services.iter().map(|value| from_value(value.clone()).unwrap()).collect();
-        let slices: Vec<Box<EndpointSlice>> =
-            slices.iter().map(|value| from_value(value.clone()).unwrap()).collect();
-        Zone::build("cluster.local", &services, &slices)
-    }
-
-    fn address(text: &str) -> RecordData {
-        RecordData::Address(text.parse().unwrap())
-    }
-
-    fn found(zone: &Zone, name: &str) -> Vec<RecordData> {
-        match zone.look_up(name) {
-            Lookup::Found(data) => data.iter().cloned().collect(),
-            other => panic!("{name}: {other:?}"),
-        }
-    }
-
-    #[test]
-    fn a_service_has_an_address_a_reverse_name_and_its_named_ports() {
-        let zone = zone(
-            &[json!({"metadata": {"name": "web", "namespace": "shop"},
-                     "spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "http", "port": 80}, {"port": 81}]}})],
-            &[],
-        );
-        let name = "web.shop.svc.cluster.local";
-        assert_eq!(found(&zone, name), [address("10.43.0.9")]);
-        assert_eq!(found(&zone, "9.0.43.10.in-addr.arpa"), [RecordData::Ptr(name.to_owned())]);
-        assert_eq!(found(&zone, &format!("_http._tcp.{name}")), [RecordData::Srv(80, name.to_owned())]);
-        assert_eq!(zone.look_up("shop.svc.cluster.local"), Lookup::Parent);
-        assert_eq!(zone.look_up("other.shop.svc.cluster.local"), Lookup::Missing);
-        assert_eq!(zone.look_up("example.org"), Lookup::Outside);
-        assert_eq!(zone.look_up("notcluster.local"), Lookup::Outside);
-    }
-
-    #[test]
-    fn names_lead_to_addresses_of_both_families() {
-        let headless = |family: &str, address: &str| {
-            json!({"metadata": {"name": family, "namespace": "shop", "labels": {"kubernetes.io/service-name": "db"}},
-                   "addressType": family, "endpoints": [{"addresses": [address]}]})
+        let prefix = name.strip_suffix(&self.domain);
+        let Some(prefix) = prefix.filter(|prefix| prefix.is_empty() || prefix.ends_with('.')) else {
+            return self.nodes.get(name).map_or(Lookup::Outside, |addresses| Lookup::Node(addresses));
         };
-        let zone = zone(
-            &[
-                json!({"metadata": {"name": "web", "namespace": "shop"},
-                       "spec": {"clusterIP": "fd00::9", "clusterIPs": ["fd00::9", "10.43.0.9"]}}),
-                json!({"metadata": {"name": "db", "namespace": "shop"}, "spec": {"clusterIP": "None"}}),
-            ],
-            &[
-                headless("IPv4", "10.42.0.7"),
-                headless("IPv6", "fd00:1::7"),
-                headless("FQDN", "db.example.com"),
-            ],
-        );
-        let name = "web.shop.svc.cluster.local";
-        assert_eq!(found(&zone, name), ["10.43.0.9", "fd00::9"].map(address));
-        let reversed = format!("9.{}0.0.d.f.ip6.arpa", "0.".repeat(27));
-        assert_eq!(found(&zone, &reversed), [RecordData::Ptr(name.to_owned())]);
-        assert_eq!(found(&zone, "db.shop.svc.cluster.local"), ["10.42.0.7", "fd00:1::7"].map(address));
-        assert_eq!(found(&zone, "fd00-1--7.db.shop.svc.cluster.local"), [address("fd00:1::7")]);
+        let labels: Vec<&str> = prefix.split_terminator('.').rev().collect();
+        // Only CoreDNS's parents exist without records. Any other such name, like `_tcp.web`, must be NXDOMAIN:
+        // musl ends its search at the first name that exists.
+        let found = match labels[..] {
+            [] | ["svc" | "pod" | "dns-version"] => Some(Lookup::Targets(Vec::new())),
+            ["dns", "ns"] => {
+                let target =
+                    |address: &IpAddr| Target { host: name.to_owned(), address: *address, port: None };
+                Some(Lookup::Targets(self.name_server_addresses.iter().map(target).collect()))
+            }
+            ["svc" | "pod", namespace] => {
+                self.has_namespace(namespace).then_some(Lookup::Targets(Vec::new()))
+            }
+            ["pod", namespace, pod, ref rest @ ..] => {
+                Filter::parse(rest).and_then(|_| self.look_up_pod(namespace, pod))
+            }
+            ["svc", namespace, service, ref rest @ ..] => {
+                Filter::parse(rest).and_then(|filter| self.look_up_service(namespace, service, filter))
+            }
+            _ => None,
+        };
+        found.unwrap_or(if self.has_synced { Lookup::Missing } else { Lookup::NotYet })
     }
 
-    #[test]
-    fn a_headless_service_names_each_ready_endpoint() {
-        let zone = zone(
-            &[json!({"metadata": {"name": "db", "namespace": "shop"},
-                     "spec": {"clusterIP": "None", "ports": [{"name": "sql", "port": 5432}]}})],
-            &[
-                json!({"metadata": {"name": "db-1", "namespace": "shop", "labels": {"kubernetes.io/service-name": "db"}},
-                     "addressType": "IPv4", "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}],
-                     "endpoints": [{"addresses": ["10.42.0.7"], "hostname": "db-0", "conditions": {"ready": true}},
-                                   {"addresses": ["10.42.0.8"], "conditions": {"ready": true}},
-                                   {"addresses": ["10.42.0.9"], "conditions": {"ready": false}}]}),
-            ],
-        );
-        let [first, second] = ["10.42.0.7", "10.42.0.8"].map(address);
-        assert_eq!(found(&zone, "db.shop.svc.cluster.local"), [first.clone(), second.clone()]);
-        assert_eq!(found(&zone, "db-0.db.shop.svc.cluster.local"), [first]);
-        assert_eq!(found(&zone, "10-42-0-8.db.shop.svc.cluster.local"), [second]);
-        assert_eq!(found(&zone, "_sql._tcp.db.shop.svc.cluster.local").len(), 2);
+    /// A Service proves its namespace, whose own event may come later.
+    fn has_namespace(&self, namespace: &str) -> bool {
+        self.services.contains_key(namespace)
+            || self.namespaces.as_ref().is_some_and(|all| all.contains(namespace))
     }
 
-    #[test]
-    fn external_names_and_pods() {
-        let zone = zone(
-            &[json!({"metadata": {"name": "mail", "namespace": "shop"},
-                     "spec": {"type": "ExternalName", "externalName": "mx.example.org"}})],
-            &[],
-        );
-        assert_eq!(
-            found(&zone, "mail.shop.svc.cluster.local"),
-            [RecordData::Cname("mx.example.org".to_owned())]
-        );
-        for (name, address) in [("10-42-0-7", "10.42.0.7"), ("fd00--7", "fd00::7")] {
-            let found = Lookup::Pod(address.parse().unwrap());
-            assert_eq!(zone.look_up(&format!("{name}.shop.pod.cluster.local")), found);
+    /// `10-42-0-7` or `fd00--7`. Whether a pod has the address is not checked.
+    fn look_up_pod(&self, namespace: &str, pod: &str) -> Option<Lookup<'_>> {
+        if self.namespaces.is_some() && !self.has_namespace(namespace) {
+            return None;
         }
-        assert_eq!(zone.look_up("10-42-0.shop.pod.cluster.local"), Lookup::Missing);
+        let address: IpAddr =
+            [".", ":"].into_iter().find_map(|separator| pod.replace('-', separator).parse().ok())?;
+        let host = format!("{pod}.{namespace}.pod.{}", self.domain);
+        Some(Lookup::Targets(vec![Target { host, address: address.to_canonical(), port: Some(0) }]))
     }
+
+    fn look_up_service(&self, namespace: &str, name: &str, filter: Filter<'_>) -> Option<Lookup<'_>> {
+        let objects = self.services.get(namespace)?.get(name)?;
+        let spec = objects.service.as_ref()?.spec.as_ref()?;
+        if spec.type_.as_deref() == Some("ExternalName") {
+            // An address is no valid target of a CNAME, and CoreDNS does not serve it as an A record either.
+            let target = spec.external_name.as_ref().filter(|target| target.parse::<IpAddr>().is_err())?;
+            return filter.is_empty().then(|| Lookup::Alias(target.trim_end_matches('.')));
+        }
+        let service_host = self.service_host(namespace, name);
+        // Endpoints have names under every Service: charts often give a StatefulSet one that has a cluster IP.
+        if spec.cluster_ip.as_deref() == Some("None") || !filter.hostname.is_empty() {
+            return look_up_endpoints(&objects.slices, &service_host, filter);
+        }
+        let ports = spec.ports.iter().flatten().map(|port| (&port.name, &port.protocol, Some(port.port)));
+        let mut targets = Vec::new();
+        for port in filter.matching_ports(ports) {
+            targets.extend(cluster_ips(spec).map(|address| Target {
+                host: service_host.clone(),
+                address,
+                port,
+            }));
+        }
+        (!targets.is_empty()).then_some(Lookup::Targets(targets))
+    }
+
+    fn service_host(&self, namespace: &str, name: &str) -> String {
+        format!("{name}.{namespace}.svc.{}", self.domain)
+    }
+}
+
+/// The ready endpoints that match. A name without any does not exist.
+fn look_up_endpoints<'a>(
+    slices: &'a [Arc<EndpointSlice>],
+    service_host: &str,
+    filter: Filter<'_>,
+) -> Option<Lookup<'a>> {
+    let mut targets = Vec::new();
+    let mut alias = None;
+    for slice in slices {
+        let ports = slice.ports.iter().flatten().map(|port| (&port.name, &port.protocol, port.port));
+        let ports = filter.matching_ports(ports);
+        if ports.is_empty() {
+            continue;
+        }
+        for (endpoint, address) in ready_addresses(slice) {
+            let hostname = endpoint_hostname(endpoint, address);
+            if !filter.hostname.is_empty() && filter.hostname != hostname {
+                continue;
+            }
+            let Ok(address) = address.parse() else {
+                // An endpoint of the address type FQDN is served like an ExternalName.
+                alias.get_or_insert(Lookup::Alias(address.trim_end_matches('.')));
+                continue;
+            };
+            let host = format!("{hostname}.{service_host}");
+            targets.extend(ports.iter().map(|port| Target { host: host.clone(), address, port: *port }));
+        }
+    }
+    if targets.is_empty() { alias } else { Some(Lookup::Targets(targets)) }
+}
+
+fn cluster_ips(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
+    let listed = spec.cluster_ips.as_deref().filter(|all| !all.is_empty());
+    listed.unwrap_or(spec.cluster_ip.as_slice()).iter().filter_map(|address| address.parse().ok())
+}
+
+/// Every address of every ready endpoint. Unknown readiness counts as ready.
+fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (&Endpoint, &str)> {
+    let is_ready = |endpoint: &&Endpoint| {
+        endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
+    };
+    let ready = slice.endpoints.iter().flatten().filter(is_ready);
+    ready.flat_map(|endpoint| endpoint.addresses.iter().map(move |address| (endpoint, address.as_str())))
+}
+
+/// The endpoint's hostname, or else its address with dashes.
+fn endpoint_hostname(endpoint: &Endpoint, address: &str) -> String {
+    if let Some(hostname) = endpoint.hostname.as_ref().filter(|hostname| !hostname.is_empty()) {
+        return hostname.clone();
+    }
+    let mut dashed = address.to_ascii_lowercase().replace(['.', ':'], "-");
+    // As of `fd00::`; a hostname must not end with a dash.
+    if dashed.ends_with('-') {
+        dashed.push('0');
+    }
+    dashed
 }

@@ -1,6 +1,7 @@
 //! The server on loopback, with an upstream name server that the test plays: what clients see over UDP and TCP, of
 //! names within and outside.
 
+mod names;
 mod upstreams;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -44,8 +45,8 @@ async fn world(zone: Zone, upstreams: Vec<SocketAddr>) -> World {
     World { server: address, tasks, _stop: stop.drop_guard() }
 }
 
-fn service(value: serde_json::Value) -> Box<Service> {
-    serde_json::from_value(value).map(Box::new).unwrap()
+fn service(value: serde_json::Value) -> Arc<Service> {
+    serde_json::from_value(value).map(Arc::new).unwrap()
 }
 
 /// One Service of each sort that needs the server and not just the zone.
@@ -68,7 +69,7 @@ fn zone() -> Zone {
         "addressType": "IPv4", "ports": [], "endpoints": endpoints
     }))
     .unwrap();
-    Zone::build("cluster.local", &services, &[Box::new(slice)])
+    Zone::build("cluster.local", &services, &[Arc::new(slice)])
 }
 
 fn query(name: &str, size: Option<u16>) -> Vec<u8> {
@@ -172,7 +173,7 @@ async fn names_within_outside_and_through_an_alias_over_both_transports() {
         assert_eq!(print(&by_tcp(world.server, &query).await), expected, "{name} over TCP");
     }
     let lap = print(&by_udp(world.server, &query("loop.shop.svc.cluster.local", None)).await);
-    assert!(lap.starts_with("NoError = loop.shop"), "an alias of itself ends: {lap}");
+    assert_eq!(lap, "NoError", "an alias of itself ends");
     drop(world.tasks);
 }
 

@@ -250,7 +250,7 @@ pub fn tokens(input: &[u8]) -> String {
 pub fn dns_queries(input: &[u8]) -> String {
     ZONE.with(|zone| {
         let mut output = String::new();
-        for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65535)] {
+        for (transport, most) in [(Transport::Udp, 65507), (Transport::Tcp, 65535)] {
             for verdict in
                 [answer::answer(zone, input, transport), answer::followed(zone, input, input, transport)]
             {

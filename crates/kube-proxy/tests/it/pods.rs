@@ -11,7 +11,6 @@ use api_machinery::entropy::Entropy;
 use dns::forward::Upstreams;
 use host::{network, process};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_proxy::plan::{Backend, Frontend, Plan, PortPlan, Protocol};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -344,7 +343,7 @@ async fn a_pod_queries_the_cluster_dns_at_the_nodes_local_address(mut world: Wor
         domain: "cluster.local".to_owned(),
         upstreams: Upstreams::Fixed(Vec::new()),
     };
-    let zone = dns::zone::Zone::build("cluster.local", &[web()], &[] as &[Box<EndpointSlice>]);
+    let zone = dns::zone::Zone::build("cluster.local", &[web()], &[]);
     let zone = Arc::new(RwLock::new(Arc::new(zone)));
     let server = dns::server::Server::bind(&config, zone, Entropy::seeded(1)).await.unwrap();
     let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
@@ -367,9 +366,9 @@ async fn a_pod_queries_the_cluster_dns_at_the_nodes_local_address(mut world: Wor
     shutdown.cancel();
 }
 
-fn web() -> Box<Service> {
+fn web() -> Arc<Service> {
     let service = serde_json::json!({
         "metadata": {"name": "web", "namespace": "shop"}, "spec": {"clusterIP": SERVICE.to_string()}
     });
-    serde_json::from_value(service).map(Box::new).unwrap()
+    serde_json::from_value(service).map(Arc::new).unwrap()
 }

@@ -1,0 +1,423 @@
+//! Reads queries and writes responses (RFC 1035, 4.1; RFC 6891). Pure.
+//!
+//! Types and classes stay numbers, so that a query of a type that no library knows yet is still answered or forwarded.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Record types.
+pub mod record_type {
+    pub const A: u16 = 1;
+    pub const NS: u16 = 2;
+    pub const CNAME: u16 = 5;
+    pub const SOA: u16 = 6;
+    pub const PTR: u16 = 12;
+    pub const TXT: u16 = 16;
+    pub const AAAA: u16 = 28;
+    pub const SRV: u16 = 33;
+    pub const OPT: u16 = 41;
+    pub const IXFR: u16 = 251;
+    pub const AXFR: u16 = 252;
+}
+
+const CLASS_INTERNET: u16 = 1;
+const HEADER_BYTES: usize = 12;
+const OPT_RECORD_BYTES: usize = 11;
+const MAX_LABEL_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 255;
+/// The UDP payload that every client accepts, and the largest that fits an IPv4 packet.
+const MIN_UDP_PAYLOAD: u16 = 512;
+const MAX_UDP_PAYLOAD: u16 = 65_507;
+/// A compression pointer has these bits set, and the offset in the others.
+const POINTER: u16 = 0xc000;
+
+const FLAG_RESPONSE: u16 = 0x8000;
+const OPCODE_MASK: u16 = 0x7800;
+const FLAG_AUTHORITATIVE: u16 = 0x0400;
+const FLAG_TRUNCATED: u16 = 0x0200;
+const FLAG_RECURSION_DESIRED: u16 = 0x0100;
+const FLAG_RECURSION_AVAILABLE: u16 = 0x0080;
+const FLAG_CHECKING_DISABLED: u16 = 0x0010;
+/// In the flags of an OPT record.
+const FLAG_DNSSEC_OK: u16 = 0x8000;
+
+/// The transport of a response, which limits its size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    /// One datagram.
+    Udp,
+    /// Up to 64 KiB.
+    Tcp,
+}
+
+/// A response code. Those above 15 need EDNS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResponseCode {
+    #[default]
+    NoError = 0,
+    FormatError = 1,
+    ServerFailure = 2,
+    NameError = 3,
+    NotImplemented = 4,
+    Refused = 5,
+    BadVersion = 16,
+}
+
+/// A valid name in its uncompressed encoding, without the final zero.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Name(Vec<u8>);
+
+impl Name {
+    /// `None` if a label or the name is too long, or a label is empty.
+    pub fn from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let mut encoded = Vec::new();
+        for label in labels {
+            if !(1..=MAX_LABEL_BYTES).contains(&label.len()) {
+                return None;
+            }
+            encoded.push(u8::try_from(label.len()).ok()?);
+            encoded.extend_from_slice(label);
+        }
+        (encoded.len() < MAX_NAME_BYTES).then_some(Self(encoded))
+    }
+
+    /// Parses a name without the final dot.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::from_labels(text.split('.').map(str::as_bytes))
+    }
+
+    /// The name in lower case without the final dot. A dot within a label becomes `?`, which no known name contains,
+    /// and so do bytes that are not printable.
+    pub fn to_lowercase(&self) -> String {
+        let mut text = String::with_capacity(self.0.len());
+        for (label, _) in self.labels_with_suffixes() {
+            if !text.is_empty() {
+                text.push('.');
+            }
+            for byte in label {
+                let is_plain = byte.is_ascii_graphic() && *byte != b'.';
+                text.push(if is_plain { char::from(byte.to_ascii_lowercase()) } else { '?' });
+            }
+        }
+        text
+    }
+
+    /// Each label, with the encoding of the name from that label on.
+    fn labels_with_suffixes(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = self.0.as_slice();
+        std::iter::from_fn(move || {
+            let suffix = rest;
+            let (length, after_length) = suffix.split_first()?;
+            let (label, after_label) = after_length.split_at(usize::from(*length));
+            rest = after_label;
+            Some((label, suffix))
+        })
+    }
+}
+
+/// The data of a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordData {
+    /// A or AAAA.
+    Address(IpAddr),
+    Cname(Name),
+    Ns(Name),
+    Ptr(Name),
+    Srv {
+        weight: u16,
+        port: u16,
+        target: Name,
+    },
+    Soa {
+        name_server: Name,
+        mailbox: Name,
+    },
+    /// At most 255 bytes.
+    Txt(&'static str),
+}
+
+/// A record of the Internet class.
+#[derive(Clone, Debug)]
+pub struct Record {
+    pub owner: Name,
+    pub ttl_seconds: u32,
+    pub data: RecordData,
+}
+
+/// What a client says in its OPT record.
+#[derive(Clone, Copy, Debug)]
+pub struct Edns {
+    pub udp_payload: u16,
+    pub version: u8,
+    flags: u16,
+}
+
+/// A query with one question.
+#[derive(Clone, Debug)]
+pub struct Query {
+    id: u16,
+    flags: u16,
+    pub name: Name,
+    pub record_type: u16,
+    /// Only echoed. Like CoreDNS, the zone answers every class with its Internet records.
+    class: u16,
+    pub edns: Option<Edns>,
+}
+
+/// Why a message is not a query that can be answered.
+#[derive(Debug)]
+pub enum InvalidQuery {
+    /// A response, or less than a header. Responding could start a loop between two servers.
+    NotAQuery,
+    /// The client gets this error response.
+    Rejected(Vec<u8>),
+}
+
+impl Query {
+    pub fn parse(message: &[u8]) -> Result<Self, InvalidQuery> {
+        let mut reader = Reader { message, offset: 0 };
+        let (Some(id), Some(flags)) = (reader.number(), reader.number()) else {
+            return Err(InvalidQuery::NotAQuery);
+        };
+        if message.len() < HEADER_BYTES || flags & FLAG_RESPONSE != 0 {
+            return Err(InvalidQuery::NotAQuery);
+        }
+        let reject = |code: ResponseCode| {
+            let flags = FLAG_RESPONSE | flags & OPCODE_MASK | code as u16;
+            InvalidQuery::Rejected([id, flags, 0, 0, 0, 0].map(u16::to_be_bytes).concat())
+        };
+        if flags & OPCODE_MASK != 0 {
+            return Err(reject(ResponseCode::NotImplemented));
+        }
+        Self::parse_sections(id, flags, &mut reader).ok_or_else(|| reject(ResponseCode::FormatError))
+    }
+
+    fn parse_sections(id: u16, flags: u16, reader: &mut Reader<'_>) -> Option<Self> {
+        if reader.number()? != 1 {
+            return None;
+        }
+        let mut record_count = 0;
+        for _ in 0..3 {
+            record_count += usize::from(reader.number()?);
+        }
+        // The first name of a message has nothing before it to point to.
+        let (labels, false) = reader.labels()? else { return None };
+        let name = Name::from_labels(labels)?;
+        let record_type = reader.number()?;
+        let class = reader.number()?;
+        let mut edns = None;
+        for _ in 0..record_count {
+            reader.labels()?;
+            let is_opt = reader.number()? == record_type::OPT;
+            // An OPT record has these in place of the class and the TTL.
+            let udp_payload = reader.number()?;
+            let [_extended_code, version] = reader.number()?.to_be_bytes();
+            let flags = reader.number()?;
+            let data_length = reader.number()?;
+            reader.bytes(usize::from(data_length))?;
+            if is_opt {
+                edns = Some(Edns { udp_payload, version, flags });
+            }
+        }
+        Some(Self { id, flags, name, record_type, class, edns })
+    }
+
+    /// The largest response that the client accepts. As in CoreDNS, its offer is not capped at the size of one packet:
+    /// HAProxy, for one, offers 8 KiB because it never retries over TCP.
+    pub fn size_limit(&self, transport: Transport) -> usize {
+        match transport {
+            Transport::Tcp => usize::from(u16::MAX),
+            Transport::Udp => usize::from(self.udp_payload()),
+        }
+    }
+
+    fn udp_payload(&self) -> u16 {
+        self.edns.map_or(MIN_UDP_PAYLOAD, |edns| edns.udp_payload.clamp(MIN_UDP_PAYLOAD, MAX_UDP_PAYLOAD))
+    }
+
+    /// The OPT record of a response; empty if the query has none.
+    pub fn response_option(&self, code: ResponseCode) -> Vec<u8> {
+        let Some(edns) = self.edns else { return Vec::new() };
+        let extended_code = code as u16 >> 4 << 8;
+        let fields = [record_type::OPT, self.udp_payload(), extended_code, edns.flags & FLAG_DNSSEC_OK, 0];
+        let mut record = Vec::with_capacity(OPT_RECORD_BYTES);
+        record.push(0);
+        record.extend(fields.map(u16::to_be_bytes).concat());
+        record
+    }
+
+    /// Encodes a recursive query of the same type for another name.
+    pub fn encode_for(&self, name: &Name) -> Vec<u8> {
+        let mut writer = Writer::with_question(name, self);
+        writer.finish(self.id, FLAG_RECURSION_DESIRED, [0; 3], &self.response_option(ResponseCode::NoError));
+        writer.message
+    }
+}
+
+struct Reader<'a> {
+    message: &'a [u8],
+    offset: usize,
+}
+
+impl<'a> Reader<'a> {
+    fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
+        let bytes = self.message.get(self.offset..self.offset + count)?;
+        self.offset += count;
+        Some(bytes)
+    }
+
+    fn number(&mut self) -> Option<u16> {
+        self.bytes(2)?.try_into().ok().map(u16::from_be_bytes)
+    }
+
+    /// The labels of a name, and whether a pointer follows them.
+    fn labels(&mut self) -> Option<(Vec<&'a [u8]>, bool)> {
+        let mut labels = Vec::new();
+        loop {
+            match self.bytes(1)?[0] {
+                0 => return Some((labels, false)),
+                length @ 1..64 => labels.push(self.bytes(usize::from(length))?),
+                0xc0.. => return self.bytes(1).map(|_| (labels, true)),
+                _ => return None,
+            }
+        }
+    }
+}
+
+/// A response before it is encoded.
+#[derive(Debug, Default)]
+pub struct Response {
+    pub code: ResponseCode,
+    /// Records are missing already.
+    pub is_truncated: bool,
+    pub answers: Vec<Record>,
+    pub authority: Vec<Record>,
+    pub additional: Vec<Record>,
+}
+
+impl Response {
+    pub fn error(code: ResponseCode) -> Self {
+        Self { code, ..Self::default() }
+    }
+
+    /// Encodes the records that fit. As in CoreDNS, missing additional records count as truncation too: clients that
+    /// take the addresses of SRV targets from there need all of them.
+    pub fn encode(&self, query: &Query, transport: Transport) -> Vec<u8> {
+        let option = query.response_option(self.code);
+        let limit = query.size_limit(transport) - option.len();
+        let mut writer = Writer::with_question(&query.name, query);
+        let mut flags = FLAG_RESPONSE | FLAG_RECURSION_AVAILABLE | self.code as u16 & 0xf;
+        flags |= query.flags & (FLAG_RECURSION_DESIRED | FLAG_CHECKING_DISABLED);
+        if matches!(self.code, ResponseCode::NoError | ResponseCode::NameError) {
+            flags |= FLAG_AUTHORITATIVE;
+        }
+        if self.is_truncated {
+            flags |= FLAG_TRUNCATED;
+        }
+        let mut counts = [0; 3];
+        'sections: for (section, records) in
+            [&self.answers, &self.authority, &self.additional].iter().enumerate()
+        {
+            for record in *records {
+                let start = writer.message.len();
+                writer.record(record);
+                if writer.message.len() > limit {
+                    writer.message.truncate(start);
+                    flags |= FLAG_TRUNCATED;
+                    break 'sections;
+                }
+                counts[section] += 1;
+            }
+        }
+        writer.finish(query.id, flags, counts, &option);
+        writer.message
+    }
+}
+
+struct Writer<'a> {
+    message: Vec<u8>,
+    /// Where each name, and each suffix of one, was first written.
+    offsets: BTreeMap<&'a [u8], u16>,
+}
+
+impl<'a> Writer<'a> {
+    fn with_question(name: &'a Name, query: &Query) -> Self {
+        let mut writer = Self { message: vec![0; HEADER_BYTES], offsets: BTreeMap::new() };
+        writer.name(name, true);
+        writer.number(query.record_type);
+        writer.number(query.class);
+        writer
+    }
+
+    /// Fills in the header, and appends the OPT record if `option` is not empty.
+    fn finish(&mut self, id: u16, flags: u16, [answers, authority, additional]: [u16; 3], option: &[u8]) {
+        let header = [id, flags, 1, answers, authority, additional + u16::from(!option.is_empty())];
+        self.message[..HEADER_BYTES].copy_from_slice(&header.map(u16::to_be_bytes).concat());
+        self.message.extend_from_slice(option);
+    }
+
+    fn number(&mut self, number: u16) {
+        self.message.extend(number.to_be_bytes());
+    }
+
+    fn name(&mut self, name: &'a Name, may_compress: bool) {
+        for (label, suffix) in name.labels_with_suffixes() {
+            if let Some(offset) = self.offsets.get(suffix).filter(|_| may_compress) {
+                return self.number(POINTER | offset);
+            }
+            if let Some(offset) =
+                u16::try_from(self.message.len()).ok().filter(|offset| offset & POINTER == 0)
+            {
+                self.offsets.entry(suffix).or_insert(offset);
+            }
+            self.message.extend_from_slice(&suffix[..=label.len()]);
+        }
+        self.message.push(0);
+    }
+
+    fn record(&mut self, record: &'a Record) {
+        self.name(&record.owner, true);
+        self.number(match record.data {
+            RecordData::Address(IpAddr::V4(_)) => record_type::A,
+            RecordData::Address(IpAddr::V6(_)) => record_type::AAAA,
+            RecordData::Cname(_) => record_type::CNAME,
+            RecordData::Ns(_) => record_type::NS,
+            RecordData::Ptr(_) => record_type::PTR,
+            RecordData::Srv { .. } => record_type::SRV,
+            RecordData::Soa { .. } => record_type::SOA,
+            RecordData::Txt(_) => record_type::TXT,
+        });
+        self.number(CLASS_INTERNET);
+        self.message.extend(record.ttl_seconds.to_be_bytes());
+        self.number(0);
+        let start = self.message.len();
+        self.record_data(record);
+        let length = u16::try_from(self.message.len() - start).expect("a record has at most two names");
+        self.message[start - 2..start].copy_from_slice(&length.to_be_bytes());
+    }
+
+    fn record_data(&mut self, record: &'a Record) {
+        match &record.data {
+            RecordData::Address(IpAddr::V4(address)) => self.message.extend(address.octets()),
+            RecordData::Address(IpAddr::V6(address)) => self.message.extend(address.octets()),
+            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => self.name(name, true),
+            RecordData::Srv { weight, port, target } => {
+                let priority = 0;
+                self.message.extend([priority, *weight, *port].map(u16::to_be_bytes).concat());
+                // RFC 2782 forbids compression here, and older versions of Go's resolver reject it.
+                self.name(target, false);
+            }
+            RecordData::Soa { name_server, mailbox } => {
+                self.name(name_server, true);
+                self.name(mailbox, true);
+                // Serial, refresh, retry and expiry matter only to secondary servers. The last is the negative TTL.
+                self.message
+                    .extend([1, 7200, 1800, 86_400, record.ttl_seconds].map(u32::to_be_bytes).concat());
+            }
+            RecordData::Txt(text) => {
+                self.message.push(u8::try_from(text.len()).expect("texts are short constants"));
+                self.message.extend(text.as_bytes());
+            }
+        }
+    }
+}

@@ -5,14 +5,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use component::informer::{Change, Informer};
 use host::ip_family::IpFamily;
+use host::network::parse_cidr;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::jiff::Timestamp;
-use pod_rules::node_services::is_on_node_addresses;
 use tokio::sync::Notify;
 
 use crate::metrics::{self, ENDPOINT_CHANGES, SERVICE_CHANGES};
-use crate::node_services::OwnAddresses;
+use crate::node_services::{OwnAddresses, depends_on_own_addresses};
 use crate::plan::ServiceName;
 use crate::proxier::ProxyMode;
 
@@ -40,6 +42,7 @@ pub struct ChangeTracker {
 struct Known {
     zone: Option<String>,
     addresses: OwnAddresses,
+    service_cidrs: BTreeMap<String, Vec<IpNet>>,
     services: BTreeMap<ServiceName, Arc<Service>>,
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
     changed: BTreeSet<ServiceName>,
@@ -70,7 +73,7 @@ impl ChangeTracker {
         });
     }
 
-    /// Follows the addresses of this proxy's node, on which `servicelb` load balancers are served.
+    /// Follows the addresses of this proxy's node, for `servicelb` load balancers and source ranges.
     pub fn follow_addresses(&self, own_node: &Informer<Node>, mode: ProxyMode) {
         let this = self.clone();
         own_node.on_change(move |change| {
@@ -78,11 +81,32 @@ impl ChangeTracker {
             let known = &mut *this.known();
             if known.addresses != addresses {
                 known.addresses = addresses;
-                let affected = known.services.iter().filter(|(_, service)| is_on_node_addresses(service));
+                let affected = known.services.iter().filter(|(_, service)| depends_on_own_addresses(service));
                 known.changed.extend(affected.map(|(name, _)| name.clone()));
                 this.changed.notify_one();
             }
         });
+    }
+
+    /// Follows the ServiceCIDRs. One that is being deleted counts, since it stays while Services have its addresses.
+    pub fn follow_service_cidrs(&self, service_cidrs: &Informer<ServiceCIDR>) {
+        let this = self.clone();
+        service_cidrs.on_change(move |change| {
+            let name = change.latest().metadata.name.clone().unwrap_or_default();
+            let mut known = this.known();
+            match change.new.and_then(|new| new.spec.as_ref()?.cidrs.as_ref()) {
+                Some(cidrs) => known
+                    .service_cidrs
+                    .insert(name, cidrs.iter().filter_map(|cidr| parse_cidr(cidr)).collect()),
+                None => known.service_cidrs.remove(&name),
+            };
+            this.changed.notify_one();
+        });
+    }
+
+    /// The CIDRs of all ServiceCIDRs.
+    pub fn service_cidrs(&self) -> Vec<IpNet> {
+        self.known().service_cidrs.values().flatten().copied().collect()
     }
 
     /// The node's addresses. Read them after [`Self::take`], like the zone.

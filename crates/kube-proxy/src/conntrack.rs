@@ -24,7 +24,8 @@ pub struct StaleFlow {
     pub backend: Option<Backend>,
 }
 
-/// The entries that changes make stale: those to removed backends, and all of a port that had no backends.
+/// The entries that changes make stale: those to endpoints that no longer serve, and all of a port that had no backends.
+/// As with TCP, a flow stays with an endpoint that only terminates or that topology no longer prefers.
 pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
     let mut stale = BTreeSet::new();
     let none = PortPlan::default();
@@ -36,7 +37,8 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
             stale.extend(lost.map(|backend| StaleFlow { frontend: *frontend, backend: Some(backend) }));
         }
         for frontend in new.frontends.keys() {
-            if reachable(old, frontend).is_empty() && !reachable(new, frontend).is_empty() {
+            let had_backends = old.frontends.contains_key(frontend) && !old.cluster.is_empty();
+            if !had_backends && !new.cluster.is_empty() {
                 stale.insert(StaleFlow { frontend: *frontend, backend: None });
             }
         }
@@ -46,7 +48,7 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
 
 fn reachable(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
     match plan.frontends.contains_key(frontend) {
-        true => plan.cluster.iter().chain(&plan.local).copied().collect_btree(),
+        true => plan.cluster.iter().chain(&plan.local).chain(&plan.draining).copied().collect_btree(),
         false => BTreeSet::new(),
     }
 }
@@ -173,6 +175,18 @@ mod tests {
         assert_eq!(of(Protocol::Udp, &[], &[1]), both(None));
         assert_eq!(of(Protocol::Udp, &[1], &[1, 2]), []);
         assert_eq!(of(Protocol::Tcp, &[1, 2], &[2]), []);
+    }
+
+    #[test]
+    fn flows_stay_with_a_draining_endpoint_until_it_stops_serving() {
+        let stale_backends = |old: &PortPlan, new: &PortPlan| {
+            let change = PortChange { old: Some(old.clone()), new: Some(new.clone()) };
+            let flows = stale(&Changes::from([(name(Protocol::Udp), change)]));
+            flows.iter().map(|flow| flow.backend).collect::<Vec<_>>()
+        };
+        let draining = PortPlan { draining: vec![pod(1)], ..port(Protocol::Udp, &[2]) };
+        assert_eq!(stale_backends(&port(Protocol::Udp, &[1, 2]), &draining), []);
+        assert_eq!(stale_backends(&draining, &port(Protocol::Udp, &[2])), [Some(pod(1)); 2]);
     }
 
     #[test]

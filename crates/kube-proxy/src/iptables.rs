@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use host::nft::{Nft, NftProgram};
+use host::tunables::sysctl;
 use small_code::CollectBTree;
 use tokio::sync::mpsc;
 
@@ -29,14 +30,24 @@ pub struct Iptables {
     nft: Arc<NftProgram>,
     ranges: Ranges,
     parts: BTreeMap<PortName, Part>,
+    health_check_ports: Vec<u16>,
     /// Whether the kernel is known to match the cached chains.
     in_sync: bool,
+    /// Whether the cached chains are the ones that were last written. If not, equal rule counts prove nothing.
+    is_written: bool,
 }
 
 impl Iptables {
     /// Nothing is read or written yet.
     pub fn new(nft: Arc<NftProgram>, ranges: Ranges) -> Self {
-        Self { nft, ranges, parts: BTreeMap::new(), in_sync: false }
+        Self {
+            nft,
+            ranges,
+            parts: BTreeMap::new(),
+            health_check_ports: Vec::new(),
+            in_sync: false,
+            is_written: false,
+        }
     }
 
     /// Records changes and returns the resulting edit.
@@ -65,7 +76,10 @@ impl Iptables {
     }
 
     fn wanted(&self) -> Chains {
-        let mut chains = fixed(&self.ranges);
+        let is_tcp_liberal =
+            sysctl("net/netfilter/nf_conntrack_tcp_be_liberal").is_ok_and(|value| value != 0);
+        let mut chains = fixed(&self.ranges, is_tcp_liberal);
+        chains.extend(layout::health_checks(&self.health_check_ports));
         chains.extend(Shared::ALL.map(|shared| self.shared(shared)));
         for part in self.parts.values() {
             chains.extend(part.own.iter().map(|(name, rules)| ((Table::Nat, name.clone()), rules.clone())));
@@ -82,8 +96,11 @@ impl Iptables {
 
     async fn reread(&mut self) -> Result<(), ApplyError> {
         let listing = host::iptables::save().await?;
-        self.restore(&repair(&read(&listing), &self.wanted())).await?;
+        let mut saved = read(&listing);
+        saved.may_be_outdated = !self.is_written;
+        self.restore(&repair(&saved, &self.wanted())).await?;
         self.in_sync = true;
+        self.is_written = true;
         Ok(())
     }
 }
@@ -98,6 +115,12 @@ impl Proxier for Iptables {
         self.in_sync = false;
     }
 
+    fn set_ranges(&mut self, ranges: &Ranges) {
+        self.ranges = ranges.clone();
+        self.in_sync = false;
+        self.is_written = false;
+    }
+
     async fn establish(&mut self) -> Result<(), ApplyError> {
         let have = read(&host::iptables::save().await?);
         if have.chains.keys().any(|(_, name)| ours(name)) {
@@ -107,10 +130,16 @@ impl Proxier for Iptables {
         self.restore(&repair(&have, &nothing.wanted())).await
     }
 
-    async fn reconcile(&mut self, _plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
-        let edit = self.take(changes);
+    async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
+        let mut edit = self.take(changes);
+        let health_check_ports: Vec<u16> = plan.health.values().map(|check| check.port).collect();
+        if health_check_ports != self.health_check_ports {
+            edit.written.extend(layout::health_checks(&health_check_ports));
+            self.health_check_ports = health_check_ports;
+        }
+        let script = edit.script();
         if std::mem::take(&mut self.in_sync) {
-            match self.restore(&edit.script()).await {
+            match self.restore(&script).await {
                 Ok(()) => {
                     self.in_sync = true;
                     return Ok(());
@@ -120,6 +149,7 @@ impl Proxier for Iptables {
                 }
             }
         }
+        self.is_written &= script.is_empty();
         self.reread().await
     }
 }
@@ -184,6 +214,8 @@ impl Edit {
 struct SavedRules {
     chains: BTreeMap<(Table, String), usize>,
     jumps: BTreeSet<(Table, String, String)>,
+    /// The rules are those of an earlier run, version or plan.
+    may_be_outdated: bool,
 }
 
 fn read(listing: &str) -> SavedRules {
@@ -220,7 +252,7 @@ fn repair(held: &SavedRules, wanted: &Chains) -> String {
     let gone = held.chains.keys().filter(|(_, name)| ours(name)).filter(|chain| !wanted.contains_key(*chain));
     edit.deleted = gone.cloned().collect_btree();
     let same = wanted.iter().all(|(chain, rules)| held.chains.get(chain) == Some(&rules.len()));
-    if !same || !edit.deleted.is_empty() {
+    if held.may_be_outdated || !same || !edit.deleted.is_empty() {
         edit.written = wanted.clone();
     }
     edit.script()

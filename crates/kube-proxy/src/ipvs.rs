@@ -243,6 +243,11 @@ impl Proxier for Ipvs {
         self.filter.invalidate();
     }
 
+    fn set_ranges(&mut self, ranges: &Ranges) {
+        self.ranges = ranges.clone();
+        self.filter.set_ranges(ranges);
+    }
+
     fn next_resync(&self) -> Option<Instant> {
         self.looked.map(|looked| looked + self.settings.sync_period)
     }

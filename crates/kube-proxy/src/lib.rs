@@ -32,8 +32,10 @@ use component::informer::{Informer, Selection};
 use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::jiff::Timestamp;
 use retry::Backoff;
 use tokio::sync::mpsc;
@@ -108,34 +110,34 @@ pub fn served_ranges(ranges: &Ranges, mode: ProxyMode) -> Result<Vec<Ranges>, Er
     }
 }
 
-/// How long the first sync waits for the Node if a Service needs its addresses.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the first sync waits for the Node or the ServiceCIDRs if a Service needs them.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
 pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
     let mut stacks = Vec::new();
     for ranges in served_ranges(&config.ranges, config.mode)? {
-        let (family, nft) = (ranges.family(), nft.clone());
+        let nft = nft.clone();
         let mode: Box<dyn Proxier> = match config.mode {
             ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
-            ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges)),
+            ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges.clone())),
             ProxyMode::Ipvs => {
                 let (tasks, settings) = (context.tasks.clone(), config.ipvs.clone());
                 let kernel = Arc::new(Kernel::new(tasks.clone()));
                 // Without IPVS every sync would fail, so this error is fatal.
                 kernel.prepare(settings.strict_arp).await.map_err(Error::Ipvs)?;
-                Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges, settings))
+                Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges.clone(), settings))
             }
         };
-        stacks.push(Stack::new(family, mode));
+        stacks.push(Stack::new(ranges, mode));
     }
     run_stacks(context, config, stacks).await
 }
 
 /// Like [`run`] for one IP family, with a given mode implementation.
 pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) -> Result<(), Error> {
-    let stack = Stack::new(config.ranges.family(), mode);
+    let stack = Stack::new(config.ranges.clone(), mode);
     run_stacks(context, config, vec![stack]).await
 }
 
@@ -150,6 +152,10 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
     let own_node = start(&context, Selection { fields, ..Selection::default() });
     inputs.follow_zone(&own_node);
     inputs.follow_addresses(&own_node, config.mode);
+    let service_cidrs = start(&context, Selection::default());
+    inputs.follow_service_cidrs(&service_cidrs);
+    let configured_networks: Vec<IpNet> =
+        stacks.iter().flat_map(|stack| stack.ranges.service_networks()).collect();
     let status = config.health.clone();
     own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
@@ -175,7 +181,10 @@ async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Res
         started: context.clock.now(),
     };
     let mut retry = proxy.reconcile(&inputs).await;
-    let synced = synced(&services, &slices, &own_node);
+    let synced = async {
+        synced(&services, &slices, &own_node).await;
+        wait_for_service_cidrs(&services, &service_cidrs, &configured_networks).await;
+    };
     tokio::pin!(synced);
     loop {
         tokio::select! {
@@ -201,8 +210,8 @@ async fn synced(
 ) {
     services.synced().await;
     slices.synced().await;
-    if services.list().iter().any(|service| pod_rules::node_services::is_on_node_addresses(service))
-        && tokio::time::timeout(NODE_TIMEOUT, own_node.synced()).await.is_err()
+    if services.list().iter().any(|service| node_services::depends_on_own_addresses(service))
+        && tokio::time::timeout(FIRST_SYNC_TIMEOUT, own_node.synced()).await.is_err()
     {
         tracing::warn!(
             "the Node is not known yet; load balancers on its addresses are not served until it is"
@@ -210,9 +219,28 @@ async fn synced(
     }
 }
 
+/// Without the ServiceCIDRs, the first sync would remove the masquerading of cluster IPs outside the configured CIDRs.
+async fn wait_for_service_cidrs(
+    services: &Informer<Service>,
+    service_cidrs: &Informer<ServiceCIDR>,
+    configured: &[IpNet],
+) {
+    let is_outside = |address: IpAddr| !configured.iter().any(|network| network.contains(&address));
+    let is_needed = services.list().iter().any(|service| {
+        let cluster_ips = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
+        cluster_ips.filter_map(|text| text.parse().ok()).any(is_outside)
+    });
+    if is_needed && tokio::time::timeout(FIRST_SYNC_TIMEOUT, service_cidrs.synced()).await.is_err() {
+        tracing::warn!(
+            "the ServiceCIDRs are not known yet; cluster IPs of added ones are not masqueraded until they are"
+        );
+    }
+}
+
 /// The plan and rules of one IP family.
 struct Stack {
     family: IpFamily,
+    ranges: Ranges,
     mode: Box<dyn Proxier>,
     plan: Plan,
     /// Changes of the plan that the mode has not seen yet.
@@ -224,14 +252,23 @@ struct Stack {
 }
 
 impl Stack {
-    fn new(family: IpFamily, mode: Box<dyn Proxier>) -> Self {
+    fn new(ranges: Ranges, mode: Box<dyn Proxier>) -> Self {
         Self {
-            family,
+            family: ranges.family(),
+            ranges,
             mode,
             plan: Plan::default(),
             pending: Changes::new(),
             stale: BTreeSet::new(),
             triggers: Vec::new(),
+        }
+    }
+
+    fn set_service_cidrs(&mut self, cidrs: Vec<IpNet>) {
+        let before = self.ranges.service_networks();
+        self.ranges.added_services = cidrs;
+        if self.ranges.service_networks() != before {
+            self.mode.set_ranges(&self.ranges);
         }
     }
 
@@ -324,6 +361,7 @@ impl Proxy {
         let mut checks = BTreeMap::new();
         for stack in &mut self.stacks {
             self.node.family = stack.family;
+            stack.set_service_cidrs(inputs.service_cidrs());
             let recent =
                 triggers.iter().filter(|(family, time)| *family == stack.family && *time >= self.started);
             stack.triggers.extend(recent.map(|(_, time)| *time));

@@ -86,6 +86,11 @@ impl Proxier for Nftables {
         self.in_sync = false;
     }
 
+    fn set_ranges(&mut self, ranges: &Ranges) {
+        self.ledger.set_ranges(ranges);
+        self.in_sync = false;
+    }
+
     async fn establish(&mut self) -> Result<(), ApplyError> {
         if self.nft.list(self.base.family, TABLE).await?.is_none() {
             self.apply(&rules::difference(None, &self.base)).await?;

@@ -4,11 +4,12 @@
 use std::net::{IpAddr, UdpSocket};
 use std::ops::Deref;
 
+use host::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{self as core, LoadBalancerIngress, LoadBalancerStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::node_services::{has_serving_endpoint, is_granted, is_on_node_addresses};
 
-use crate::plan::{self, Frontend, FrontendType, Node, ServicePlan};
+use crate::plan::{self, Frontend, FrontendType, Network, Node, ServicePlan};
 use crate::proxier::ProxyMode;
 
 /// The addresses of this proxy's Node.
@@ -38,11 +39,12 @@ fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }
 
-/// [`plan::plan`], with two exceptions:
+/// [`plan::plan`], with three exceptions:
 ///
 /// - A `servicelb` Service is served on this node's addresses only, and only on the ports that it was granted. Other
 ///   nodes' addresses get no rules, so they keep working in IPVS mode.
 /// - The Service with the cluster DNS address gets rules once it has a serving endpoint.
+/// - Source ranges that admit this node also admit the load balancer's addresses.
 pub fn plan(
     service: &Service,
     slices: &[impl Deref<Target = EndpointSlice>],
@@ -57,7 +59,7 @@ pub fn plan(
     let without_dns = is_replacement.then(|| Node { served_locally: Vec::new(), ..node.clone() });
     let node = without_dns.as_ref().unwrap_or(node);
     if !is_on_node_addresses(service) {
-        return plan::plan(service, slices, node);
+        return admit_own_node(plan::plan(service, slices, node), node, own);
     }
     let entry =
         |address: &IpAddr| LoadBalancerIngress { ip: Some(address.to_string()), ..Default::default() };
@@ -72,6 +74,31 @@ pub fn plan(
             }
             _ => true,
         });
+    }
+    admit_own_node(planned, node, own)
+}
+
+/// Whether [`plan`] needs the node's addresses for a Service.
+pub fn depends_on_own_addresses(service: &Service) -> bool {
+    is_on_node_addresses(service) || !pod_rules::source_ranges::of(service).is_empty()
+}
+
+/// Where a load balancer's address is assigned to the node, the node's connections to it have it as their source too.
+fn admit_own_node(mut planned: ServicePlan, node: &Node, own: &OwnAddresses) -> ServicePlan {
+    let Some(primary) = own.all.iter().find(|address| IpFamily::of(**address) == node.family) else {
+        return planned;
+    };
+    for port in planned.ports.values_mut() {
+        let restricted = port.frontends.iter_mut().filter_map(|(frontend, access)| match frontend {
+            Frontend::Address(address, ..) if access.sources.iter().any(|range| range.contains(*primary)) => {
+                Some((Network::host(*address), &mut access.sources))
+            }
+            _ => None,
+        });
+        let (balancers, source_lists): (Vec<Network>, Vec<&mut Vec<Network>>) = restricted.unzip();
+        for sources in source_lists {
+            sources.extend(&balancers);
+        }
     }
     planned
 }
@@ -122,6 +149,27 @@ mod tests {
             let mut found = frontends(on_nodes(listed), true, mode);
             found.retain(|frontend| !frontend.starts_with("10.43.0.9:"));
             assert_eq!(found, expected, "{listed:?} {mode:?}");
+        }
+    }
+
+    #[test]
+    fn source_ranges_that_admit_the_node_admit_the_load_balancers_address() {
+        let own = OwnAddresses { all: vec![IpAddr::from([192, 0, 2, 1])], served: Vec::new() };
+        for (range, expected) in
+            [("192.0.2.0/24", "192.0.2.0/24 198.51.100.7/32"), ("192.0.3.0/24", "192.0.3.0/24")]
+        {
+            let service = json!({
+                "metadata": {"name": "web", "namespace": "shop"},
+                "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 80}], "loadBalancerSourceRanges": [range],
+                         "externalIPs": ["198.51.100.7"]},
+                "status": {"loadBalancer": {"ingress": [{"ip": "198.51.100.7"}]}},
+            });
+            let planned =
+                plan(&from_value(service).unwrap(), &[] as &[&EndpointSlice], &Node::default(), &own);
+            let frontends = planned.ports.values().flat_map(|port| port.frontends.values());
+            let sources: Vec<String> =
+                frontends.flat_map(|access| &access.sources).map(ToString::to_string).collect();
+            assert_eq!(sources.join(" "), expected);
         }
     }
 

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use host::ip_family::IpFamily;
-use host::network::parse_cidrs;
+use host::network::{parse_cidr, parse_cidrs};
 use ipnet::IpNet;
 use small_code::CollectBTree;
 
@@ -26,6 +26,8 @@ pub struct Ranges {
     pub pods: String,
     /// The Service CIDR, likewise.
     pub services: String,
+    /// The CIDRs of all ServiceCIDR objects, which may add to `services` at any time.
+    pub added_services: Vec<IpNet>,
     /// The families whose traffic keeps its pod address when it leaves the pod network.
     pub unmasqueraded: Vec<IpFamily>,
     /// `nodePortAddresses`, without overlaps. If empty, node ports are served on all addresses but loopback.
@@ -40,6 +42,13 @@ impl Ranges {
         let all = &self.node_port_addresses;
         let own = all.iter().copied().filter(|network| IpFamily::of(network.addr()) == self.family());
         (!all.is_empty()).then(|| own.collect())
+    }
+
+    /// Every CIDR of this family that cluster IPs come from, without overlaps.
+    pub(crate) fn service_networks(&self) -> Vec<IpNet> {
+        let configured = self.services.split(',').filter_map(|text| parse_cidr(text.trim()));
+        let all = configured.chain(self.added_services.iter().copied());
+        IpNet::aggregate(&all.filter(|network| IpFamily::of(network.addr()) == self.family()).collect())
     }
 
     /// The ranges of a cluster with Skiff's pod network.
@@ -205,6 +214,11 @@ impl Network {
         Self(family.select(IpAddr::from([u8::MAX; 4]), IpAddr::from([u8::MAX; 16])).into())
     }
 
+    /// The network of one address.
+    pub fn host(address: IpAddr) -> Self {
+        Self(address.into())
+    }
+
     /// Parses an IPv4 CIDR and clears its host bits.
     pub fn parse(text: &str) -> Option<Self> {
         Self::parse_in(IpFamily::V4, text)
@@ -212,7 +226,7 @@ impl Network {
 
     /// Parses a CIDR of one family and clears its host bits.
     pub fn parse_in(family: IpFamily, text: &str) -> Option<Self> {
-        let network = host::network::parse_cidr(text.trim())?;
+        let network = parse_cidr(text.trim())?;
         (IpFamily::of(network.addr()) == family).then(|| Self(network.trunc()))
     }
 
@@ -257,6 +271,8 @@ pub struct PortPlan {
     pub cluster: Vec<Backend>,
     /// The backends on this node, whatever their hints, in order.
     pub local: Vec<Backend>,
+    /// For UDP, the serving endpoints that are in neither list. They get no new flows, but keep those that they have.
+    pub draining: Vec<Backend>,
     /// How long a client stays with its backend after its last connection (`sessionAffinity: ClientIP`).
     pub affinity: Option<Duration>,
 }

@@ -8,7 +8,7 @@ use host::process::ProcessError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::plan::{Changes, Plan};
+use crate::plan::{Changes, Plan, Ranges};
 
 /// The proxy mode (`--proxy-mode`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,6 +57,9 @@ pub trait Proxier: Send {
 
     /// Invalidates the cached kernel state.
     fn invalidate(&mut self);
+
+    /// Replaces the ranges, from the next sync on. Only their Service CIDRs may differ.
+    fn set_ranges(&mut self, ranges: &Ranges);
 
     /// When to resync without a trigger, for a mode that is not notified of every change.
     fn next_resync(&self) -> Option<Instant> {

@@ -5,7 +5,7 @@
 //! Service that has more than K. Chains are shared, so a Service is only map elements. The exception is session
 //! affinity: such a Service records its clients in one set per backend, and has its own chains that look there first.
 //!
-//! Untranslated packets to the Service CIDR are rejected: the Service, port or backend does not exist.
+//! Untranslated packets to a Service CIDR are rejected: the Service, port or backend does not exist.
 
 mod build;
 mod element;
@@ -62,7 +62,7 @@ impl Translator {
 }
 
 /// Sets that only this translator needs.
-const SETS: [MapName; 3] = [MapName::Refused, MapName::Held, MapName::Served];
+const SETS: [MapName; 4] = [MapName::Refused, MapName::RefusedNodePorts, MapName::Held, MapName::Served];
 
 /// An actual or desired ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

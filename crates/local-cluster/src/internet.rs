@@ -98,7 +98,7 @@ pub async fn prepare_switch(bridge: &str) -> Result<()> {
     }
     let rules = format!(
         "table ip {UPLINK} {{
-           chain translate {{ type nat hook postrouting priority srcnat; oifname {UPLINK} masquerade; }}
+           chain translate {{ type nat hook postrouting priority srcnat; oifname {UPLINK} masquerade fully-random; }}
            chain pass {{ type filter hook forward priority filter; policy drop
              iifname {bridge} accept
              ct state established,related accept
@@ -145,7 +145,7 @@ impl Uplink {
         format!(
             "table ip {name}; delete table ip {name}
              table ip {name} {{
-               chain translate {{ type nat hook postrouting priority srcnat; ip saddr {there} oifname != {name} masquerade; }}
+               chain translate {{ type nat hook postrouting priority srcnat; ip saddr {there} oifname != {name} masquerade fully-random; }}
                chain pass {{ type filter hook forward priority filter
                  ct state established,related accept
                  oifname {name} drop

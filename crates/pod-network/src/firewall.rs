@@ -7,14 +7,18 @@ mod rules;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use component::Context;
+use component::informer::{Informer, Selection};
+use component::{Api, Context};
 use host::ip_family::IpFamily;
 use host::iptables::{Iptables, TableMonitor};
 use host::nft::NftError;
 use host::process::ProcessError;
 use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use retry::Backoff;
+use tokio::sync::Notify;
 
 const TABLE: &str = "filter";
 const RETRY: Backoff = Backoff::from_millis(500, 60_000);
@@ -26,18 +30,22 @@ pub struct Config {
     pub bridge: &'static str,
     /// The families that pods have addresses of.
     pub families: Vec<IpFamily>,
-    /// The Service CIDRs, if they are known.
+    /// The Service CIDRs, if they are known. Those of ServiceCIDR objects are then added.
     pub services: Vec<IpNet>,
     /// The addresses at which this node serves the cluster DNS.
     pub dns: Vec<IpAddr>,
 }
 
 /// Keeps the rules in place until shutdown, and leaves them. Failed syncs are retried.
-pub async fn run(context: Context, config: Config) -> Result<(), NftError> {
+pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
     let mut monitor = TableMonitor::start(TABLE, context.tasks.clone())?;
+    let configured = config.services.clone();
+    let changed = Arc::new(Notify::new());
+    let service_cidrs = (!configured.is_empty()).then(|| follow_service_cidrs(&context, changed.clone()));
     let follow = async {
         let (mut backoff, mut reported) = (RETRY, BTreeSet::new());
         loop {
+            config.services = with_added_cidrs(&configured, service_cidrs.iter().flat_map(Informer::list));
             let errors = sync(&config).await;
             for error in errors.difference(&reported) {
                 tracing::warn!(error, "failed to allow pod traffic in the host's firewall; retrying");
@@ -45,12 +53,30 @@ pub async fn run(context: Context, config: Config) -> Result<(), NftError> {
             reported = errors;
             tokio::select! {
                 () = monitor.changed() => {}
+                () = changed.notified() => {}
                 () = backoff.wait(), if !reported.is_empty() => {}
             }
         }
     };
     context.shutdown.run_until_cancelled(follow).await;
     Ok(())
+}
+
+fn follow_service_cidrs(context: &Context, changed: Arc<Notify>) -> Informer<ServiceCIDR> {
+    let api = Api::all(context.client.clone());
+    let informer = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+    informer.on_change(move |_| changed.notify_one());
+    informer
+}
+
+/// The configured Service CIDRs and those of the ServiceCIDR objects, without overlaps.
+fn with_added_cidrs(configured: &[IpNet], objects: impl Iterator<Item = Arc<ServiceCIDR>>) -> Vec<IpNet> {
+    let mut all = configured.to_vec();
+    for object in objects {
+        let cidrs = object.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
+        all.extend(cidrs.filter_map(|cidr| host::network::parse_cidr(cidr)));
+    }
+    IpNet::aggregate(&all)
 }
 
 /// Syncs every implementation and family once, and returns the errors.

@@ -80,9 +80,10 @@ pub fn others(name: &str) -> bool {
 }
 
 const MARK: &str = "0x4000";
+const HEALTH_CHECK_CHAIN: &str = "KUBE-NODEPORTS";
 
 /// Jumps from built-in chains: table, chain, target, matches.
-pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
+pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 15] {
     const PORTALS: &str = "-m comment --comment \"kubernetes service portals\"";
     const NEW: &str = "-m conntrack --ctstate NEW -m comment --comment \"kubernetes service portals\"";
     const EXTERNAL: &str =
@@ -104,6 +105,12 @@ pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
         (Table::Filter, "FORWARD", "KUBE-FORWARD", "-m comment --comment \"kubernetes forwarding rules\""),
         (Table::Filter, "FORWARD", "KUBE-SERVICES", NEW),
         (Table::Filter, "OUTPUT", "KUBE-SERVICES", NEW),
+        (
+            Table::Filter,
+            "INPUT",
+            HEALTH_CHECK_CHAIN,
+            "-m comment --comment \"kubernetes health check service ports\"",
+        ),
         (Table::Filter, "INPUT", "KUBE-EXTERNAL-SERVICES", EXTERNAL),
         (Table::Filter, "FORWARD", "KUBE-EXTERNAL-SERVICES", EXTERNAL),
         (Table::Filter, "INPUT", "KUBE-PROXY-FIREWALL", FIREWALL),
@@ -112,14 +119,40 @@ pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
     ]
 }
 
-/// Chains that do not depend on Services.
-pub fn fixed(ranges @ Ranges { pods, services, .. }: &Ranges) -> Chains {
-    let egress = [
-        format!("! -s {pods} -j RETURN"),
-        format!("-d {pods} -j RETURN"),
-        format!("-d {services} -j RETURN"),
-        "-m addrtype ! --dst-type LOCAL -j MASQUERADE".to_owned(),
-    ];
+/// The chain that lets load balancers reach health check node ports on a host whose firewall drops by default.
+pub fn health_checks(ports: &[u16]) -> Chains {
+    let accept = |port| {
+        format!("-m comment --comment \"health check node port\" -p tcp -m tcp --dport {port} -j ACCEPT")
+    };
+    Chains::from([((Table::Filter, HEALTH_CHECK_CHAIN.to_owned()), ports.iter().map(accept).collect())])
+}
+
+/// Chains that do not depend on Services. `is_tcp_liberal` is the sysctl `nf_conntrack_tcp_be_liberal`.
+pub fn fixed(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) -> Chains {
+    let services = ranges.service_networks();
+    let mut egress = vec![format!("! -s {pods} -j RETURN"), format!("-d {pods} -j RETURN")];
+    egress.extend(services.iter().map(|network| format!("-d {network} -j RETURN")));
+    // Multicast and broadcast stay on the bridge, where the discovery protocols of pods need the real source.
+    egress.extend(["224.0.0.0/4", "255.255.255.255"].map(|network| format!("-d {network} -j RETURN")));
+    egress.push("-m addrtype ! --dst-type LOCAL -j MASQUERADE --random-fully".to_owned());
+    let refuse: Vec<String> = services
+        .iter()
+        .map(|network| format!("-d {network} -m addrtype ! --dst-type LOCAL -j REJECT"))
+        .collect();
+    let mut forward = Vec::new();
+    // A packet outside the TCP window is not translated back, and its receiver would reset the connection. Liberal
+    // tracking prevents that too, and is how hosts with asymmetric routes opt out of this rule.
+    if !is_tcp_liberal {
+        forward.push("-m conntrack --ctstate INVALID -j DROP".to_owned());
+    }
+    forward.extend([
+        format!(
+            "-m comment --comment \"kubernetes forwarding rules\" -m mark --mark {MARK}/{MARK} -j ACCEPT"
+        ),
+        "-m comment --comment \"kubernetes forwarding conntrack rule\" \
+         -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
+            .to_owned(),
+    ]);
     let chain = |table, name: &str, rules: &[String]| ((table, name.to_owned()), rules.to_vec());
     Chains::from([
         chain(Table::Nat, "KUBE-MARK-MASQ", &[format!("-j MARK --or-mark {MARK}")]),
@@ -135,24 +168,8 @@ pub fn fixed(ranges @ Ranges { pods, services, .. }: &Ranges) -> Chains {
             ],
         ),
         chain(Table::Nat, "SKIFF-POSTROUTING", if ranges.masquerades() { &egress[..] } else { &[] }),
-        chain(
-            Table::Filter,
-            "SKIFF-REFUSE",
-            &[format!("-d {services} -m addrtype ! --dst-type LOCAL -j REJECT")],
-        ),
-        chain(
-            Table::Filter,
-            "KUBE-FORWARD",
-            &[
-                "-m conntrack --ctstate INVALID -j DROP".to_owned(),
-                format!(
-                    "-m comment --comment \"kubernetes forwarding rules\" -m mark --mark {MARK}/{MARK} -j ACCEPT"
-                ),
-                "-m comment --comment \"kubernetes forwarding conntrack rule\" \
-                 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
-                    .to_owned(),
-            ],
-        ),
+        chain(Table::Filter, "SKIFF-REFUSE", &refuse),
+        chain(Table::Filter, "KUBE-FORWARD", &forward),
     ])
 }
 

@@ -39,6 +39,7 @@ fn port(pods: &[u8], local: &[u8], affinity: Option<u64>) -> PortPlan {
         ]),
         cluster: backends(pods),
         local: backends(local),
+        draining: Vec::new(),
         affinity: affinity.map(Duration::from_secs),
     }
 }
@@ -98,7 +99,10 @@ fn a_change_rewrites_only_the_chains_that_it_changes() {
     assert!(script.contains(":KUBE-SVC-XPGD46QRK7WJZT7O") && script.matches("\n-X KUBE-SEP-").count() == 1);
     let script = mode.take(&change(Some(&other), None)).script();
     assert!(script.contains(":KUBE-SERVICES") && script.contains("-X KUBE-SVC-XPGD46QRK7WJZT7O"), "{script}");
-    assert_eq!(mode.wanted().len(), fixed(&ranges()).len() + Shared::ALL.len());
+    assert_eq!(
+        mode.wanted().len(),
+        fixed(&ranges(), false).len() + layout::health_checks(&[]).len() + Shared::ALL.len()
+    );
 }
 
 #[test]

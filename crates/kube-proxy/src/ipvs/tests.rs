@@ -128,7 +128,7 @@ fn port(pods: &[u8], local: Option<&[u8]>) -> PortPlan {
         ]),
         cluster: pods.iter().map(|pod| planned(*pod)).collect(),
         local: local.unwrap_or_default().iter().map(|pod| planned(*pod)).collect(),
-        affinity: None,
+        ..PortPlan::default()
     }
 }
 

@@ -60,10 +60,17 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
             protocol,
         };
         let backends = Backends::of(&slices, &name.port, protocol, node);
+        let mut draining = backends.serving;
+        let cluster = backends.hinted.preferred().unwrap_or_else(|| backends.cluster.chosen());
+        let local = backends.local.chosen();
+        for backend in cluster.iter().chain(&local) {
+            draining.remove(backend);
+        }
         let plan = PortPlan {
             frontends: frontends(spec, address, &balancers, &sources, port, protocol),
-            cluster: backends.hinted.preferred().unwrap_or_else(|| backends.cluster.chosen()),
-            local: backends.local.chosen(),
+            cluster,
+            local,
+            draining: draining.into_iter().collect(),
             affinity: affinity(spec),
         };
         ports.insert(name, plan);
@@ -101,8 +108,11 @@ fn frontends(
     }
     let others = spec.external_ips.as_deref().unwrap_or_default();
     for other in others.iter().filter_map(|other| IpFamily::of(address).parse_address(other)) {
-        frontends
-            .insert(Frontend::Address(other, protocol, number), access(FrontendType::External, external));
+        // Listing a load balancer's address as an external IP too does not lift its source ranges.
+        if sources.is_empty() || !balancers.contains(&other) {
+            frontends
+                .insert(Frontend::Address(other, protocol, number), access(FrontendType::External, external));
+        }
     }
     let internal = access(FrontendType::ClusterIp, local(&spec.internal_traffic_policy));
     frontends.insert(Frontend::Address(address, protocol, number), internal);
@@ -137,7 +147,11 @@ fn health(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<H
     let local = spec.type_.as_deref() == Some("LoadBalancer")
         && spec.external_traffic_policy.as_deref() == Some("Local");
     let port = number(spec.health_check_node_port).filter(|_| local)?;
-    let endpoints = slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
+    // Endpoints without a port get no traffic, so they must not attract any.
+    let has_port =
+        |slice: &&&EndpointSlice| slice.ports.iter().flatten().any(|port| number(port.port).is_some());
+    let endpoints =
+        slices.iter().filter(has_port).flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
     let here = endpoints.filter(|endpoint| on(endpoint, node) && matches!(state(endpoint), State::Ready));
     let addresses: BTreeSet<&String> = here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
     Some(HealthCheck { port, endpoints: addresses.len() })
@@ -166,6 +180,8 @@ struct Backends {
     cluster: Pool,
     local: Pool,
     hinted: HintedBackends,
+    /// Only for UDP.
+    serving: BTreeSet<Backend>,
 }
 
 impl Backends {
@@ -180,6 +196,9 @@ impl Backends {
                     continue;
                 };
                 backends.add((address, number), state(endpoint), on(endpoint, &node.name));
+                if protocol == Protocol::Udp && is_serving(endpoint) {
+                    backends.serving.insert((address, number));
+                }
                 if matches!(state(endpoint), State::Ready) {
                     backends.hinted.add((address, number), endpoint, node);
                 }
@@ -211,13 +230,17 @@ enum State {
     Out,
 }
 
+/// Unset counts as serving, even for an endpoint that is not ready.
+fn is_serving(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|conditions| conditions.serving).unwrap_or(true)
+}
+
 /// Conditions that are not set count as ready, not terminating (EndpointSlice API documentation).
 fn state(endpoint: &Endpoint) -> State {
     let conditions = endpoint.conditions.as_ref();
     let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-    let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(ready);
     let terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
-    match (ready, serving, terminating) {
+    match (ready, is_serving(endpoint), terminating) {
         (true, ..) => State::Ready,
         (false, true, true) => State::ServingWhileTerminating,
         _ => State::Out,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::ip_family::IpFamily;
+use ipnet::IpNet;
 
 use super::element::Family;
 use super::{AFFINITY_SET_PREFIX, Chain, Key, MapName, Ruleset, Value, fingerprint};
@@ -16,13 +17,51 @@ use crate::plan::{Access, Backend, Frontend, FrontendType, PortName, PortPlan, R
 /// are kept.
 pub(super) const MARK: &str = "0x4000";
 
+/// Without a random port, connections that start at the same moment can get the same one, and one of them loses a packet.
+pub(super) const MASQUERADE: &str = "masquerade fully-random";
+
 /// Hooks of the NAT chains.
 pub(super) const PREROUTING: &str = "type nat hook prerouting priority -100;";
 pub(super) const OUTPUT: &str = "type nat hook output priority -100;";
 pub(super) const POSTROUTING: &str = "type nat hook postrouting priority 100;";
 /// Hooks of the chains that reject packets.
+pub(super) const INPUT: &str = "type filter hook input priority 0;";
 pub(super) const FORWARD: &str = "type filter hook forward priority 0;";
 pub(super) const OWN: &str = "type filter hook output priority 0;";
+
+/// The clients of an external frontend whose connections are marked for masquerading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Marking {
+    /// All, for traffic policy Cluster.
+    Everyone,
+    /// Only the node itself, whose source may be the Service's own address. With traffic policy Local, pods keep theirs.
+    OwnNode,
+}
+
+impl Marking {
+    /// For the clients that may reach every backend.
+    pub(super) fn of(access: &Access) -> Self {
+        if access.local_only { Self::OwnNode } else { Self::Everyone }
+    }
+
+    /// The name of the chain that marks connections before `chain`.
+    pub(super) fn chain_name(self, chain: &str) -> String {
+        match self {
+            Self::Everyone => format!("{chain}-marked"),
+            Self::OwnNode => format!("{chain}-own-marked"),
+        }
+    }
+
+    pub(super) fn rule(self) -> String {
+        let matches = if self == Self::OwnNode { "fib saddr type local " } else { "" };
+        format!("{matches}ct mark set ct mark or {MARK}")
+    }
+
+    /// The chain that marks connections and continues in `next`, with its name.
+    fn chain_before(self, next: &str) -> (String, Chain) {
+        (self.chain_name(next), Chain::plain([self.rule(), format!("goto {next}")]))
+    }
+}
 
 /// A map or chain that Services share. It exists as long as one of them needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +73,7 @@ pub enum Shared {
     /// Picks one of N slots at random.
     Pick(Family, u16),
     /// The same after marking the connection.
-    MarkedPick(Family, u16),
+    MarkedPick(Family, u16, Marking),
 }
 
 impl Shared {
@@ -51,8 +90,8 @@ impl Shared {
                 let slots = slots.collect::<Vec<_>>().join(", ");
                 (pick(family, count), format!("numgen random mod {count} vmap {{ {slots} }}"))
             }
-            Self::MarkedPick(family, count) => {
-                (marked(&pick(family, count)), mark_and_go(&pick(family, count)))
+            Self::MarkedPick(family, count, marking) => {
+                return Some(marking.chain_before(&pick(family, count)));
             }
         };
         Some((name, Chain::plain([rule])))
@@ -61,14 +100,6 @@ impl Shared {
 
 fn pick(family: Family, count: u16) -> String {
     format!("{}-pick-{count}", family.prefix())
-}
-
-fn marked(chain: &str) -> String {
-    format!("{chain}-marked")
-}
-
-fn mark_and_go(chain: &str) -> String {
-    format!("ct mark set ct mark or {MARK} goto {chain}")
 }
 
 /// The nftables objects of one port.
@@ -135,24 +166,21 @@ impl Fragment {
                 // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
                 [] if !plan.cluster.is_empty() => self.verdict(inside, key, Value::Drop),
                 [] => {}
-                backends => self.lead(inside, key, backends, false, sticky),
+                backends => self.lead(inside, key, backends, None, sticky),
             }
             return;
         }
+        self.restrict(name, frontend, access);
         if plan.cluster.is_empty() {
-            if inside == Family::Service {
-                self.elements.insert((MapName::Refused, key), Value::Nothing);
-            }
+            let set = if inside == Family::Service { MapName::Refused } else { MapName::RefusedNodePorts };
+            self.elements.insert((set, key), Value::Nothing);
             return;
         }
-        self.lead(inside, key, &plan.cluster, true, sticky);
+        self.lead(inside, key, &plan.cluster, Some(Marking::of(access)), sticky);
         match plan.local.as_slice() {
             _ if !access.local_only => {}
             [] => self.verdict(outside, key, Value::Drop),
-            local => self.lead(outside, key, local, false, sticky),
-        }
-        if let (false, Frontend::Address(address, ..)) = (access.sources.is_empty(), frontend) {
-            self.restrict(name, key, address, access);
+            local => self.lead(outside, key, local, None, sticky),
         }
     }
 
@@ -166,13 +194,13 @@ impl Fragment {
         family: Family,
         key: Key,
         backends: &[Backend],
-        mark: bool,
+        marking: Option<Marking>,
         sticky: Option<&Sticky<'_>>,
     ) {
         self.hairpin(backends);
         let chain = match sticky {
-            Some(sticky) => self.stick(sticky, backends, mark),
-            None => self.draw(family, key, backends, mark),
+            Some(sticky) => self.stick(sticky, backends, marking),
+            None => self.draw(family, key, backends, marking),
         };
         self.verdict(family, key, Value::Goto(chain.into()));
     }
@@ -185,7 +213,7 @@ impl Fragment {
     }
 
     /// A chain that picks one of `backends` from the slot maps.
-    fn draw(&mut self, family: Family, key: Key, backends: &[Backend], mark: bool) -> String {
+    fn draw(&mut self, family: Family, key: Key, backends: &[Backend], marking: Option<Marking>) -> String {
         // A Service has at most a few thousand endpoints; the rest of an absurd number gets no connections.
         let count = u16::try_from(backends.len()).unwrap_or(u16::MAX);
         for (slot, (address, port)) in (0..count).zip(backends) {
@@ -193,16 +221,16 @@ impl Fragment {
             self.elements.insert((MapName::Slot(family, slot), key), Value::Backend(*address, *port));
         }
         self.shared.insert(Shared::Pick(family, count));
-        if mark {
-            self.shared.insert(Shared::MarkedPick(family, count));
-            return marked(&pick(family, count));
+        if let Some(marking) = marking {
+            self.shared.insert(Shared::MarkedPick(family, count, marking));
+            return marking.chain_name(&pick(family, count));
         }
         pick(family, count)
     }
 
     /// A chain that sends a client to its previous backend, or picks one. Affinity is shared by all frontends of the
     /// port.
-    fn stick(&mut self, sticky: &Sticky<'_>, backends: &[Backend], mark: bool) -> String {
+    fn stick(&mut self, sticky: &Sticky<'_>, backends: &[Backend], marking: Option<Marking>) -> String {
         let Sticky { identity, protocol, timeout, all } = sticky;
         let suffix = if backends == *all { "" } else { "-local" };
         let name = format!("sticky-{identity}{suffix}");
@@ -222,15 +250,16 @@ impl Fragment {
         let slots = slots.collect::<Vec<_>>().join(", ");
         rules.push(format!("numgen random mod {} vmap {{ {slots} }}", backends.len()));
         self.chains.insert(name.clone(), Chain::plain(rules));
-        if mark {
-            self.chains.insert(marked(&name), Chain::plain([mark_and_go(&name)]));
-            return marked(&name);
-        }
-        name
+        let Some(marking) = marking else { return name };
+        let (marking_name, chain) = marking.chain_before(&name);
+        self.chains.insert(marking_name.clone(), chain);
+        marking_name
     }
 
-    /// Enforces `loadBalancerSourceRanges`.
-    pub(super) fn restrict(&mut self, name: &PortName, key: Key, address: IpAddr, access: &Access) {
+    /// Enforces `loadBalancerSourceRanges`, with or without backends: other clients get no response at all.
+    pub(super) fn restrict(&mut self, name: &PortName, frontend: Frontend, access: &Access) {
+        let (false, Frontend::Address(address, ..)) = (access.sources.is_empty(), frontend) else { return };
+        let (key, ..) = places(frontend);
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
         let (chain, ip) = (format!("sources-{identity}-{}", in_name(address)), IpFamily::of(address).nft());
         let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
@@ -251,12 +280,16 @@ pub(super) fn places(frontend: Frontend) -> (Key, Family, Family) {
 
 /// The ruleset without any Service.
 pub fn base(ranges: &Ranges) -> Ruleset {
-    assemble(ranges.family(), [MapName::Hairpin, MapName::Refused, MapName::Restricted], chains(ranges))
+    assemble(
+        ranges.family(),
+        [MapName::Hairpin, MapName::Refused, MapName::RefusedNodePorts, MapName::Restricted],
+        chains(ranges),
+    )
 }
 
 /// The ruleset of a node where another program implements Services.
 pub(super) fn egress_only(ranges: &Ranges) -> Ruleset {
-    let chain = Chain { hook: POSTROUTING.to_owned(), ..Chain::plain(leave(ranges)) };
+    let chain = Chain { hook: POSTROUTING.to_owned(), ..Chain::plain(masquerade_egress(ranges)) };
     Ruleset {
         family: ranges.family(),
         maps: BTreeMap::new(),
@@ -283,33 +316,33 @@ pub(super) fn assemble<'a>(
     ruleset
 }
 
+/// Matches the addresses that serve node ports; `None` if there are none in this family.
+fn node_port_destinations(ranges: &Ranges) -> Option<String> {
+    let ip = ranges.family().nft();
+    let loopback = ranges.family().select("127.0.0.0/8", "::1");
+    let local = format!("fib daddr type local {ip} daddr != {loopback} ");
+    match ranges.node_port_networks() {
+        None => Some(local),
+        Some(networks) if networks.is_empty() => None,
+        Some(networks) => Some(format!("{local}{ip} daddr {} ", anonymous_set(&networks))),
+    }
+}
+
 /// The map lookups for new connections, incoming and locally generated.
 pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
-    let (ip, loopback) = (ranges.family().nft(), ranges.family().select("127.0.0.0/8", "::1"));
+    let ip = ranges.family().nft();
     let key = Family::Service.key(ranges.family()).1;
-    let networks = ranges.node_port_networks();
-    let allowed = networks.as_ref().map_or_else(String::new, |networks| {
-        format!(
-            "{ip} daddr {{ {} }} ",
-            networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-        )
-    });
-    let find = |family: Family, who: &str| {
-        let to = match family {
-            Family::Service | Family::ServiceLocal => String::new(),
-            Family::Node | Family::NodeLocal => {
-                format!("fib daddr type local {ip} daddr != {loopback} {allowed}")
-            }
-        };
-        format!("{who}{to}{} vmap @{}", family.key(ranges.family()).1, MapName::Frontends(family))
+    let find = |family: Family, matches: &str| {
+        format!("{matches}{} vmap @{}", family.key(ranges.family()).1, MapName::Frontends(family))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
     let outside = format!("{ip} saddr != {pods} fib saddr type != local ");
     let mut own = vec![restricted.clone(), find(Family::Service, "")];
     let mut incoming = vec![restricted, find(Family::ServiceLocal, &outside), find(Family::Service, "")];
-    if networks.is_none_or(|networks| !networks.is_empty()) {
-        own.push(find(Family::Node, ""));
-        incoming.extend([find(Family::NodeLocal, &outside), find(Family::Node, "")]);
+    if let Some(to_node) = node_port_destinations(ranges) {
+        own.push(find(Family::Node, &to_node));
+        incoming
+            .extend([find(Family::NodeLocal, &format!("{outside}{to_node}")), find(Family::Node, &to_node)]);
     }
     (incoming, own)
 }
@@ -323,48 +356,75 @@ pub(super) fn masqueraded_clients(ranges: &Ranges) -> String {
     }
 }
 
+/// The Service CIDRs as the right side of a match.
+pub(super) fn service_networks(ranges: &Ranges) -> String {
+    anonymous_set(&ranges.service_networks())
+}
+
+fn anonymous_set(networks: &[IpNet]) -> String {
+    format!("{{ {} }}", networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+}
+
 /// Masquerades pod egress, unless that is turned off.
-pub(super) fn leave(ranges @ Ranges { pods, services, .. }: &Ranges) -> Option<String> {
+pub(super) fn masquerade_egress(ranges @ Ranges { pods, .. }: &Ranges) -> Option<String> {
     let ip = ranges.family().nft();
-    // Neighbour discovery on the bridge is sent to multicast and link-local addresses.
-    let on_link = ranges.family().select("", "ip6 daddr != { fe80::/10, ff00::/8 } ");
+    let services = service_networks(ranges);
+    // These stay on the bridge, where neighbour discovery and the discovery protocols of pods need the real source.
+    let on_link = ranges.family().select("{ 224.0.0.0/4, 255.255.255.255 }", "{ fe80::/10, ff00::/8 }");
     ranges.masquerades().then(|| {
-        format!("{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {on_link}fib daddr type != local masquerade")
+        format!(
+            "{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {ip} daddr != {on_link} \
+             fib daddr type != local {MASQUERADE}"
+        )
     })
 }
 
-/// Rejects addresses in the Service CIDR that this node does not serve.
-pub(super) fn not_here(ranges @ Ranges { services, .. }: &Ranges) -> String {
-    format!("{} daddr {services} fib daddr type != local reject", ranges.family().nft())
+/// Rejects addresses in the Service CIDRs that this node does not serve.
+pub(super) fn reject_untranslated(ranges: &Ranges) -> String {
+    format!("{} daddr {} fib daddr type != local reject", ranges.family().nft(), service_networks(ranges))
 }
 
-fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 5] {
-    let (Ranges { pods, services, .. }, ip) = (ranges, ranges.family().nft());
+/// Rejects the new connections that match. Replies to the node's own connections may have any port.
+fn reject_new(matches: &str) -> [String; 2] {
+    [
+        // A reset, because the kernel limits ICMP errors to a client whose packet would leave by the link it arrived on.
+        format!("ct state new meta l4proto tcp {matches} reject with tcp reset"),
+        format!("ct state new {matches} reject"),
+    ]
+}
+
+fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
+    let family = ranges.family();
+    let ip = family.nft();
     let (incoming, own) = lookups(ranges);
     // Before the connection is translated back, the original destination says whether it came through a service.
-    let through_service = format!("ct status dnat ct original {ip} daddr {services}");
+    let through_service = format!("ct status dnat ct original {ip} daddr {}", service_networks(ranges));
     let mut masquerade = vec![
         // A pod could not reply through the Service to a node's address, or to its own.
-        format!("{through_service} {}masquerade", masqueraded_clients(ranges)),
-        format!("ct status dnat {ip} saddr . {ip} daddr @{} masquerade", MapName::Hairpin),
-        // Replies to a client outside must come back through the node that translated.
-        format!("ct status dnat ct mark and {MARK} == {MARK} {ip} saddr != {pods} masquerade"),
+        format!("{through_service} {}{MASQUERADE}", masqueraded_clients(ranges)),
+        format!("ct status dnat {ip} saddr . {ip} daddr @{} {MASQUERADE}", MapName::Hairpin),
+        // Replies must come back through the node that translated, even to a pod: it may be another node's.
+        format!("ct status dnat ct mark and {MARK} == {MARK} {MASQUERADE}"),
     ];
-    masquerade.extend(leave(ranges));
-    let refused =
-        format!("{} @{} fib daddr type != local", Family::Service.key(ranges.family()).1, MapName::Refused);
-    let refuse = vec![
-        not_here(ranges),
-        // A reset, because the kernel limits ICMP errors to a client whose packet would leave by the link it arrived
-        // on.
-        format!("meta l4proto tcp {refused} reject with tcp reset"),
-        format!("{refused} reject"),
-    ];
+    masquerade.extend(masquerade_egress(ranges));
+    let refuse_addresses = reject_new(&format!("{} @{}", Family::Service.key(family).1, MapName::Refused));
+    let mut refuse_routed = vec![reject_untranslated(ranges)];
+    refuse_routed.extend(refuse_addresses.clone());
+    // Without endpoints nothing is translated, and a program of the node that has the port would get the connection.
+    let mut refuse_local = refuse_addresses.to_vec();
+    if let Some(to_node) = node_port_destinations(ranges) {
+        refuse_local.extend(reject_new(&format!(
+            "{to_node}{} @{}",
+            Family::Node.key(family).1,
+            MapName::RefusedNodePorts
+        )));
+    }
     [
         ("translate-in", PREROUTING, incoming),
         ("translate-out", OUTPUT, own),
         ("masquerade-out", POSTROUTING, masquerade),
-        ("refuse-forwarded", FORWARD, refuse.clone()),
-        ("refuse-own", OWN, refuse),
+        ("refuse-here", INPUT, refuse_local),
+        ("refuse-forwarded", FORWARD, refuse_routed.clone()),
+        ("refuse-own", OWN, refuse_routed),
     ]
 }

@@ -15,6 +15,8 @@ pub enum MapName {
     Hairpin,
     /// Addresses outside the Service CIDR that reject connections for lack of backends.
     Refused,
+    /// Node ports that do so.
+    RefusedNodePorts,
     /// Addresses with source ranges, and the chains that check them.
     Restricted,
     /// Addresses assigned to the node for IPVS.
@@ -74,6 +76,7 @@ impl MapName {
         match self {
             Self::Hairpin => format!("{address} . {address}"),
             Self::Refused | Self::Served => Family::Service.key(ip).0,
+            Self::RefusedNodePorts => Family::Node.key(ip).0,
             Self::Held => address.to_owned(),
             Self::Restricted => format!("{} : verdict", Family::Service.key(ip).0),
             Self::Frontends(family) => format!("{} : verdict", family.key(ip).0),
@@ -87,6 +90,7 @@ impl fmt::Display for MapName {
         match self {
             Self::Hairpin => write!(formatter, "hairpin"),
             Self::Refused => write!(formatter, "refused"),
+            Self::RefusedNodePorts => write!(formatter, "refused-node-ports"),
             Self::Restricted => write!(formatter, "restricted"),
             Self::Held => write!(formatter, "held"),
             Self::Served => write!(formatter, "served"),

@@ -44,6 +44,11 @@ impl Ledger {
         }
     }
 
+    /// Replaces the base chains. No transaction reports that, so a full sync must follow.
+    pub fn set_ranges(&mut self, ranges: &Ranges) {
+        self.base = self.translator.base(ranges);
+    }
+
     /// Records changes and returns the resulting transaction.
     pub fn apply(&mut self, changes: &Changes) -> Transaction {
         let mut touched = Touched::default();

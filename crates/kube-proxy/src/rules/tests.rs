@@ -40,6 +40,7 @@ fn port(last: u8, pods: &[u8], local: &[u8], affinity: bool) -> PortPlan {
         ]),
         cluster: backends(pods),
         local: backends(local),
+        draining: Vec::new(),
         affinity: affinity.then_some(Duration::from_secs(10)),
     }
 }

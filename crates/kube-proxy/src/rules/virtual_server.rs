@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::build::{self, FORWARD, MARK, OUTPUT, OWN, POSTROUTING, PREROUTING, places};
+use super::build::{
+    self, FORWARD, INPUT, MARK, MASQUERADE, Marking, OUTPUT, OWN, POSTROUTING, PREROUTING, places,
+};
 use super::element::Family;
 use super::{Fragment, Key, MapName, Ruleset, Value};
 use crate::plan::{Access, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
 /// The chain that passes a connection to IPVS unchanged.
 const SERVED: &str = "serve";
-/// The chain that also marks it for masquerading, which applies unless it comes from a pod.
-const MARKED: &str = "serve-marked";
 
 /// Builds the objects of one port. `own` are the node's own addresses.
 pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr>) -> Fragment {
@@ -34,6 +34,7 @@ pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr
 impl Fragment {
     fn serve(&mut self, name: &PortName, plan: &PortPlan, frontend: Frontend, access: &Access) {
         let (key, inside, outside) = places(frontend);
+        self.restrict(name, frontend, access);
         // Without any backend nothing is served, and so refused.
         if plan.cluster.is_empty() {
             return;
@@ -54,32 +55,29 @@ impl Fragment {
         if access.reach == FrontendType::ClusterIp {
             return;
         }
-        self.verdict(inside, key, Value::Goto(MARKED.into()));
+        self.verdict(inside, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
         match here {
             _ if !access.local_only => {}
             [] => self.verdict(outside, key, Value::Drop),
             _ => self.verdict(outside, key, Value::Goto(SERVED.into())),
-        }
-        if let (false, Frontend::Address(address, ..)) = (access.sources.is_empty(), frontend) {
-            self.restrict(name, key, address, access);
         }
     }
 }
 
 /// The ruleset without any Service.
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
-    let Ranges { pods, services, .. } = ranges;
+    let services = build::service_networks(ranges);
     let (incoming, own) = build::lookups(ranges);
     let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!(
-            "ct original ip daddr {services} ip daddr != {services} {}masquerade",
+            "ct original ip daddr {services} ip daddr != {services} {}{MASQUERADE}",
             build::masqueraded_clients(ranges)
         ),
-        format!("ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
-        format!("ct mark and {MARK} == {MARK} ip saddr != {pods} masquerade"),
+        format!("ip saddr . ip daddr @{} {MASQUERADE}", MapName::Hairpin),
+        format!("ct mark and {MARK} == {MARK} {MASQUERADE}"),
     ];
-    masquerade.extend(build::leave(ranges));
+    masquerade.extend(build::masquerade_egress(ranges));
     // Replies to the node's own connections come to such addresses, too: they are not new.
     let unserved = |protocols: &str| {
         format!(
@@ -93,18 +91,18 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
         format!("{} reject with tcp reset", unserved("tcp")),
         format!("{} reject", unserved("{ udp, sctp }")),
     ];
-    let refuse = vec![build::not_here(ranges)];
-    let mark = format!("ct mark set ct mark or {MARK}");
+    let refuse = vec![build::reject_untranslated(ranges)];
     build::assemble(
         ranges.family(),
         [MapName::Hairpin, MapName::Restricted, MapName::Held, MapName::Served],
         [
             (SERVED, "", Vec::new()),
-            (MARKED, "", vec![mark]),
+            (&Marking::Everyone.chain_name(SERVED), "", vec![Marking::Everyone.rule()]),
+            (&Marking::OwnNode.chain_name(SERVED), "", vec![Marking::OwnNode.rule()]),
             ("translate-in", PREROUTING, incoming),
             ("translate-out", OUTPUT, own),
             ("masquerade-out", POSTROUTING, masquerade),
-            ("refuse-here", "type filter hook input priority 0;", refuse_here),
+            ("refuse-here", INPUT, refuse_here),
             ("refuse-forwarded", FORWARD, refuse.clone()),
             ("refuse-own", OWN, refuse),
         ],

@@ -31,6 +31,8 @@ mod pods;
 mod policies;
 mod process;
 mod scale;
+mod untranslated;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -175,4 +177,11 @@ fn service(last: u8, count: u8) -> PortPlan {
     let frontend = Frontend::Address(IpAddr::from([10, 43, 0, last]), Protocol::Tcp, 80);
     let backends: Vec<_> = (1..=count).map(|pod| (IpAddr::from([10, 42, 0, pod]), 8080)).collect();
     port(frontend, backends)
+}
+
+/// The standard output of a program that must succeed.
+async fn output_of(program: &str, arguments: &[&str]) -> String {
+    use host::process::{Command, LinuxRunner, Runner};
+    let output = LinuxRunner.run(&Command::new(program).args(arguments.iter().copied())).await.unwrap();
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -44,10 +44,11 @@ async fn a_load_balancers_address_leads_to_pods_and_refuses_without_any(mut worl
     let (name, _) = site.outside.run(send_request(at(BALANCER, 80))).await.unwrap();
     assert_eq!(name, 1);
     let (name, client) = site.pods[1].run(send_request(at(BALANCER, 80))).await.unwrap();
-    // Upstream's layout masquerades clients of such an address.
-    let gateway = IpAddr::V4(GATEWAY.parse().unwrap());
-    let expected = if world.kind == ProxyMode::Iptables { gateway } else { IpAddr::V4(pod(2)) };
-    assert_eq!((name, client), (1, expected), "a pod does not leave its node for it");
+    assert_eq!(
+        (name, client),
+        (1, GATEWAY.parse().unwrap()),
+        "a pod does not leave its node, and is masqueraded"
+    );
     assert_eq!(send_request(at(BALANCER, 80)).await.unwrap().0, 1, "nor does the node");
     world.apply(&plan([balancer([])])).await;
     let refused = site.outside.run(send_request(at(BALANCER, 80))).await.unwrap_err();
@@ -113,7 +114,8 @@ async fn external_traffic_that_stays_on_its_node_keeps_its_source(mut world: Wor
     }
     world.apply(&local(&[1], &[])).await;
     assert!(silent(&site.outside, BALANCER).await, "none is here, but the Service is not gone");
-    assert_eq!(site.pods[1].run(send_request(at(BALANCER, 80))).await.unwrap().0, 1);
+    let from_pod = site.pods[1].run(send_request(at(BALANCER, 80))).await.unwrap();
+    assert_eq!(from_pod, (1, pod(2).into()), "a pod keeps its address");
 }
 
 every_mode!(internal_traffic_that_stays_on_its_node_reaches_only_its_pods);

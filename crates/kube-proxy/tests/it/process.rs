@@ -12,7 +12,7 @@ use component::Context;
 use host::process;
 use http_body_util::{BodyExt, Full, StreamBody};
 use kube_proxy::ipvs::Settings;
-use kube_proxy::plan::{Changes, Plan};
+use kube_proxy::plan::{Changes, Plan, Ranges};
 use kube_proxy::proxier::{ApplyError, Proxier};
 use kube_proxy::{Config, ProxyMode};
 use serde_json::json;
@@ -40,6 +40,10 @@ impl Proxier for Observed {
 
     fn invalidate(&mut self) {
         self.mode.invalidate();
+    }
+
+    fn set_ranges(&mut self, ranges: &Ranges) {
+        self.mode.set_ranges(ranges);
     }
 
     fn next_resync(&self) -> Option<Instant> {

@@ -1,0 +1,75 @@
+//! The rules that the released version leaves in the kernel are replaced while connections go on.
+
+use std::cell::Cell;
+use std::net::IpAddr;
+
+use host::process;
+use kube_proxy::ProxyMode;
+use kube_proxy::plan::{Frontend, Node, Plan, Protocol};
+use serde_json::{from_value, json};
+
+use crate::pods::{NODE, SERVICE, at, pod, send_request, serve, site};
+use crate::{World, isolated_in, output_of};
+
+/// The Service that the fixtures were saved with.
+fn released_plan() -> Plan {
+    let spec = json!({"clusterIP": SERVICE, "ports": [{"port": 80, "nodePort": 30080}]});
+    let service = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": spec});
+    let slice =
+        json!({"addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": [{"addresses": [pod(1)]}]});
+    let slices = [Box::new(from_value(slice).unwrap())];
+    let planned = kube_proxy::plan::plan(&from_value(service).unwrap(), &slices, &Node::default());
+    Plan { ports: planned.ports, ..Plan::default() }
+}
+
+async fn upgrade_under_traffic(mut world: World, program: &str, arguments: &[&str]) {
+    let site = site().await;
+    serve(&site.pods[0], 1).await;
+    process::run(program, arguments).await.unwrap();
+    let is_upgraded = Cell::new(false);
+    let connect = async || {
+        assert_eq!(site.outside.run(send_request(at(NODE, 30080))).await.unwrap().0, 1);
+        assert_eq!(site.pods[1].run(send_request(at(SERVICE, 80))).await.unwrap(), (1, IpAddr::V4(pod(2))));
+    };
+    connect().await;
+    let upgrade = async {
+        world.mode.establish().await.unwrap();
+        world.apply(&released_plan()).await;
+        is_upgraded.set(true);
+    };
+    let traffic = async {
+        for _ in (0..5000).take_while(|_| !is_upgraded.get()) {
+            connect().await;
+        }
+    };
+    tokio::join!(upgrade, traffic);
+    connect().await;
+    if world.kind == ProxyMode::Nftables {
+        assert!(crate::packets::holds(&world, &released_plan()).await.is_empty());
+    }
+}
+
+#[test]
+fn nftables() {
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rules-c492e6c9.nft");
+    isolated_in(ProxyMode::Nftables, async |world| {
+        upgrade_under_traffic(world, "nft", &["-f", fixture]).await
+    });
+}
+
+#[test]
+fn iptables() {
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rules-c492e6c9.iptables");
+    isolated_in(ProxyMode::Iptables, async |world| {
+        upgrade_under_traffic(world, "iptables-restore", &[fixture]).await;
+        // A restart with another node port changes no chain's name or length.
+        let mut moved = released_plan();
+        for port in moved.ports.values_mut() {
+            let (_, access) = port.frontends.pop_last().unwrap();
+            port.frontends.insert(Frontend::NodePort(Protocol::Tcp, 30081), access);
+        }
+        World::new(ProxyMode::Iptables).apply(&moved).await;
+        let rules = output_of("iptables-save", &[]).await;
+        assert!(rules.contains("--dport 30081") && !rules.contains("--dport 30080"), "{rules}");
+    });
+}

@@ -54,6 +54,7 @@ mod rollouts;
 mod rotation;
 mod server_args;
 mod servers;
+mod service_network;
 mod services;
 mod settings;
 mod shared_network;

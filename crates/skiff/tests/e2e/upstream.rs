@@ -105,7 +105,8 @@ fn nothing_differs_from_the_stock_server_without_a_reason() {
     eprintln!("{said}");
 }
 
-fn setting(variable: &str, default: u64) -> u64 {
+/// A number from the environment.
+pub fn setting(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |value| value.parse().expect("the variable is a number"))
 }
 

@@ -1,0 +1,1 @@
+"""Sends the same queries to Skiff's DNS server and to CoreDNS."""

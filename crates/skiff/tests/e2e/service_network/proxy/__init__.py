@@ -1,0 +1,1 @@
+"""Sends the same packets through Skiff's kube-proxy and the stock one."""

@@ -99,3 +99,21 @@ async fn sync_one(iptables: Iptables, config: &Config) -> Result<(), ProcessErro
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::networking::v1::ServiceCIDRSpec;
+
+    use super::*;
+
+    #[test]
+    fn service_cidrs_add_to_the_configured_ones_without_repeating_them() {
+        let object = |cidr: &str| {
+            let spec = ServiceCIDRSpec { cidrs: Some(vec![cidr.to_owned()]) };
+            Arc::new(ServiceCIDR { spec: Some(spec), ..ServiceCIDR::default() })
+        };
+        let [first, added] = ["10.43.0.0/16", "10.44.0.0/24"];
+        let all = with_added_cidrs(&[first.parse().unwrap()], [object(added), object(first)].into_iter());
+        assert_eq!(all, [first, added].map(|cidr| cidr.parse::<IpNet>().unwrap()));
+    }
+}

@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use host::process;
 use kube_proxy::ProxyMode;
+use kube_proxy::nftables::Nftables;
 use kube_proxy::plan::{Frontend, FrontendType, HealthCheck, Plan, Protocol, Ranges};
+use kube_proxy::rules::Translator;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use crate::pods::{GATEWAY, NODE, OUTSIDE, at, ip, pod, send_request, serve, site, target};
@@ -93,5 +95,27 @@ fn health_check_node_ports_pass_a_firewall_that_drops_by_default() {
             .await
             .unwrap()
             .unwrap();
+    });
+}
+
+/// IPVS mode's nftables rules need no IPVS to load, so they are checked on every kernel.
+#[test]
+fn the_rules_of_ipvs_mode_load_with_both_policies_and_an_added_cidr() {
+    isolated_in(ProxyMode::Nftables, async |mut world| {
+        let ranges = Ranges { added_services: vec!["10.44.0.0/24".parse().unwrap()], ..ranges() };
+        let translator = Translator::VirtualServer([NODE].into());
+        world.mode = Box::new(Nftables::with(world.nft.clone(), translator, &ranges));
+        let ports = [(30080, false), (30081, true)].map(|(number, local_only)| {
+            let mut port = port(Frontend::NodePort(Protocol::Tcp, number), target([1], 8080));
+            port.frontends.values_mut().for_each(|access| access.local_only = local_only);
+            port
+        });
+        world.apply(&plan(ports)).await;
+        let rules = crate::output_of("nft", &["list", "ruleset"]).await;
+        for expected in
+            ["30080 : goto serve-marked", "30081 : goto serve-own-marked", "10.44.0.0/24", "fully-random"]
+        {
+            assert!(rules.contains(expected), "{expected}: {rules}");
+        }
     });
 }

@@ -215,6 +215,10 @@ calls! {
     snapshot_mounts(SnapshotMountsRequest) -> SnapshotMountsResponse, "/containerd.services.snapshots.v1.Snapshots/Mounts", READ_TIMEOUT;
     /// containerd only: removes a snapshot.
     remove_snapshot(RemoveSnapshotRequest) -> RemoveSnapshotResponse, "/containerd.services.snapshots.v1.Snapshots/Remove", LIFECYCLE_TIMEOUT;
+    /// containerd only: creates a lease.
+    create_lease(CreateLeaseRequest) -> LeaseResponse, "/containerd.services.leases.v1.Leases/Create", LIFECYCLE_TIMEOUT;
+    /// containerd only: deletes a lease.
+    delete_lease(DeleteLeaseRequest) -> LeaseResponse, "/containerd.services.leases.v1.Leases/Delete", LIFECYCLE_TIMEOUT;
     /// containerd only: an exec process.
     process(ProcessRequest) -> ProcessResponse, "/containerd.services.tasks.v1.Tasks/Get", READ_TIMEOUT;
     /// containerd only: signals a container's process.

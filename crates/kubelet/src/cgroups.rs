@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
+use crate::cpu_manager::CpuManager;
 use crate::metrics::CGROUP_DURATION;
 use crate::pod::{spec, uid};
 use crate::podspec::{PodGroups, cpu_shares, qos_class};
@@ -26,13 +27,15 @@ pub(crate) struct CgroupManager {
     pub cpu_cfs_quota: bool,
     /// `podPidsLimit`
     pub pids: Option<i64>,
+    pub cpus: Arc<CpuManager>,
 }
 
 impl CgroupManager {
     /// Creates the pod's cgroup if it is missing, and sets its limits.
     pub async fn apply(&self, pod: &Pod, mut limits: Limits) -> Result<(), String> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
-        limits.cpu_quota = limits.cpu_quota.filter(|_| self.cpu_cfs_quota);
+        limits.cpu_quota =
+            limits.cpu_quota.filter(|_| self.cpu_cfs_quota && !self.cpus.has_exclusive_cpus(uid(pod)));
         limits.pids = self.pids;
         let burstable_millis = match qos_class(pod) {
             "Burstable" => pod_rules::resources::spec_requests(spec(pod)).milli_cpu,
@@ -109,6 +112,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let hierarchy = Hierarchy::V1([("cpu".to_owned(), root.path().to_owned())].into());
         let manager = CgroupManager {
+            cpus: Arc::default(),
             cgroups: Some(Groups::new(hierarchy, Driver::Cgroupfs)),
             known: Mutex::default(),
             burstable_shares: tokio::sync::Mutex::default(),

@@ -22,6 +22,7 @@ const CHAIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Fails if the host contradicts the configuration. Changes nothing.
 pub fn check(config: &Config) -> Result<(), String> {
+    crate::cpu_manager::CpuManager::load(config).map_err(|error| error.to_string())?;
     let settings = &config.host;
     if settings.protect_kernel_defaults {
         check_kernel_defaults(tunables::sysctl)?;

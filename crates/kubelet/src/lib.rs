@@ -5,13 +5,13 @@
 //!
 //! A module imports only from its own layer and those before it:
 //!
-//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`.
+//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`.
 //! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `api`, `events`, `runtime`, `network`,
 //!    `network_gate`, `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach
 //!    pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
-//!    `external_runtime`, `image_archives`, `log_rotation`, `host_setup`, `host_ports`.
+//!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `server`, `cloud_disks`.
@@ -27,6 +27,8 @@ mod cloud_disks;
 pub mod config;
 pub mod containerd;
 pub mod containerd_config;
+mod cpu_manager;
+mod cpu_set;
 pub mod credentials;
 pub mod csi;
 pub mod devices;

@@ -178,7 +178,12 @@ impl Filter {
     }
 
     fn take(&mut self, line: &[u8], out: &mut Vec<u8>) {
-        let Some(line) = parse(line) else { return };
+        if let Some(line) = parse(line) {
+            self.write(&line, out);
+        }
+    }
+
+    fn write(&mut self, line: &Line<'_>, out: &mut Vec<u8>) {
         let wanted = match self.stream {
             Stream::All => true,
             Stream::Stdout => !line.stderr,
@@ -189,7 +194,7 @@ impl Filter {
         }
         let begin = out.len();
         if self.timestamps && self.fresh_line {
-            out.extend_from_slice(line.time);
+            write_fixed_width(line.time, out);
             out.push(b' ');
         }
         out.extend_from_slice(&line.text);
@@ -209,6 +214,20 @@ impl Filter {
         let time = std::str::from_utf8(time).ok().and_then(|time| time.parse::<Timestamp>().ok());
         time.is_some_and(|time| time < since)
     }
+}
+
+/// Runtimes drop the trailing zeros of a time. With all nine decimals, lines align and sort as text.
+fn write_fixed_width(time: &[u8], out: &mut Vec<u8>) {
+    const WHOLE_SECONDS: usize = "2006-01-02T15:04:05".len();
+    let Some((seconds, rest)) = time.split_at_checked(WHOLE_SECONDS) else {
+        return out.extend_from_slice(time);
+    };
+    let rest = rest.strip_prefix(b".").unwrap_or(rest);
+    let (decimals, zone) = rest.split_at(rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+    out.extend_from_slice(seconds);
+    out.push(b'.');
+    out.extend(decimals.iter().chain(b"000000000").take(9));
+    out.extend_from_slice(zone);
 }
 
 /// Where the last `count` lines before `end` begin. A line that is still being written does not count.
@@ -350,9 +369,15 @@ impl Reader {
             self.filter.take(&bytes[begin..begin + length], text);
             begin += length + 1;
         }
-        // An unterminated line this long is not a log record.
-        if bytes.len() - begin > 2 * READ_SIZE {
-            begin = bytes.len();
+        // A runtime can be told not to split long lines. Such a record is sent in parts, and its prefix is kept for the next.
+        let unfinished = &bytes[begin..];
+        if unfinished.len() > 2 * READ_SIZE {
+            let mut prefix = 0;
+            if let Some(line) = parse(unfinished).filter(|line| line.text.len() > READ_SIZE) {
+                prefix = unfinished.len() - line.text.len();
+                self.filter.write(&Line { partial: true, ..line }, text);
+            }
+            self.rest.truncate(begin + prefix);
         }
         self.rest.drain(..begin);
     }
@@ -395,7 +420,8 @@ mod tests {
             ("", "one\ntwo\nthree\n\n"),
             (
                 "timestamps=true",
-                "2026-01-01T00:00:00.1Z one\n2026-01-01T00:00:01.2Z two\n2026-01-01T00:00:02Z three\n2026-01-01T00:00:03Z \n",
+                "2026-01-01T00:00:00.100000000Z one\n2026-01-01T00:00:01.200000000Z two\n\
+                 2026-01-01T00:00:02.000000000Z three\n2026-01-01T00:00:03.000000000Z \n",
             ),
             ("tailLines=2", "three\n\n"),
             ("tailLines=0", ""),
@@ -543,5 +569,24 @@ mod tests {
             resources: None,
             log_path: String::new(),
         }
+    }
+
+    #[tokio::test]
+    async fn a_record_of_any_length_is_sent_whole() {
+        let long = "x".repeat(5 * READ_SIZE);
+        let mut file = tempfile::tempfile().expect("a file");
+        let records = format!("2026-01-01T00:00:00Z stdout F {long}\n2026-01-01T00:00:01Z stdout F next\n");
+        std::io::Write::write_all(&mut file, records.as_bytes()).expect("written");
+        std::io::Seek::rewind(&mut file).expect("rewound");
+        let filter = Filter::new(&LogOptions::default());
+        let mut reader =
+            Reader { file: File::from_std(file), unread: u64::MAX, rest: VecDeque::new(), filter };
+        let (sender, mut receiver) = mpsc::channel(16);
+        reader.drain(&sender).await.expect("read");
+        let mut sent = Vec::new();
+        while let Ok(part) = receiver.try_recv() {
+            sent.extend(part.expect("a part"));
+        }
+        assert!(sent == format!("{long}\nnext\n").as_bytes(), "{} bytes", sent.len());
     }
 }

@@ -1,13 +1,17 @@
-//! Container log rotation: renames a log that exceeds its size limit, and keeps only the newest files. Contents are
-//! never read or changed. Docker's logs are links to files that only Docker can rotate.
+//! Container log rotation: renames a log that exceeds its size limit, compresses the earlier ones and keeps only the newest.
+//! Docker's logs are links to files that only Docker can rotate.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 
 use crate::files;
 use crate::runtime::Runtime;
@@ -64,25 +68,65 @@ async fn rotate(
     match std::fs::metadata(path) {
         Ok(found) if found.len() > policy.max_size => {}
         Ok(_) => return Ok(()),
-        // The pod was deleted meanwhile.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            // Someone deleted the log, or a kubelet stopped in the middle of a rotation. The runtime would write to the old file for
+            // ever. It refuses if the container has exited meanwhile.
+            if !path.is_symlink()
+                && let Err(error) = runtime.reopen_log(id).await
+            {
+                tracing::debug!(%error, log = %path.display(), "failed to reopen a missing container log");
+            }
+            return Ok(());
+        }
         Err(error) => return Err(error.into()),
     }
     if path.is_symlink() {
         return Err(RotateError::Linked);
     }
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(format!(".{mark}"));
-    let aside = PathBuf::from(aside);
+    let aside = with_suffix(path, &format!(".{mark}"));
     std::fs::rename(path, &aside)?;
     if let Err(error) = runtime.reopen_log(id).await {
         // The runtime still writes to the old file, which must get its name back.
         std::fs::rename(&aside, path)?;
         return Err(error.into());
     }
-    let old = rotated_files(path)?;
-    let surplus = old.len().saturating_sub(policy.files.saturating_sub(1));
-    Ok(old.iter().take(surplus).try_for_each(std::fs::remove_file)?)
+    let path = path.to_owned();
+    let tidied = small_code::spawn_blocking(move || remove_and_compress(&path, policy.files)).await;
+    Ok(tidied.map_err(io::Error::other)??)
+}
+
+/// Removes the oldest rotated files, and compresses the others, since they count as the pod's ephemeral storage. The newest
+/// stays as it is for log collectors that are still reading it.
+fn remove_and_compress(path: &Path, max_files: usize) -> io::Result<()> {
+    let all = rotated_files(path)?;
+    // What an interrupted compression leaves behind.
+    let is_leftover = |file: &PathBuf| has_extension(file, "tmp") || all.contains(&with_suffix(file, ".gz"));
+    let (leftovers, rotated): (Vec<_>, Vec<_>) = all.iter().partition(|file| is_leftover(file));
+    let (surplus, kept) = rotated.split_at(rotated.len().saturating_sub(max_files.saturating_sub(1)));
+    leftovers.iter().chain(surplus).try_for_each(|file| files::remove_file(file))?;
+    kept.iter().rev().skip(1).filter(|file| !has_extension(file, "gz")).try_for_each(|file| compress(file))
+}
+
+fn compress(path: &Path) -> io::Result<()> {
+    let mut plain = File::open(path)?;
+    let temporary = with_suffix(path, ".tmp");
+    let mode = plain.metadata()?.permissions().mode();
+    let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+    let mut compressed = GzEncoder::new(file, Compression::fast());
+    io::copy(&mut plain, &mut compressed)?;
+    compressed.finish()?;
+    std::fs::rename(&temporary, with_suffix(path, ".gz"))?;
+    std::fs::remove_file(path)
+}
+
+fn has_extension(path: &Path, wanted: &str) -> bool {
+    path.extension().is_some_and(|extension| extension == wanted)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 /// The rotated files of a log, oldest first.
@@ -128,8 +172,16 @@ mod tests {
             std::fs::write(&path, "longer").expect("written");
             rotate(&runtime, "c", &path, mark, policy).await.expect("moved");
         }
-        assert_eq!(names(), ["0.log.3", "0.log.4", "0.log.5", "0.log.6"], "the runtime makes the new one");
+        assert_eq!(
+            names(),
+            ["0.log.3.gz", "0.log.4.gz", "0.log.5.gz", "0.log.6"],
+            "the runtime makes the new one"
+        );
         assert_eq!(runtime.calls("reopen").len(), 6);
+        let compressed = File::open(dir.path().join("0.log.5.gz")).expect("it is there");
+        assert_eq!(io::read_to_string(flate2::read::GzDecoder::new(compressed)).expect("gzip"), "longer");
+        rotate(&runtime, "c", &path, "7", policy).await.expect("a missing log is no error");
+        assert_eq!(runtime.calls("reopen").len(), 7, "the runtime is told to create it again");
 
         std::fs::write(&path, "longer").expect("written");
         runtime.set_away(true);

@@ -78,6 +78,12 @@ pub(crate) static CGROUP_DURATION: Histogram<1> = Histogram::new(
     &["operation_type"],
     DEFAULT_BUCKETS,
 );
+pub(crate) static IMAGES_COLLECTED: Counter<1> = Counter::new(
+    &KUBELET,
+    "kubelet_image_garbage_collected_total",
+    "[ALPHA] Unused images that were removed, for their age or for space.",
+    &["reason"],
+);
 pub(crate) static STORAGE_DURATION: Histogram<4> = Histogram::new(
     &KUBELET,
     "storage_operation_duration_seconds",

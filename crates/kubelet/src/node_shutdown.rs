@@ -119,9 +119,7 @@ impl ShutdownManager {
         if !self.workers.evict(uid(pod), eviction) {
             tracing::debug!(pod = full_name(pod), "pod is already gone or terminating");
         }
-        let Some(mut observed) = self.workers.observed(pod) else { return };
-        if observed.wait_for(|seen| !seen.has_running_containers()).await.is_err() {
-            tracing::debug!(pod = full_name(pod), "pod is gone");
-        }
+        // The next group may have the CSI driver that must unmount this pod's volumes.
+        self.workers.wait_until_torn_down(uid(pod)).await;
     }
 }

@@ -1,5 +1,5 @@
-//! The PodResources API: the devices of each container, for monitoring agents and network plugins. CPUs and memory are
-//! not pinned to containers, so none are reported.
+//! The PodResources API: the exclusive CPUs and the devices of each container, for monitoring agents and network plugins.
+//! Memory is not pinned to containers, so none is reported.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -7,47 +7,57 @@ use std::sync::Arc;
 use grpc::{Service, Status};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use crate::cpu_manager::CpuManager;
+use crate::cpu_set::CpuSet;
 use crate::devices::DeviceManager;
 use crate::devices::messages::*;
 use crate::dra::DraManager;
 use crate::pod::{is_sidecar, name, namespace, spec, uid};
 use crate::worker_registry::WorkerRegistry;
 
-pub(crate) fn service(
-    devices: &Arc<DeviceManager>,
-    dra: &Arc<DraManager>,
-    workers: &WorkerRegistry,
-) -> Service {
-    let all = (devices.clone(), dra.clone(), workers.clone());
-    let one = all.clone();
-    let usable = devices.clone();
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub cpus: Arc<CpuManager>,
+    pub devices: Arc<DeviceManager>,
+    pub dra: Arc<DraManager>,
+    pub workers: WorkerRegistry,
+}
+
+pub(crate) fn service(sources: Sources) -> Service {
+    let for_list = sources.clone();
+    let for_get = sources.clone();
     Service::default()
         .unary("/v1.PodResourcesLister/List", move |Empty {}| {
-            let (devices, dra, workers) = &all;
-            let pod_resources = workers.active().iter().map(|pod| of_pod(devices, dra, pod)).collect();
+            let pod_resources = for_list.workers.active().iter().map(|pod| of_pod(&for_list, pod)).collect();
             ready(Ok(ListPodResourcesResponse { pod_resources }))
         })
         .unary("/v1.PodResourcesLister/Get", move |requested: GetPodResourcesRequest| {
-            let (devices, dra, workers) = &one;
             let GetPodResourcesRequest { pod_name, pod_namespace } = requested;
-            let mut pods = workers.active().into_iter();
+            let mut pods = for_get.workers.active().into_iter();
             let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
             let detail = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
             let response =
-                |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(devices, dra, &pod)) };
+                |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(&for_get, &pod)) };
             ready(found.map(response).ok_or_else(detail))
         })
         .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
-            ready(Ok(AllocatableResourcesResponse { devices: usable.allocatable() }))
+            let cpu_ids = cpu_ids(&sources.cpus.allocatable());
+            ready(Ok(AllocatableResourcesResponse { devices: sources.devices.allocatable(), cpu_ids }))
         })
 }
 
-fn of_pod(devices: &DeviceManager, dra: &DraManager, pod: &Pod) -> PodResources {
+fn cpu_ids(cpus: &CpuSet) -> Vec<i64> {
+    cpus.iter().map(i64::from).collect()
+}
+
+fn of_pod(sources: &Sources, pod: &Pod) -> PodResources {
+    let Sources { cpus, devices, dra, .. } = sources;
     // Init containers are omitted, except for sidecars.
     let lasting = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
     let resources = |container: &Container| ContainerResources {
         name: container.name.clone(),
         devices: devices.allocated(uid(pod), &container.name),
+        cpu_ids: cpu_ids(&cpus.exclusive_cpus(uid(pod), &container.name).unwrap_or_default()),
         // A container has none until its claims are prepared.
         dynamic_resources: dra.resources(pod, container).unwrap_or_default(),
     };

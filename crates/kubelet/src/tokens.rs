@@ -16,6 +16,8 @@ use crate::api;
 use crate::pod::{name, namespace, spec, uid};
 
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+/// If this node's clock is ahead, every new token looks expired. That must not become a loop of requests.
+const MIN_AGE: Duration = Duration::from_secs(10);
 /// Renewing long-lived tokens daily lets a signing key be retired long before they expire.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
@@ -115,7 +117,7 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token,
     let expires =
         status.expiration_timestamp.ok_or("the TokenRequest response has no expirationTimestamp")?.0;
     let lifetime = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
-    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8).min(MAX_AGE), expires })
+    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8).clamp(MIN_AGE, MAX_AGE), expires })
 }
 
 #[cfg(test)]

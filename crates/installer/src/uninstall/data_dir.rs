@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result};
 use host::mount::{LinuxMounts, Mounts, unmount_under};
 
 /// Everything that Skiff creates at the top of a data directory.
-const OWN_ENTRIES: [&str; 5] = ["agent", "device-plugins", "pod-resources", "server", "storage"];
+const OWN_ENTRIES: [&str; 6] =
+    ["agent", "cpu_manager_state", "device-plugins", "pod-resources", "server", "storage"];
 /// Mounts below these belong to pods and containerd. Any other mount is the user's.
 const OWN_MOUNT_PARENTS: [&str; 4] =
     ["agent/pods", "agent/plugins", "agent/containerd/root", "agent/containerd/state"];

@@ -71,6 +71,10 @@ impl AdmissionQueue {
         self.pods.remove(uid).is_some()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.pods.is_empty()
+    }
+
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods: Vec<_> = self.pods.values().cloned().collect();
         pods.stable_sort_by_key(|pod| {

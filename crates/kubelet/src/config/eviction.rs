@@ -179,6 +179,8 @@ pub struct Fields {
     pub minimum_reclaim: BTreeMap<String, String>,
     /// `mergeDefaultEvictionSettings`: signals missing from `hard` keep their default thresholds.
     pub merge_defaults: bool,
+    /// `enforceNodeAllocatable` lacks `pods`, so pods are not evicted for using more than is allocatable.
+    pub allocatable_unenforced: bool,
 }
 
 /// An invalid configuration field.
@@ -219,7 +221,7 @@ impl Default for Settings {
 impl Settings {
     /// Parses and validates the fields.
     pub fn new(configured: &Fields) -> Result<Settings, Invalid> {
-        let reclaim = amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
+        let mut reclaim = amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
         let mut hard = amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
         if configured.hard.is_none() || configured.merge_defaults {
             for (signal, amount) in DEFAULT_HARD_THRESHOLDS {
@@ -231,15 +233,20 @@ impl Settings {
         for name in configured.soft_grace.keys() {
             signal("evictionSoftGracePeriod", name)?;
         }
+        // A threshold on the node's memory also applies to the pods' allocatable memory, with its minimum reclaim.
+        if let Some(amount) = hard.get(&Signal::MemoryAvailable).copied()
+            && !configured.allocatable_unenforced
+        {
+            hard.entry(Signal::AllocatableMemoryAvailable).or_insert(amount);
+            if let Some(amount) = reclaim.get(&Signal::MemoryAvailable).copied() {
+                reclaim.entry(Signal::AllocatableMemoryAvailable).or_insert(amount);
+            }
+        }
         let mut thresholds = Vec::new();
         let mut add = |signal: Signal, amount, grace| {
             let reclaim = reclaim.get(&signal).copied().unwrap_or(Amount::Units(0));
             thresholds.push(Threshold { signal, amount, grace, reclaim });
         };
-        // A threshold on the node's memory also applies to the pods' allocatable memory.
-        if let Some(amount) = hard.get(&Signal::MemoryAvailable).copied() {
-            hard.entry(Signal::AllocatableMemoryAvailable).or_insert(amount);
-        }
         for (signal, amount) in &hard {
             add(*signal, *amount, None);
         }

@@ -1,5 +1,6 @@
 //! The kubelet's configuration.
 
+pub mod cpu_manager;
 mod endpoints;
 pub mod eviction;
 pub mod image_gc;
@@ -16,6 +17,7 @@ use component::identity::Identity;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 
+use self::cpu_manager::CpuManagerSettings;
 use self::eviction::Settings;
 use self::image_gc::ImageSettings;
 use crate::credentials::Provider;
@@ -25,6 +27,7 @@ use crate::podspec::PodGroups;
 pub use self::endpoints::EnabledEndpoints;
 pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
 pub use self::timing::Timing;
+pub use crate::cpu_set::CpuSet;
 
 /// TLS settings of the kubelet's server.
 #[derive(Clone)]
@@ -134,6 +137,8 @@ pub struct Config {
     pub reserved: Reserved,
     /// `enforceNodeAllocatable`
     pub enforcement: Enforcement,
+    /// The CPU manager's policy.
+    pub cpu_manager: CpuManagerSettings,
     /// `podPidsLimit`
     pub pod_pids_limit: Option<i64>,
     /// `seccompDefault`: containers without a seccomp profile get the runtime's default one.
@@ -205,6 +210,7 @@ impl Config {
             images: ImageSettings::default(),
             reserved: Reserved::default(),
             enforcement: Enforcement::default(),
+            cpu_manager: CpuManagerSettings::default(),
             pod_pids_limit: None,
             seccomp_default: false,
             single_process_oom_kill: None,
@@ -281,6 +287,7 @@ impl Config {
             "maxParallelImagePulls": (self.parallel_pulls < usize::MAX).then_some(self.parallel_pulls),
             "imageMaximumGCAge": time(self.images.most_age),
         });
+        let basic = api_machinery::patch::merge::apply(&basic, &self.cpu_manager.published());
         api_machinery::patch::merge::apply(&basic, &self.published_limits())
     }
 

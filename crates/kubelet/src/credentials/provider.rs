@@ -256,7 +256,8 @@ impl CredentialProviders {
             password: login.password,
             ..AuthConfig::default()
         };
-        let logins = logins.into_iter().map(|(pattern, login)| (pattern, auth(login)));
+        // Plugins name registries as Docker's configuration does, with a scheme too.
+        let logins = logins.into_iter().map(|(server, login)| (keyring::pattern(&server), auth(login)));
         Ok(keyring::choose(logins, repository))
     }
 }
@@ -358,7 +359,7 @@ mod tests {
         let reply = |kind: &str, holds: Value| {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": kind,
                 "cacheDuration": holds,
-                "auth": {"*.example": {"username": "u", "password": "p"}, "b.example/x": {"username": "x"}}})
+                "auth": {"*.example": {"username": "u", "password": "p"}, "https://b.example/x": {"username": "x"}}})
         };
         // The response's cache settings, and the requests that reach the plugin.
         let cases = [

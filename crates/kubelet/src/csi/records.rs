@@ -290,4 +290,20 @@ mod tests {
         assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/d^1"]);
         assert_eq!(unstaging(&paths).unwrap()[0].unstage_file(&paths), file);
     }
+
+    #[test]
+    fn an_unstage_record_of_format_1_is_read_and_written_alike() {
+        const NAME: &str = "494d56d135a1281c58c338deb22afb39b59889485d49f5b5268936dd016e010f.json";
+        let text = include_str!("../../../skiff/tests/fixtures/node-state/csi-unstaging.json");
+        let data = tempfile::tempdir().unwrap();
+        let paths = Config::new("n", data.path()).paths();
+        let file = data.path().join("agent/csi-unstaging").join(NAME);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, text).unwrap();
+        assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/mock.example^one"]);
+        let volume = unstaging(&paths).unwrap().remove(0);
+        std::fs::remove_file(&file).unwrap();
+        volume.write_unstage_file(&paths).unwrap();
+        assert_eq!(std::fs::read_to_string(file).unwrap(), text);
+    }
 }

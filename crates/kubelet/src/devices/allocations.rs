@@ -189,6 +189,10 @@ impl DeviceAllocations {
         self.pods.insert(uid, holdings);
     }
 
+    pub fn retain(&mut self, keep: &dyn Fn(&str) -> bool) {
+        self.pods.retain(|uid, _| keep(uid));
+    }
+
     pub fn release(&mut self, uid: &str) {
         self.pods.remove(uid);
     }

@@ -169,6 +169,8 @@ pub struct ContainerResources {
     pub name: String,
     #[prost(message, repeated, tag = "2")]
     pub devices: Vec<ContainerDevices>,
+    #[prost(int64, repeated, tag = "3")]
+    pub cpu_ids: Vec<i64>,
     #[prost(message, repeated, tag = "5")]
     pub dynamic_resources: Vec<crate::dra::messages::DynamicResource>,
 }
@@ -207,4 +209,6 @@ pub struct GetPodResourcesResponse {
 pub struct AllocatableResourcesResponse {
     #[prost(message, repeated, tag = "1")]
     pub devices: Vec<ContainerDevices>,
+    #[prost(int64, repeated, tag = "2")]
+    pub cpu_ids: Vec<i64>,
 }

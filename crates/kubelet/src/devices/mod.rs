@@ -247,6 +247,11 @@ impl DeviceManager {
         ))
     }
 
+    /// Releases the devices of the pods whose UIDs are not kept.
+    pub fn retain(&self, keep: &dyn Fn(&str) -> bool) {
+        self.lock().allocations.retain(keep);
+    }
+
     pub fn release(&self, uid: &str) {
         self.lock().allocations.release(uid);
     }

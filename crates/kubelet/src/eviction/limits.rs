@@ -31,7 +31,21 @@ fn exceeds(used: DiskUsage, limit: i64) -> bool {
     i128::from(used.bytes) > i128::from(limit)
 }
 
+/// Upstream measures running containers, so what an init container has left behind does not count against the limits of the others.
+fn without_completed_init_containers(pod: &Pod, disks: &PodDisks) -> PodDisks {
+    let mut disks = disks.clone();
+    for status in pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten()) {
+        let terminated = status.state.as_ref().and_then(|state| state.terminated.as_ref());
+        if terminated.is_some_and(|terminated| terminated.exit_code == 0) {
+            disks.layers.remove(&status.name);
+            disks.logs.remove(&status.name);
+        }
+    }
+    disks
+}
+
 pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimit> {
+    let disks = without_completed_init_containers(pod, disks);
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };
         let found = disks.volumes.iter().find(|found| found.name == volume.name);
@@ -127,5 +141,17 @@ mod tests {
         assert!(!has_limits(&pod(
             json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "emptyDir": {}}]})
         )));
+    }
+
+    #[test]
+    fn a_completed_init_container_does_not_count() {
+        let mut pod =
+            pod(json!({"initContainers": [limited("init", "1Mi")], "containers": [limited("a", "1Mi")]}));
+        let layers = [("init".to_owned(), DiskUsage { bytes: 2 << 20, inodes: 1 })].into();
+        let disks = PodDisks { layers, ..PodDisks::default() };
+        assert!(exceeded_limit(&pod, &disks).is_some());
+        let completed = json!({"name": "init", "state": {"terminated": {"exitCode": 0}}});
+        pod.status = serde_json::from_value(json!({"initContainerStatuses": [completed]})).expect("a status");
+        assert_eq!(exceeded_limit(&pod, &disks), None);
     }
 }

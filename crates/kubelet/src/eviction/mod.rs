@@ -17,6 +17,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use component::events::EventType;
 use component::informer::Informer;
+use futures::future::join_all;
 use host::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
@@ -41,8 +42,6 @@ const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 const IMMEDIATE_GRACE: Duration = Duration::from_secs(1);
 /// How long beyond its grace period an evicted pod is waited for before the next eviction.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// containerd deletes the files of a container or an image shortly after it has confirmed the removal.
-const SNAPSHOT_REMOVAL_DELAY: Duration = Duration::from_secs(3);
 
 pub(crate) type Conditions = BTreeSet<Condition>;
 
@@ -87,23 +86,23 @@ impl EvictionManager {
     pub async fn run(self) {
         let mut memory = ThresholdHistory::default();
         loop {
-            let evicted = match self.look(&mut memory).await {
-                Ok(evicted) => evicted,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to evaluate eviction thresholds");
-                    None
-                }
-            };
-            if let Some((pod, grace)) = evicted {
-                self.wait_for_termination(&pod, grace).await;
+            let evicted = self.look(&mut memory).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to evaluate eviction thresholds");
+                Vec::new()
+            });
+            if evicted.is_empty() {
+                tokio::time::sleep(MONITORING_INTERVAL).await;
+                continue;
             }
-            // An evicted pod's resources are freed shortly after it terminates.
-            tokio::time::sleep(MONITORING_INTERVAL).await;
+            // The next evaluation follows as soon as the pods' resources are free: earlier it would evict a bystander, and
+            // later the node may have run out.
+            join_all(evicted.iter().map(|(pod, grace)| wait_for_release(&self.workers, pod, *grace))).await;
+            self.images.wait_for_deletions().await;
         }
     }
 
-    /// One evaluation. Returns the pod that it evicted, and its grace period.
-    async fn look(&self, memory: &mut ThresholdHistory) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
+    /// One evaluation. Returns the pods that it evicted, and their grace periods.
+    async fn look(&self, memory: &mut ThresholdHistory) -> Result<Vec<(Arc<Pod>, Duration)>, StatsError> {
         let seen = self.observe().await?;
         let verdict = evaluate(&self.settings, &seen, memory, self.clock.now());
         self.conditions.send_if_modified(|held| {
@@ -111,12 +110,12 @@ impl EvictionManager {
             held.clone_from(&verdict.conditions);
             changed
         });
-        if let Some(pod) = self.enforce_limits().await? {
-            return Ok(Some((pod, IMMEDIATE_GRACE)));
-        }
+        let over_limits = self.enforce_limits().await?;
         match verdict.shortage {
-            Some(shortage) => self.reclaim(&shortage, memory).await,
-            None => Ok(None),
+            Some(shortage) if over_limits.is_empty() => {
+                Ok(self.reclaim(&shortage, memory).await?.into_iter().collect())
+            }
+            _ => Ok(over_limits.into_iter().map(|pod| (pod, IMMEDIATE_GRACE)).collect()),
         }
     }
 
@@ -152,9 +151,9 @@ impl EvictionManager {
         pods
     }
 
-    /// Evicts the pods that exceed an ephemeral storage limit. Returns the first.
-    async fn enforce_limits(&self) -> Result<Option<Arc<Pod>>, StatsError> {
-        let mut first = None;
+    /// Evicts the pods that exceed an ephemeral storage limit. Returns them.
+    async fn enforce_limits(&self) -> Result<Vec<Arc<Pod>>, StatsError> {
+        let mut evicted = Vec::new();
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
             let Some(found) = exceeded_limit(&pod, &disks) else { continue };
@@ -165,10 +164,10 @@ impl EvictionManager {
                 disruption_target: false,
             };
             if self.evict(&pod, eviction, found.signal) {
-                first.get_or_insert(pod);
+                evicted.push(pod);
             }
         }
-        Ok(first)
+        Ok(evicted)
     }
 
     /// Frees unused disk space, or else evicts a pod.
@@ -182,7 +181,7 @@ impl EvictionManager {
         let note = format!("Attempting to reclaim {resource}");
         self.events.node_event(EventType::Warning, "EvictionThresholdMet", note);
         if signal.condition() == Condition::DiskPressure && self.reclaim_unused_disk(signal).await {
-            tokio::time::sleep(SNAPSHOT_REMOVAL_DELAY).await;
+            self.images.wait_for_deletions().await;
             let now = self.clock.now();
             if evaluate(&self.settings, &self.observe().await?, &mut memory.clone(), now).shortage.is_none() {
                 return Ok(None);
@@ -191,8 +190,9 @@ impl EvictionManager {
         let mut candidates = self.candidates(signal).await?;
         rank(resource, &mut candidates);
         let grace = match shortage.threshold.grace {
-            Some(_) => self.settings.max_pod_grace.max(IMMEDIATE_GRACE),
-            None => IMMEDIATE_GRACE,
+            Some(period) if !period.is_zero() => self.settings.max_pod_grace.max(IMMEDIATE_GRACE),
+            // A soft threshold without a grace period is a hard one.
+            _ => IMMEDIATE_GRACE,
         };
         for candidate in &candidates {
             let message = message(shortage, candidate);
@@ -254,17 +254,18 @@ impl EvictionManager {
         }
         evicted
     }
+}
 
-    /// No other pod is evicted until this one's containers are removed, with their writable layers.
-    async fn wait_for_termination(&self, pod: &Pod, grace: Duration) {
-        let Some(mut observed) = self.workers.observed(pod) else { return };
-        let ended = observed.wait_for(|seen| seen.containers.is_empty());
-        if tokio::time::timeout(grace + TERMINATION_TIMEOUT, ended).await.is_err() {
-            tracing::warn!(
-                pod = crate::pod::full_name(pod),
-                "timed out waiting for an evicted pod to terminate"
-            );
-        }
+/// Waits until an evicted pod's volumes are removed, and its containers with their writable layers.
+pub(crate) async fn wait_for_release(workers: &WorkerRegistry, pod: &Pod, grace: Duration) {
+    let Some(mut observed) = workers.observed(pod) else { return };
+    let released = async {
+        workers.wait_until_torn_down(uid(pod)).await;
+        // It fails if the worker has finished, which has removed them too.
+        observed.wait_for(|seen| seen.containers.is_empty()).await.is_ok()
+    };
+    if tokio::time::timeout(grace + TERMINATION_TIMEOUT, released).await.is_err() {
+        tracing::warn!(pod = crate::pod::full_name(pod), "timed out waiting for an evicted pod to terminate");
     }
 }
 

@@ -42,7 +42,10 @@ pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
         let pod = &candidate.pod;
         let priority = spec(pod).priority.unwrap_or(0);
         let who = (namespace(pod).to_owned(), name(pod).to_owned());
-        let Some(used) = &candidate.used else { return ((false, false), priority, Reverse(0), who) };
+        let Some(used) = &candidate.used else {
+            // For process IDs the priority decides first, even before unknown usage.
+            return ((resource == "pids", false), priority, Reverse(i128::MAX), who);
+        };
         let requests = pod_rules::resources::requests(pod);
         let above = |used: u64, request: i64| i128::from(used) - i128::from(request);
         let (over, counts) = match resource {
@@ -70,6 +73,16 @@ pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String 
         shown(threshold),
         shown(shortage.observation.available)
     ));
+    let pod_level = spec(&candidate.pod).resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    if resource == "memory"
+        && let Some((request, used)) = quantity(pod_level, resource).zip(candidate.used.as_ref())
+    {
+        text.push_str(&format!(
+            "Pod {} was using {}, request is {request}, has larger consumption of memory. ",
+            name(&candidate.pod),
+            shown(used.memory)
+        ));
+    }
     for ContainerUsage { name, memory, disk } in candidate.used.iter().flat_map(|used| &used.containers) {
         let used = match resource {
             "memory" => *memory,
@@ -134,7 +147,7 @@ mod tests {
             ("memory", "unknown unimportant greediest greedy important modest"),
             ("ephemeral-storage", "unknown unimportant greediest greedy important modest"),
             ("inodes", "unknown unimportant greedy modest greediest important"),
-            ("pids", "unknown unimportant greediest modest greedy important"),
+            ("pids", "unimportant greediest modest greedy important unknown"),
         ];
         for (resource, order) in expected {
             rank(resource, &mut all);
@@ -170,5 +183,23 @@ mod tests {
             ..Pod::default()
         };
         assert!(is_critical(&marked("file")) && !is_critical(&marked("api")));
+    }
+
+    #[test]
+    fn the_message_names_a_pod_level_request() {
+        let mut candidate = candidate("p", 0, 8 << 20, 3 << 20);
+        let spec = Arc::make_mut(&mut candidate.pod).spec.get_or_insert_default();
+        spec.resources = serde_json::from_value(json!({"requests": {"memory": "2Mi"}})).expect("resources");
+        let threshold = Threshold {
+            signal: Signal::MemoryAvailable,
+            amount: Amount::Units(1),
+            grace: None,
+            reclaim: Amount::Units(0),
+        };
+        let text = message(&MetThreshold { threshold, observation: Observation::default() }, &candidate);
+        assert!(
+            text.ends_with("Pod p was using 3Mi, request is 2Mi, has larger consumption of memory. "),
+            "{text}"
+        );
     }
 }

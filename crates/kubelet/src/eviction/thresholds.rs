@@ -90,6 +90,7 @@ mod tests {
         };
         let soft = list(soft);
         let reported = Fields {
+            allocatable_unenforced: false,
             hard: Some(list(hard)),
             soft_grace: soft.keys().map(|name| (name.clone(), Duration::from_secs(30))).collect(),
             soft,

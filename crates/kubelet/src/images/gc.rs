@@ -11,13 +11,14 @@ use component::events::EventType;
 use cri::messages::Image;
 use host::system::Disk;
 use jiff::Timestamp;
-use small_code::{CollectBTree, StableSort};
+use small_code::StableSort;
 use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::config::image_gc::ImageSettings;
 use crate::events::EventRecorder;
 use crate::image_archives::ImportedNames;
+use crate::metrics::IMAGES_COLLECTED;
 use crate::runtime::Runtime;
 
 const GC_INTERVAL: Duration = Duration::from_secs(300);
@@ -56,40 +57,35 @@ fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
     !image.pinned && !image.repo_digests.is_empty() && !image.repo_tags.iter().any(is_pause)
 }
 
-/// The images to remove to free `wanted` bytes, plus those over the maximum age; least recently used first.
-fn choose(
+/// The images that may be removed, least recently used first, and whether each is over the maximum age.
+fn candidates<'a>(
     settings: &ImageSettings,
     records: &Records,
-    images: &[Image],
+    images: &'a [Image],
     used: &BTreeSet<String>,
-    wanted: u64,
     now: Timestamp,
-) -> Vec<Image> {
+) -> Vec<(&'a Image, bool)> {
     let mut idle: Vec<_> = images
         .iter()
         .filter(|image| is_removable(settings, image) && !is_used(image, used))
         .filter_map(|image| Some((records.get(&image.id)?, image)))
+        // A new image may be one whose container is about to be created.
         .filter(|(record, _)| record.first_seen + settings.least_age <= now)
         .collect();
     idle.stable_sort_by_key(|(record, image)| (record.last_used, record.first_seen, &image.id));
-    let mut left = wanted;
-    let mut chosen = Vec::new();
-    for (record, image) in idle {
-        let last = record.last_used.unwrap_or(record.first_seen);
-        let too_old = !settings.most_age.is_zero() && last + settings.most_age <= now;
-        if left > 0 || too_old {
-            left = left.saturating_sub(image.size);
-            chosen.push(image.clone());
-        }
-    }
-    chosen
+    let is_too_old = |record: &Record| {
+        !settings.most_age.is_zero()
+            && record.last_used.unwrap_or(record.first_seen) + settings.most_age <= now
+    };
+    idle.into_iter().map(|(record, image)| (image, is_too_old(record))).collect()
 }
 
 /// How many bytes must be freed, if any.
 fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
     let whole = disk.total.saturating_sub(disk.reserved);
     let free_at = |percent: u8| whole / 100 * u64::from(100 - percent.min(100));
-    if whole == 0 || disk.available > free_at(settings.high) {
+    // A high threshold of 100 disables the collection.
+    if whole == 0 || settings.high >= 100 || disk.available > free_at(settings.high) {
         return 0;
     }
     free_at(settings.low).saturating_sub(disk.available)
@@ -138,7 +134,7 @@ impl ImageGcManager {
 
     async fn look(&self) -> Result<(), cri::Error> {
         let wanted = self.disk().await.map_or(0, |disk| excess(&self.settings, &disk));
-        let freed = self.remove(&self.settings, wanted).await?;
+        let freed = self.remove(wanted).await?;
         if freed < wanted {
             let note = format!(
                 "Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, but only found \
@@ -150,19 +146,19 @@ impl ImageGcManager {
     }
 
     /// Removes images, and returns their total size.
-    async fn remove(&self, settings: &ImageSettings, wanted: u64) -> Result<u64, cri::Error> {
-        let containers = self.runtime.containers(None).await?;
-        let mut used: BTreeSet<String> = containers
-            .into_iter()
-            .flat_map(|container| [container.image_ref, container.image.unwrap_or_default().image])
-            .collect_btree();
+    async fn remove(&self, wanted: u64) -> Result<u64, cri::Error> {
+        let mut used = self.used_images().await?;
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
         let now = self.clock.now();
         let mut records = self.records.lock().await;
         note(&mut records, &images, &used, now);
         let mut freed = 0;
-        for image in choose(settings, &records, &images, &used, wanted, now) {
+        for (image, is_too_old) in candidates(&self.settings, &records, &images, &used, now) {
+            // Only what is really removed counts, so an image that cannot be removed does not shield the next.
+            if freed >= wanted && !is_too_old {
+                continue;
+            }
             match self.runtime.remove_image(&image.id).await {
                 Ok(()) => {
                     tracing::info!(
@@ -173,6 +169,7 @@ impl ImageGcManager {
                     );
                     records.remove(&image.id);
                     freed += image.size;
+                    IMAGES_COLLECTED.with([if is_too_old { "age" } else { "space" }]).inc();
                 }
                 Err(error) => tracing::warn!(%error, id = image.id, "failed to remove an unused image"),
             }
@@ -180,10 +177,30 @@ impl ImageGcManager {
         Ok(freed)
     }
 
-    /// Removes all unused images. Returns whether there were any.
+    /// The names and IDs of the images that containers run, or mount as volumes.
+    async fn used_images(&self) -> Result<BTreeSet<String>, cri::Error> {
+        let mut used = BTreeSet::new();
+        for container in self.runtime.containers(None).await? {
+            let status = match self.runtime.container(&container.id, false).await {
+                Err(error) if error.is_not_found() => continue,
+                response => response?.status.unwrap_or_default(),
+            };
+            used.extend(status.mounts.into_iter().filter_map(|mount| Some(mount.image?.image)));
+            used.extend([container.image_ref, container.image.unwrap_or_default().image]);
+        }
+        Ok(used)
+    }
+
+    /// Waits until the space of removed images and containers is free.
+    pub async fn wait_for_deletions(&self) {
+        if let Err(error) = self.runtime.wait_for_deletions().await {
+            tracing::warn!(%error, "failed to wait for the runtime's garbage collection");
+        }
+    }
+
+    /// Removes all unused images of the minimum age. Returns whether there were any.
     pub async fn remove_unused(&self) -> bool {
-        let settings = ImageSettings { least_age: Duration::ZERO, ..self.settings.clone() };
-        match self.remove(&settings, u64::MAX).await {
+        match self.remove(u64::MAX).await {
             Ok(freed) => freed > 0,
             Err(error) => {
                 tracing::warn!(%error, "failed to remove unused images");
@@ -219,7 +236,10 @@ impl ImageGcManager {
 
 #[cfg(test)]
 mod tests {
+    use cri::messages::{ContainerConfig, CreateContainerRequest, ImageSpec, Mount};
+
     use super::*;
+    use crate::runtime::fake::FakeRuntime;
 
     fn image(id: &str, size: u64) -> Image {
         let digests = vec![format!("r.example/{id}@sha256:0")];
@@ -249,16 +269,17 @@ mod tests {
         note(&mut records, &images, &busy, time(200));
         let sandbox = Some("r.example/nothing:1".to_owned());
         let settings = ImageSettings { sandbox, ..ImageSettings::default() };
-        let choose = |settings: &ImageSettings, wanted| {
-            let chosen = choose(settings, &records, &images, &busy, wanted, time(300));
-            chosen.into_iter().map(|image| image.id).collect::<Vec<_>>().join(" ")
+        let listed = |settings: &ImageSettings| {
+            let found = candidates(settings, &records, &images, &busy, time(300));
+            found.into_iter().map(|(image, is_too_old)| (image.id.as_str(), is_too_old)).collect::<Vec<_>>()
         };
-        assert_eq!(choose(&settings, 0), "");
-        assert_eq!(choose(&settings, 1), "never");
-        assert_eq!(choose(&settings, 11), "never older");
-        assert_eq!(choose(&settings, u64::MAX), "never older old", "not what came a moment ago");
+        assert_eq!(
+            listed(&settings),
+            [("never", false), ("older", false), ("old", false)],
+            "not what came a moment ago"
+        );
         let aged = ImageSettings { most_age: Duration::from_secs(250), ..settings };
-        assert_eq!(choose(&aged, 0), "never older");
+        assert_eq!(listed(&aged), [("never", true), ("older", true), ("old", false)]);
     }
 
     #[test]
@@ -270,19 +291,51 @@ mod tests {
             assert_eq!(excess(&settings, &disk(available)), expected, "{available}");
         }
         assert_eq!(excess(&settings, &Disk::default()), 0);
+        assert_eq!(excess(&ImageSettings { high: 100, ..settings }, &disk(0)), 0);
     }
 
-    #[tokio::test]
-    async fn an_imported_image_is_kept_although_cri_o_gives_it_a_digest() {
+    /// A manager that has just seen these images for the first time.
+    async fn manager_with(images: &[&str]) -> (ImageGcManager, Arc<FakeRuntime>) {
         let context = crate::fake_api::FakeApi::default().context(Clock::simulated(Timestamp::UNIX_EPOCH));
-        let runtime =
-            Arc::new(crate::runtime::fake::FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
-        runtime.list_images(&["imported:1", "pulled:1"]);
+        let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
+        runtime.list_images(images);
         let imported = ImportedNames::new(["imported:1".to_owned()].into());
-        let (config, events) = (Config::new("n", "/d"), EventRecorder::new(&context, "n", None));
-        ImageGcManager::new(&config, runtime.clone(), imported, events, context.clock.clone())
-            .remove_unused()
-            .await;
-        assert_eq!(runtime.calls("remove image"), ["0 remove image pulled:1"]);
+        let events = EventRecorder::new(&context, "n", None);
+        let manager = ImageGcManager::new(
+            &Config::new("n", "/d"),
+            runtime.clone(),
+            imported,
+            events,
+            context.clock.clone(),
+        );
+        assert!(
+            !manager.remove_unused().await,
+            "they may have been pulled for containers that do not exist yet"
+        );
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        (manager, runtime)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn imported_and_mounted_images_are_kept_although_cri_o_gives_them_a_digest() {
+        let (manager, runtime) = manager_with(&["imported:1", "mounted:1", "pulled:1"]).await;
+        let image = Some(ImageSpec { image: "mounted:1".to_owned(), ..ImageSpec::default() });
+        let config = Some(ContainerConfig {
+            mounts: vec![Mount { image, ..Mount::default() }],
+            ..ContainerConfig::default()
+        });
+        runtime
+            .create_container(CreateContainerRequest { config, ..Default::default() })
+            .await
+            .expect("a container");
+        assert!(manager.remove_unused().await);
+        assert_eq!(runtime.calls("remove image"), ["120 remove image pulled:1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_image_that_cannot_be_removed_does_not_shield_the_next() {
+        let (manager, runtime) = manager_with(&["stuck:1", "unused:1", "unused:2"]).await;
+        assert_eq!(manager.remove(1).await.expect("the runtime responds"), 100);
+        assert_eq!(runtime.calls("remove image"), ["120 remove image stuck:1", "120 remove image unused:1"]);
     }
 }

@@ -10,6 +10,7 @@ use host::mount::Mounts;
 use crate::allocation::AllocationManager;
 use crate::cgroups::CgroupManager;
 use crate::config::Config;
+use crate::cpu_manager::CpuManager;
 use crate::csi::CsiManager;
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
@@ -46,6 +47,8 @@ pub(crate) struct Kubelet {
     pub(super) imported_images: ImportedNames,
     pub(super) evictions: EvictionCounts,
     pub(super) user_namespaced: UserNamespaceCounts,
+    /// Has the policy `none` until it is replaced.
+    pub cpus: Arc<CpuManager>,
     pub(super) devices: Arc<DeviceManager>,
     pub(super) dra: Arc<DraManager>,
     pub(super) csi: Arc<CsiManager>,
@@ -71,6 +74,7 @@ impl Kubelet {
             imported_images: ImportedNames::default(),
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
+            cpus: Arc::default(),
             devices: DeviceManager::new(context.clone(), &config),
             dra: DraManager::new(context.clone(), &config),
             csi: CsiManager::new(context.clone(), &config, events.clone(), tokens.clone(), mounts.clone()),
@@ -114,6 +118,7 @@ impl Kubelet {
             names: node.cluster.groups.clone(),
             cpu_cfs_quota: config.cpu_cfs_quota,
             pids: config.pod_pids_limit,
+            cpus: self.cpus.clone(),
         });
         let workers = self.workers.clone();
         let wake = move |uid: &str| workers.raise(uid, Signal::Allocation);
@@ -122,6 +127,7 @@ impl Kubelet {
             runtime: runtime.clone(),
             events: events.clone(),
             allocations: AllocationManager::new(node.resources.cpu_millis, node.resources.memory, wake),
+            cpus: self.cpus.clone(),
             devices: self.devices.clone(),
             dra: self.dra.clone(),
             containers: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
@@ -214,6 +220,7 @@ impl Kubelet {
             classes,
             images: images.clone(),
             volumes: volumes.clone(),
+            cpus: self.cpus.clone(),
             devices: self.devices.clone(),
             dra: self.dra.clone(),
             user_namespaced: self.user_namespaced.clone(),

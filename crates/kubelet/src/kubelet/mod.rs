@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::containerd::manager::ContainerdManager;
 use crate::containerd::{Containerd, ContainerdError};
+use crate::cpu_manager::CpuManager;
 use crate::eviction::{self, Conditions};
 use crate::external_runtime::ExternalRuntimeManager;
 use crate::host_ports::HostPortRestorer;
@@ -79,7 +80,9 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
     let own = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
-    for (directory, mode) in own.into_iter().chain(config.static_pod_path.clone().map(|path| (path, 0o755))) {
+    // The path may also be that of one manifest.
+    let manifests = config.static_pod_path.clone().filter(|path| !path.exists());
+    for (directory, mode) in own.into_iter().chain(manifests.map(|path| (path, 0o755))) {
         host::files::make_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
     let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
@@ -99,7 +102,9 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let shutdown = context.shutdown.clone();
     let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
     let (runtime, mounts) = (Arc::new(runtime), Arc::new(LinuxMounts));
-    let kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
+    let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.to_string()))?;
+    let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
+    kubelet.cpus = Arc::new(cpus);
     if kubelet.config.host.iptables_util_chains {
         kubelet.spawn(host_setup::keep_iptables_chains());
     }
@@ -133,7 +138,7 @@ impl Kubelet {
         let output = PlegOutput { health, workers: workers.clone() };
         self.spawn(pleg::follow(context.clone(), runtime.clone(), output));
         let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
-        let machine = host::system::machine().map_err(Error::file("/proc"))?;
+        let machine = crate::cpu_set::machine().map_err(Error::file("/proc"))?;
         let cgroups = (hierarchy.clone(), self.groups.clone());
         let sources = (runtime.clone(), self.csi.clone());
         let stats =
@@ -167,6 +172,7 @@ impl Kubelet {
         }
         let runtime_name = self.runtime_name(healthy).await;
         self.start_log_rotation();
+        self.start_cpu_manager();
         self.devices.restore(runtime.as_ref()).await;
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
@@ -174,6 +180,11 @@ impl Kubelet {
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
         SyncLoop::new(context, config, deps, pods, own, workers.clone(), (pressure, ending)).run().await;
         Ok(())
+    }
+
+    pub(crate) fn start_cpu_manager(&self) {
+        let period = self.config.cpu_manager.reconcile_period;
+        self.spawn(self.cpus.clone().reconcile(self.runtime.clone(), self.workers.clone(), period));
     }
 
     fn start_log_rotation(&self) {
@@ -245,7 +256,12 @@ impl Kubelet {
         self.csi.resume_unstaging();
         self.dra.start();
         self.devices.serve();
-        let service = pod_resources::service(&self.devices, &self.dra, &self.workers);
+        let service = pod_resources::service(pod_resources::Sources {
+            cpus: self.cpus.clone(),
+            devices: self.devices.clone(),
+            dra: self.dra.clone(),
+            workers: self.workers.clone(),
+        });
         devices::serve(&self.context, &self.config.data_dir.join(POD_RESOURCES_DIR), service);
         let watcher = PluginWatcher {
             context: self.context.clone(),

@@ -10,7 +10,7 @@ use crate::config::Config;
 /// Keeps pods off the node until the cloud controller manager has initialized it.
 const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 /// Passes `--node-ip` to the cloud controller manager.
-const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
+pub(super) const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
 pub(super) fn taints(config: &Config) -> Vec<Taint> {
     let mut taints = config.taints.clone();
@@ -26,8 +26,9 @@ pub(super) fn taints(config: &Config) -> Vec<Taint> {
 }
 
 pub(super) fn annotations(config: &Config) -> Option<BTreeMap<String, String>> {
-    let address = config.node_ips.first().filter(|_| config.external_cloud)?;
-    Some([(PROVIDED_IP_ANNOTATION.to_owned(), address.to_string())].into())
+    let addresses: Vec<_> = config.node_ips.iter().map(ToString::to_string).collect();
+    (config.external_cloud && !addresses.is_empty())
+        .then(|| [(PROVIDED_IP_ANNOTATION.to_owned(), addresses.join(","))].into())
 }
 
 /// The addresses to write; `None` once a cloud provider's node has some. Until then only `--node-ip` is reported, which

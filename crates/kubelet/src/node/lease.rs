@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Owne
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::api::request;
@@ -16,12 +17,14 @@ use crate::api::request;
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
-/// Renews until it is dropped.
-pub(super) async fn renew(context: Context, node: String, uid: String, duration: Duration) {
+/// Renews until it is dropped. `uid` follows the Node, which is registered again if it is deleted: a Lease that the old one
+/// owned would be garbage collected again and again.
+pub(super) async fn renew(context: Context, node: String, uid: watch::Receiver<String>, duration: Duration) {
     let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut backoff = RETRY;
     loop {
         let begun = Instant::now();
+        let uid = uid.borrow().clone();
         if let Err(error) = request(once(&context, &node, &uid, seconds)).await {
             tracing::warn!(%error, "failed to renew the node Lease; retrying");
             backoff.wait().await;

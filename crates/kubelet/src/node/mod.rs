@@ -4,6 +4,7 @@
 mod allocatable;
 mod cloud;
 mod lease;
+mod metadata;
 mod prerequisites;
 mod status;
 
@@ -47,6 +48,7 @@ const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-atta
 pub(crate) struct Facts {
     pub machine: Machine,
     pub disk: Disk,
+    pub swap_bytes: u64,
     pub pressure: Conditions,
     /// The machine is shutting down.
     pub ending: bool,
@@ -96,11 +98,17 @@ impl NodeStatusManager {
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
-        let (name, uid) = (self.config.node_name.clone(), node.metadata.uid.clone().unwrap_or_default());
-        let renewal = lease::renew(self.context.clone(), name, uid, timing.node_lease);
+        let node_uid = watch::Sender::new(node.metadata.uid.clone().unwrap_or_default());
+        let renewal = lease::renew(
+            self.context.clone(),
+            self.config.node_name.clone(),
+            node_uid.subscribe(),
+            timing.node_lease,
+        );
         self.context.tasks.spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(renewal));
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
+        let mut was_unschedulable = false;
         let mut shown = self.shown();
         let mut reported: Option<tokio::time::Instant> = None;
         let mut backoff = FAST_UPDATE_BACKOFF;
@@ -111,10 +119,13 @@ impl NodeStatusManager {
             {
                 known = (*view).clone();
             }
+            node_uid.send_replace(known.metadata.uid.clone().unwrap_or_default());
+            self.record_cordon(&known, &mut was_unschedulable);
             let wanted = self.status(&known, &facts);
+            let metadata = metadata::patch(&self.config, &facts.machine, &known.metadata);
             let due = reported.is_none_or(|at| at.elapsed() >= timing.node_status_report);
-            if due || status::differs(known.status.as_ref(), &wanted) {
-                match self.write(&known, &wanted).await {
+            if due || metadata.is_some() || status::differs(known.status.as_ref(), &wanted) {
+                match self.write(&known, &wanted, metadata).await {
                     Ok(node) => {
                         self.record_transitions(&known, &node);
                         self.written.note((), node.metadata.resource_version.as_deref());
@@ -185,7 +196,7 @@ impl NodeStatusManager {
         self.beat.send_replace(tokio::time::Instant::now());
         let runtime = self.query_runtime(images).await;
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
-        let machine = host::system::machine().unwrap_or_else(|error| {
+        let machine = crate::cpu_set::machine().unwrap_or_else(|error| {
             log("machine information", error);
             Machine::default()
         });
@@ -200,7 +211,21 @@ impl NodeStatusManager {
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);
         let unmet = prerequisites::unmet(&self.config, status, images, imported);
-        Facts { machine, disk, pressure, ending, devices, runtime, unmet, images: images.clone(), volumes }
+        let swap_bytes = host::tunables::swap()
+            .map_err(|error| log("the size of swap", error))
+            .map_or(0, |(_, bytes)| bytes);
+        Facts {
+            machine,
+            disk,
+            swap_bytes,
+            pressure,
+            ending,
+            devices,
+            runtime,
+            unmet,
+            images: images.clone(),
+            volumes,
+        }
     }
 
     async fn query_runtime(
@@ -213,7 +238,11 @@ impl NodeStatusManager {
         let text = |error: cri::Error| error.to_string();
         let version = self.runtime.version().await.map_err(text)?;
         let status = self.runtime.status(self.imported.is_some()).await.map_err(text)?;
-        *images = self.runtime.images().await.map_err(text)?;
+        // A runtime that is slow to list many images still runs pods.
+        match self.runtime.images().await {
+            Ok(listed) => *images = listed,
+            Err(error) => tracing::warn!(%error, "failed to list the node's images"),
+        }
         Ok((version, status))
     }
 
@@ -257,6 +286,14 @@ impl NodeStatusManager {
         };
         match api.create(&PostParams::default(), &node).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
+            // Admission runs before the conflict is found, and may refuse what an existing Node no longer needs, such as a taint.
+            Err(kube::Error::Api(status)) if status.code == 403 => {
+                tracing::warn!(
+                    error = status.message,
+                    "the Node may not be created as configured; looking for an existing one"
+                );
+                return api.get(&self.config.node_name).await;
+            }
             other => return other,
         }
         let known = api.get(&self.config.node_name).await?;
@@ -269,11 +306,20 @@ impl NodeStatusManager {
         api.patch(&self.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
     }
 
-    async fn write(&self, known: &Node, wanted: &NodeStatus) -> kube::Result<Node> {
+    async fn write(
+        &self,
+        known: &Node,
+        wanted: &NodeStatus,
+        metadata: Option<serde_json::Value>,
+    ) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
         let mut patch = status::patch(wanted);
         for name in known.status.iter().flat_map(|shown| status::withdrawn(shown, wanted)) {
             patch["status"]["allocatable"][name] = serde_json::Value::Null;
+            patch["status"]["capacity"][name] = serde_json::Value::Null;
+        }
+        if let Some(metadata) = metadata {
+            patch["metadata"] = metadata;
         }
         let patch = Patch::Strategic(patch);
         let parameters = PatchParams::default();
@@ -284,9 +330,23 @@ impl NodeStatusManager {
         }
     }
 
+    fn record_cordon(&self, node: &Node, was_unschedulable: &mut bool) {
+        let is_unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false);
+        if std::mem::replace(was_unschedulable, is_unschedulable) != is_unschedulable {
+            let reason = if is_unschedulable { "NodeNotSchedulable" } else { "NodeSchedulable" };
+            let note = format!("Node {} status is now: {reason}", self.config.node_name);
+            self.events.node_event(EventType::Normal, reason, note);
+        }
+    }
+
     fn record_transitions(&self, before: &Node, now: &Node) {
         let name = &self.config.node_name;
         let status = |node: &Node| node.status.clone().unwrap_or_default();
+        let boot_id = |node: &Node| status(node).node_info.map(|info| info.boot_id).unwrap_or_default();
+        if !boot_id(before).is_empty() && boot_id(before) != boot_id(now) {
+            let note = format!("Node {name} has been rebooted, boot id: {}", boot_id(now));
+            self.events.node_event(EventType::Warning, "Rebooted", note);
+        }
         for reason in status::transitions(&status(before), &status(now)) {
             self.events.node_event(
                 EventType::Normal,

@@ -9,7 +9,7 @@ use host::system::Machine;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, NodeCondition, NodeDaemonEndpoints, NodeFeatures, NodeRuntimeHandler,
-    NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
+    NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -168,6 +168,10 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
         operating_system: "linux".to_owned(),
         os_image: machine.os_image.clone(),
         system_uuid: machine.system_uuid.clone(),
+        swap: i64::try_from(facts.swap_bytes)
+            .ok()
+            .filter(|bytes| *bytes > 0)
+            .map(|bytes| NodeSwapStatus { capacity: Some(bytes) }),
         ..NodeSystemInfo::default()
     }
 }
@@ -308,7 +312,9 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
         // Other writers may add resources that the kubelet does not know.
         let amounts = |list: &Option<Amounts>, ours: &Option<Amounts>| {
             let ours = ours.iter().flat_map(BTreeMap::keys);
-            ours.map(|name| list.as_ref().and_then(|list| list.get(name)).cloned()).collect::<Vec<_>>()
+            // The API server stores quantities in their canonical form: `1000` as `1k`.
+            ours.map(|name| crate::podspec::quantity(list.as_ref(), name).map(|amount| amount.millis()))
+                .collect::<Vec<_>>()
         };
         let runtime = status.node_info.clone();
         // The API server stores no empty list and no size of zero, and fills in a port of zero.
@@ -335,11 +341,12 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
     conditions_differ || rest(shown) != rest(wanted) || !withdrawn(shown, wanted).is_empty()
 }
 
-/// Extended resources that are still allocatable although a client removed them from the capacity.
+/// Extended resources that are still allocatable although a client removed them from the capacity, and sizes of huge pages
+/// that the kernel no longer has.
 pub(super) fn withdrawn<'a>(shown: &'a NodeStatus, wanted: &NodeStatus) -> Vec<&'a str> {
     let is_wanted = |name: &str| wanted.allocatable.as_ref().is_some_and(|list| list.contains_key(name));
     let names = shown.allocatable.iter().flat_map(BTreeMap::keys).map(String::as_str);
-    names.filter(|name| is_extended(name) && !is_wanted(name)).collect()
+    names.filter(|name| (is_extended(name) || name.starts_with("hugepages-")) && !is_wanted(name)).collect()
 }
 
 /// The strategic merge patch that brings the status about, other writers' conditions aside.
@@ -352,6 +359,7 @@ pub(super) fn patch(wanted: &NodeStatus) -> Value {
     // Null removes what an earlier runtime supported.
     status["runtimeHandlers"] = json!(wanted.runtime_handlers);
     status["features"] = json!(wanted.features);
+    status["nodeInfo"]["swap"] = json!(wanted.node_info.as_ref().and_then(|info| info.swap.as_ref()));
     json!({"status": status})
 }
 
@@ -381,6 +389,7 @@ mod tests {
         Facts {
             volumes: Some(Vec::new()),
             machine,
+            swap_bytes: 0,
             disk,
             pressure: Conditions::new(),
             ending: false,
@@ -540,5 +549,28 @@ mod tests {
         assert!(!differs(Some(&shown), &with), "an administrator's word stays");
         facts.devices.insert(name, Amount::default());
         assert!(differs(Some(&shown), &status(&facts, &NodeStatus::default(), 1)));
+    }
+
+    #[test]
+    fn canonical_quantities_are_no_change_and_lost_huge_pages_are() {
+        let wanted = status(&facts(), &NodeStatus::default(), 1);
+        let mut shown = wanted.clone();
+        shown.capacity.get_or_insert_default().insert("memory".to_owned(), Quantity("4Gi".to_owned()));
+        assert!(!differs(Some(&shown), &wanted));
+        shown
+            .allocatable
+            .get_or_insert_default()
+            .insert("hugepages-1Gi".to_owned(), Quantity("2Gi".to_owned()));
+        assert_eq!(withdrawn(&shown, &wanted), ["hugepages-1Gi"]);
+    }
+
+    #[test]
+    fn swap_is_reported_while_there_is_some() {
+        let swap = |swap_bytes| {
+            patch(&status(&Facts { swap_bytes, ..facts() }, &NodeStatus::default(), 1))
+                .pointer("/status/nodeInfo/swap")
+                .cloned()
+        };
+        assert_eq!([swap(4096), swap(0)], [Some(json!({"capacity": 4096})), Some(Value::Null)]);
     }
 }

@@ -86,6 +86,9 @@ pub struct KubeletConfiguration {
     pub(super) enforce_node_allocatable: Option<Vec<String>>,
     #[serde(rename = "reservedSystemCPUs")]
     pub(super) reserved_system_cpus: String,
+    pub(super) cpu_manager_policy: String,
+    pub(super) cpu_manager_policy_options: BTreeMap<String, String>,
+    pub(super) cpu_manager_reconcile_period: Interval,
     pub(super) kubelet_cgroups: CgroupName,
     pub(super) protect_kernel_defaults: bool,
     pub(super) fail_swap_on: bool,
@@ -312,7 +315,7 @@ mod tests {
         let found = KubeletConfiguration::parse(&format!("{head}{usual}")).expect("as kubeadm writes it");
         assert!(found.shutdown().expect("sound").is_empty(), "shutdown is not delayed by default");
         for (text, words) in [
-            ("cpuManagerPolicy: static", "cpuManagerPolicy"),
+            ("memoryManagerPolicy: Static", "memoryManagerPolicy"),
             ("runOnce: true", "runOnce: not supported"),
             ("featureGates: {MemoryQoS: true}", "featureGates.MemoryQoS"),
             ("podLogsDir: logs", "podLogsDir: must be an absolute path"),

@@ -79,7 +79,18 @@ impl EvictionFlags {
             minimum_reclaim: either(&self.eviction_minimum_reclaim, &file.eviction_minimum_reclaim),
             merge_defaults: file.merge_default_eviction_settings
                 || (file.extends_default_thresholds && self.eviction_hard.is_none()),
+            allocatable_unenforced: file
+                .enforce_node_allocatable
+                .as_ref()
+                .is_some_and(|levels| levels.iter().all(|level| level.trim() != "pods")),
         })?;
+        for signal in settings.thresholds.iter().map(|threshold| threshold.signal.name()) {
+            if signal.starts_with("containerfs.") {
+                tracing::warn!(
+                    "the eviction threshold for {signal} is ignored: those for nodefs and imagefs apply"
+                );
+            }
+        }
         let transition = file.eviction_pressure_transition_period.as_deref();
         let transition = transition.map(|text| time("evictionPressureTransitionPeriod", text)).transpose()?;
         // Zero selects the default in the file only.
@@ -117,7 +128,7 @@ impl EvictionFlags {
     }
 }
 
-fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect_btree())
 }
 
@@ -131,7 +142,7 @@ fn below(text: &str) -> Result<(String, String), String> {
 }
 
 /// `name=value`
-fn equal(text: &str) -> Result<(String, String), String> {
+pub(super) fn equal(text: &str) -> Result<(String, String), String> {
     pair(text, '=')
 }
 

@@ -39,6 +39,10 @@ field_flags! {
     cgroup_driver: String => "cgroupDriver",
     /// Enforce the CPU limits of containers; defaults to true
     cpu_cfs_quota: bool => "cpuCFSQuota",
+    /// CPU manager policy: none, the default, or static, which gives Guaranteed pods exclusive CPUs
+    cpu_manager_policy: String => "cpuManagerPolicy",
+    /// How often the CPUs of running containers are checked; defaults to 10s
+    cpu_manager_reconcile_period: String => "cpuManagerReconcilePeriod",
     /// Serve logs, exec, attach and port forwarding; defaults to true
     enable_debugging_handlers: bool => "enableDebuggingHandlers",
     /// Serve the kubelet's API; defaults to true
@@ -82,7 +86,7 @@ field_flags! {
     registry_burst: u32 => "registryBurst",
     /// Maximum image pulls per second; 0, the default, is unlimited
     registry_qps: u32 => "registryPullQPS",
-    /// CPUs such as 0-1,4, whose number replaces the CPU reservations; pods are not kept off them
+    /// CPUs such as 0-1,4, which replace the CPU reservations and never become exclusive
     reserved_cpus: String => "reservedSystemCPUs",
     /// Resolver configuration that pods inherit; empty for none
     resolv_conf: String => "resolvConf",

@@ -121,7 +121,7 @@ impl KubeletFlags {
         // As upstream, pods use the node's resolver if no cluster DNS is set.
         config.cluster_dns = Vec::new();
         file.apply(&mut config)?;
-        config.node_ips.clone_from(&self.node_ip);
+        config.node_ips = self.node_ips();
         if let Some(endpoint) = &self.container_runtime_endpoint {
             config.runtime_endpoint = Some(socket(endpoint)?);
         }
@@ -184,9 +184,21 @@ impl KubeletFlags {
         Ok(Some((SocketAddr::new(address, self.port.or(file.port).unwrap_or(10250)), tls)))
     }
 
+    /// `--node-ip`, in which `0.0.0.0` and `::` stand for the host's address of that family.
+    fn node_ips(&self) -> Vec<IpAddr> {
+        let resolve = |address: &IpAddr| {
+            if !address.is_unspecified() {
+                return Some(*address);
+            }
+            let primary = host::links::primary_address(host::ip_family::IpFamily::of(*address));
+            primary.inspect_err(|error| tracing::warn!(%error, "failed to list the host's addresses")).ok()?
+        };
+        self.node_ip.iter().filter_map(resolve).collect()
+    }
+
     /// The node's addresses.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        match self.node_ip.as_slice() {
+        match self.node_ips().as_slice() {
             [] => vec![host::system::primary_address()],
             reported => reported.to_vec(),
         }

@@ -2,6 +2,7 @@
 
 mod agent;
 mod config_file;
+mod cpu_manager;
 mod credential_providers;
 mod eviction;
 mod field_flags;

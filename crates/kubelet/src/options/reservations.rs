@@ -1,16 +1,13 @@
 //! Resource reservations, and the cgroups that they are enforced on. Errors name the file's field.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::quantity::Quantity;
 use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
-use crate::config::Reserved;
-
-/// The highest CPU number that Linux supports.
-const MAX_CPU: u32 = 8191;
+use crate::config::{CpuSet, Reserved};
 
 type Amounts = BTreeMap<String, String>;
 
@@ -27,10 +24,10 @@ pub(super) fn apply(
         if !kube_cgroup.is_empty() || !system_cgroup.is_empty() {
             bail!("reservedSystemCPUs: cannot be used with kubeReservedCgroup or systemReservedCgroup");
         }
-        let count = count_cpus(&file.reserved_system_cpus);
-        let count =
-            count.ok_or_else(|| anyhow!("reservedSystemCPUs: must be a list of CPUs such as 0-1,4"))?;
-        (kube.cpu_millis, system.cpu_millis) = (0, count * 1000);
+        let cpus: CpuSet = file.reserved_system_cpus.parse().context("reservedSystemCPUs")?;
+        kube.cpu_millis = 0;
+        system.cpu_millis = cpus.len() as u64 * 1000;
+        config.cpu_manager.reserved_cpus = cpus;
     }
     config.reserved = Reserved {
         cpu_millis: kube.cpu_millis + system.cpu_millis,
@@ -80,18 +77,4 @@ fn parse(field: &str, amounts: &Amounts) -> Result<Reserved> {
         }
     }
     Ok(reserved)
-}
-
-/// The number of CPUs in a list such as `0-1,4`.
-fn count_cpus(list: &str) -> Option<u64> {
-    let mut cpus = BTreeSet::new();
-    for range in list.split(',').map(str::trim) {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-        if first > last || last > MAX_CPU {
-            return None;
-        }
-        cpus.extend(first..=last);
-    }
-    u64::try_from(cpus.len()).ok()
 }

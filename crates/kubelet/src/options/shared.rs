@@ -9,7 +9,7 @@ use field_support::flags::Program;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::config_file::KubeletConfiguration;
-use super::eviction::EvictionFlags;
+use super::eviction::{EvictionFlags, either, equal};
 use super::field_flags::FieldFlags;
 use super::values::{non_empty, set, size, socket};
 
@@ -38,7 +38,7 @@ pub(super) struct SharedFlags {
     /// Maximum number of pods on the node
     #[arg(long)]
     max_pods: Option<u32>,
-    /// Directory of static pod manifests
+    /// Directory of static pod manifests, or one manifest
     #[arg(long)]
     pod_manifest_path: Option<PathBuf>,
     /// Size at which a container's log is rotated, such as 10Mi
@@ -50,6 +50,9 @@ pub(super) struct SharedFlags {
     /// Unsafe sysctls or patterns that pods may set, such as `kernel.msg*`
     #[arg(long, value_delimiter = ',', num_args = 0..=1)]
     allowed_unsafe_sysctls: Option<Vec<String>>,
+    /// Options of the static CPU manager policy, such as full-pcpus-only=true
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
+    cpu_manager_policy_options: Option<Vec<(String, String)>>,
     #[command(flatten)]
     eviction: EvictionFlags,
     #[command(flatten)]
@@ -70,7 +73,7 @@ impl SharedFlags {
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         set(&mut config.max_pods, &self.max_pods);
         if file.pods_per_core > 0 {
-            let cpus = host::system::machine().context("podsPerCore: cannot count the CPUs")?.cpus;
+            let cpus = crate::cpu_set::machine().context("podsPerCore: cannot count the CPUs")?.cpus;
             let limit = file.pods_per_core.saturating_mul(u32::try_from(cpus).unwrap_or(u32::MAX));
             config.max_pods = config.max_pods.min(limit);
         }
@@ -85,7 +88,9 @@ impl SharedFlags {
         {
             bail!("imageServiceEndpoint: not supported unless it equals containerRuntimeEndpoint");
         }
-        self.eviction.apply(file, config)
+        self.eviction.apply(file, config)?;
+        let cpu_options = either(&self.cpu_manager_policy_options, &file.cpu_manager_policy_options);
+        super::cpu_manager::apply(file, &cpu_options, config)
     }
 }
 

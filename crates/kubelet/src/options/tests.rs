@@ -124,7 +124,15 @@ fn errors_name_the_flag_or_the_file_line_and_field() {
         ("image-service-endpoint=unix:///i.sock", &["imageServiceEndpoint"]),
         ("node-labels=a/b/c=d", &["--node-labels"]),
         ("hostname-override=x", &["use --node-name"]),
-        ("cpu-manager-policy=static", &["--cpu-manager-policy", "no CPU manager"]),
+        ("cpu-manager-policy=static", &["cpuManagerPolicy", "requires reservedSystemCPUs"]),
+        ("cpu-manager-policy=Static", &["cpuManagerPolicy", "must be none or static"]),
+        ("cpu-manager-policy-options=full-pcpus-only=true", &["requires cpuManagerPolicy static"]),
+        ("cpu-manager-policy=static cpu-manager-policy-options=align-by-socket=true", &["alpha option"]),
+        ("cpu-manager-policy=static cpu-manager-policy-options=full-pcpus-only=yes", &["bad value"]),
+        (
+            "cpu-manager-policy=static cpu-manager-policy-options=a=true",
+            &["unknown CPU Manager Policy option"],
+        ),
         ("max-pod=1", &["no flag \"max-pod\""]),
     ] {
         let error = configure(&files, args).expect_err(args);
@@ -137,4 +145,30 @@ fn a_single_file_keeps_its_scalars_as_written() {
     let file = "registerWithTaints: [{key: a, value: 1.10, effect: NoSchedule}]";
     let config = configure(&[("k", file)], "config=DIR/k").expect("valid");
     assert_eq!(config.taints[0].value.as_deref(), Some("1.10"));
+}
+
+#[test]
+fn the_cpu_manager_is_configured_by_file_and_flags() {
+    let file = "cpuManagerPolicy: static\nreservedSystemCPUs: 0\ncpuManagerReconcilePeriod: 5s\n\
+                cpuManagerPolicyOptions: {full-pcpus-only: true}";
+    let published = configure(&[("k", file)], "config=DIR/k").expect("valid").published();
+    let fields = ["cpuManagerPolicy", "reservedSystemCPUs", "cpuManagerReconcilePeriod"];
+    assert_eq!(fields.map(|field| &published[field]), ["static", "0", "5s"]);
+    assert_eq!(published["cpuManagerPolicyOptions"], serde_json::json!({"full-pcpus-only": "true"}));
+    let args =
+        "config=DIR/k cpu-manager-reconcile-period=1s cpu-manager-policy-options=strict-cpu-reservation=true";
+    let published = configure(&[("k", file)], args).expect("valid").published();
+    assert_eq!(published["cpuManagerPolicyOptions"], serde_json::json!({"strict-cpu-reservation": "true"}));
+}
+
+#[test]
+fn the_allocatable_memory_threshold_follows_the_nodes_while_it_is_enforced() {
+    let reclaim = |args: &str| {
+        let thresholds = configure(&[], args).expect("valid").pressure.thresholds;
+        let found =
+            thresholds.iter().find(|threshold| threshold.signal == Signal::AllocatableMemoryAvailable);
+        found.map(|threshold| threshold.reclaim.of(0))
+    };
+    assert_eq!(reclaim("eviction-minimum-reclaim=memory.available=1Ki"), Some(1024));
+    assert_eq!(reclaim("enforce-node-allocatable=none"), None);
 }

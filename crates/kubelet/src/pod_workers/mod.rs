@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use self::operations::Operations;
 use self::timings::PodTimings;
 use crate::allocation::AllocationManager;
+use crate::cpu_manager::CpuManager;
 use crate::devices::{self, DeviceManager};
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
@@ -57,6 +58,7 @@ pub(crate) struct WorkerDeps {
     pub objects: Arc<ObjectCache>,
     pub projector: Arc<Projector>,
     pub allocations: AllocationManager,
+    pub cpus: Arc<CpuManager>,
     pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
     pub images: Arc<ImageManager>,
@@ -87,6 +89,7 @@ struct PodWorker {
     view: watch::Receiver<PodUpdate>,
     signals: Arc<Signals>,
     observed: watch::Sender<Arc<RuntimePod>>,
+    torn_down: watch::Sender<bool>,
     ops: Operations,
     timings: PodTimings,
     probing: PodProbers,
@@ -110,6 +113,7 @@ impl PodWorker {
         let (view_sender, view_receiver) = watch::channel(view.clone());
         let (observed, observed_receiver) = watch::channel(Arc::default());
         let (evict, eviction) = watch::channel(None);
+        let (torn_down_sender, torn_down) = watch::channel(false);
         let started_at = Some(deps.clock.now());
         let awaits_devices = !view.gone && devices::are_wanted(&view.pod);
         let mut memory =
@@ -133,6 +137,7 @@ impl PodWorker {
             view: view_receiver,
             signals: signals.clone(),
             observed,
+            torn_down: torn_down_sender,
             ops: Operations::default(),
             timings: PodTimings::new(),
             probing,
@@ -144,7 +149,16 @@ impl PodWorker {
             refused: None,
             device_updates,
         };
-        (worker, WorkerHandle { view: view_sender, signals, observed: observed_receiver, eviction: evict })
+        (
+            worker,
+            WorkerHandle {
+                view: view_sender,
+                signals,
+                observed: observed_receiver,
+                eviction: evict,
+                torn_down,
+            },
+        )
     }
 
     /// Runs until the pod is cleaned up. Dropping the future touches no container.
@@ -387,6 +401,7 @@ impl PodWorker {
         self.probing.forget(uid);
         self.deps.allocations.release(uid);
         self.deps.devices.release(uid);
+        self.deps.cpus.release(uid);
         self.deps.setup.remove_directories(&self.pod);
     }
 }

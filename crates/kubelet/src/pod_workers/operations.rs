@@ -326,6 +326,8 @@ impl PodWorker {
                 self.memory.torn_down = true;
                 self.deps.allocations.release(uid(&self.pod));
                 self.deps.devices.release(uid(&self.pod));
+                self.deps.cpus.release(uid(&self.pod));
+                self.torn_down.send_replace(true);
             }
             Op::Delete => self.memory.deleted = true,
             _ => {}

@@ -61,7 +61,14 @@ impl PodWorker {
             priority: spec(&self.pod).priority.unwrap_or(0),
             class: pod_rules::qos::class(&self.pod),
         };
-        let (reason, message) = match self.deps.allocations.request_resize(uid(&self.pod), pending_resize) {
+        let outcome = match self.deps.cpus.refuse_resize(&self.pod, grants, wanted) {
+            Some(message) => {
+                self.deps.allocations.cancel_resize(uid(&self.pod));
+                ResizeOutcome::Infeasible(message)
+            }
+            None => self.deps.allocations.request_resize(uid(&self.pod), pending_resize),
+        };
+        let (reason, message) = match outcome {
             ResizeOutcome::Granted => {
                 grants.clone_from(wanted);
                 self.memory.resizing = ResizeState { begun: true, ..ResizeState::default() };

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use component::events::EventType;
 use component::informer::{Change, Informer, Selection};
@@ -22,13 +23,15 @@ use crate::config::Config;
 use crate::eviction::{Conditions, refusal};
 use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
-use crate::pod::{grace_period, is_mirror, name, uid};
+use crate::pod::{grace_period, is_mirror, is_terminal, name, uid};
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
-use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
+use crate::worker_registry::{Eviction, PodUpdate, WorkerHandle, WorkerRegistry};
 
 const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
 const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
+/// How long beyond its grace period a preempted pod holds up the critical pod.
+const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
 /// The pod updates that the loop has not handled yet, by UID.
@@ -141,27 +144,28 @@ impl SyncLoop {
                 }
             };
             tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = self.inbox.0.1.notified() => {}
-                Ok(()) = self.manifests.changed() => {}
-                () = self.mirrors.next() => {}
-                facts = self.admission.rechecked() => recheck = facts,
-                () = &mut synced, if !has_synced => {
-                    has_synced = true;
-                    // The initial list is in the inbox by now. Its pods' allocations must be recorded before any
-                    // resize.
-                    for (_, view) in self.inbox.take() {
-                        self.take(view);
-                    }
-                    let known: Vec<_> = self.workers.lock().keys().cloned().collect();
-                    self.deps.allocations.open(known);
-                }
-                Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
-                () = alarm => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
-                    tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
-                    tokio::time::Instant::now() + backoff.next_delay()
-                }),
-            }
+                            () = shutdown.cancelled() => return,
+                            () = self.inbox.0.1.notified() => {}
+                            Ok(()) = self.manifests.changed() => {}
+                            () = self.mirrors.next() => {}
+                            facts = self.admission.rechecked() => recheck = facts,
+                            () = &mut synced, if !has_synced => {
+                                has_synced = true;
+                                // The initial list is in the inbox by now. Its pods' allocations must be recorded before any
+                                // resize.
+                                for (_, view) in self.inbox.take() {
+                                    self.take(view);
+                                }
+                                let known: Vec<_> = self.workers.lock().keys().cloned().collect();
+                                self.deps.allocations.open(known);
+            self.release_inactive_pods();
+                            }
+                            Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
+                            () = alarm => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
+                                tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
+                                tokio::time::Instant::now() + backoff.next_delay()
+                            }),
+                        }
         }
     }
 
@@ -174,6 +178,15 @@ impl SyncLoop {
             let all = all.map(|pod| (ObjectKey::of(pod.as_ref()), pod));
             all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect_btree()
         });
+        for mirror in shown
+            .iter()
+            .flat_map(BTreeMap::values)
+            .filter(|mirror| self.is_outdated_mirror(mirror))
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            self.mirrors.begin(Step::Delete(mirror));
+        }
         for step in static_pods::plan(wanted, &self.static_by_name, shown.as_ref()) {
             match step {
                 Step::Start(pod) => {
@@ -199,7 +212,20 @@ impl SyncLoop {
         }
     }
 
+    /// Whether a mirror pod still shows that an earlier kubelet ended its static pod, as at a shutdown of the node. That
+    /// is not final for a static pod, which has no controller to replace it. So the pod runs, and gets a new mirror pod.
+    fn is_outdated_mirror(&self, mirror: &Pod) -> bool {
+        let reason = mirror.status.as_ref().and_then(|status| status.reason.as_deref());
+        let was_ended =
+            is_mirror(mirror) && is_terminal(mirror) && reason.is_some_and(|reason| !reason.is_empty());
+        let has_no_mirror_yet = |handle: &WorkerHandle| handle.view.borrow().pod.metadata.uid.is_none();
+        was_ended && self.workers.lock().get(uid(mirror)).is_some_and(has_no_mirror_yet)
+    }
+
     fn take(&mut self, view: PodUpdate) {
+        if self.is_outdated_mirror(&view.pod) {
+            return;
+        }
         if is_mirror(&view.pod) {
             // Creating or deleting a mirror pod never starts or stops a pod.
             let own = self.static_by_name.get(&ObjectKey::of(view.pod.as_ref()));
@@ -232,6 +258,9 @@ impl SyncLoop {
 
     /// Starts the queued pods that fit. The others are decided once a recheck covers them.
     fn admit_queued(&mut self, recheck: Option<Recheck>) {
+        if !self.admission.is_empty() {
+            self.release_inactive_pods();
+        }
         let cached = self.admission.cached_node();
         for pod in self.admission.pods() {
             let fresh =
@@ -247,6 +276,18 @@ impl SyncLoop {
             self.conclude_admission(pod, verdict);
         }
         self.admission.start_recheck();
+    }
+
+    /// Releases the CPUs and devices of pods that have finished or are gone. The scheduler already counts those as free, and
+    /// the next pod must not be rejected because a teardown is slow.
+    fn release_inactive_pods(&self) {
+        if !self.informer.unreadable().is_empty() {
+            return;
+        }
+        let pods = self.workers.active().into_iter().chain(self.admission.pods());
+        let active: BTreeSet<String> = pods.map(|pod| uid(&pod).to_owned()).collect_btree();
+        self.deps.cpus.retain(&|uid| active.contains(uid));
+        self.deps.devices.retain(&|uid| active.contains(uid));
     }
 
     fn evaluate(&self, pod: &Pod, node: &Node) -> Verdict {
@@ -273,19 +314,39 @@ impl SyncLoop {
     }
 
     fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: Verdict) {
-        let mut rejection = None;
+        let update = PodUpdate { pod, gone: false };
         match verdict {
-            Verdict::Admit => {}
-            Verdict::Preempt(victims) => victims.iter().for_each(|victim| self.preempt(victim)),
-            Verdict::Reject { reason, message } => rejection = Some(Eviction::rejection(&reason, &message)),
+            Verdict::Admit => self.start(update, None),
+            Verdict::Preempt(victims) => {
+                victims.iter().for_each(|victim| self.preempt(victim));
+                self.start_after(victims, update, None);
+            }
+            Verdict::Reject { reason, message } => {
+                self.start(update, Some(Eviction::rejection(&reason, &message)))
+            }
         }
-        self.start(PodUpdate { pod, gone: false }, rejection);
+    }
+
+    /// Allocates the pod's exclusive CPUs, in the order of admission. Returns its rejection if there are too few.
+    fn allocate_cpus(&self, pod: &Pod) -> Option<Eviction> {
+        if is_terminal(pod) {
+            return None;
+        }
+        let error = self.deps.cpus.admit(pod).err()?;
+        if admission::is_new(pod) {
+            return Some(Eviction::rejection(error.reason(), &error.to_string()));
+        }
+        // It ran before the policy was enabled, and a kubelet restart stops no pod.
+        let note = format!("The pod keeps running on the shared CPUs: {error}");
+        self.deps.events.pod_event(pod, EventType::Warning, "FailedExclusiveCPUs", note);
+        None
     }
 
     fn preempt(&self, victim: &Pod) {
         let (reason, message) =
             ("Preempting".to_owned(), "Preempted in order to admit critical pod".to_owned());
         self.deps.events.pod_event(victim, EventType::Warning, &reason, &message);
+        self.deps.cpus.release(uid(victim));
         self.workers.evict(
             uid(victim),
             Eviction { reason, message, grace: grace_period(victim), disruption_target: true },
@@ -294,10 +355,16 @@ impl SyncLoop {
 
     /// Starts a pod's worker. That of a rejected pod only reports the rejection.
     fn start(&mut self, view: PodUpdate, rejection: Option<Eviction>) {
+        self.start_after(Vec::new(), view, rejection);
+    }
+
+    /// The worker begins once the preempted pods are torn down: until then their memory, ports and devices are in use.
+    fn start_after(&mut self, victims: Vec<Arc<Pod>>, view: PodUpdate, rejection: Option<Eviction>) {
         let uid = uid(&view.pod).to_owned();
         let refusal = node_shutdown::refusal(*self.ending.borrow(), &view.pod)
             .or_else(|| refusal(&self.pressure.borrow(), &view.pod))
             .or(rejection)
+            .or_else(|| if view.gone { None } else { self.allocate_cpus(&view.pod) })
             .filter(|_| !view.gone);
         if let Some(Eviction { reason, message, .. }) = &refusal {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
@@ -307,7 +374,17 @@ impl SyncLoop {
         let (worker, handle) = PodWorker::new(self.deps.clone(), view);
         handle.eviction.send_replace(refusal);
         self.workers.lock().insert(uid.clone(), handle);
-        let task = self.tasks.spawn(worker.run());
+        let workers = self.workers.clone();
+        let task = self.tasks.spawn(async move {
+            for victim in victims {
+                let torn_down = workers.wait_until_torn_down(crate::pod::uid(&victim));
+                if tokio::time::timeout(grace_period(&victim) + PREEMPTION_TIMEOUT, torn_down).await.is_err()
+                {
+                    tracing::warn!(pod = name(&victim), "timed out waiting for a preempted pod to terminate");
+                }
+            }
+            worker.run().await;
+        });
         self.running.insert(task.id(), uid);
     }
 

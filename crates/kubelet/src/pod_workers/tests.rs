@@ -22,12 +22,16 @@ use crate::worker_registry::WorkerRegistry;
 
 mod admission;
 mod claims;
+mod cpus;
 mod evictions;
 mod isolation;
+mod node_status;
 mod pleg;
 mod runtimes;
 mod shutdown;
+mod static_pods;
 mod updates;
+mod upgrade;
 mod volumes;
 
 struct NoMounts;
@@ -113,13 +117,15 @@ impl Node {
         };
         let follow = crate::pleg::follow(context.clone(), self.runtime.clone(), listener);
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follow));
-        let kubelet = Kubelet::new(
+        let mut kubelet = Kubelet::new(
             context.clone(),
             config.clone(),
             self.runtime.clone(),
             Arc::new(NoMounts),
             workers.clone(),
         );
+        kubelet.cpus = Arc::new(crate::cpu_manager::tests::load(config).expect("a CPU manager"));
+        kubelet.start_cpu_manager();
         let node = NodeInfo {
             cluster: ClusterFacts {
                 domain: "cluster.local".to_owned(),

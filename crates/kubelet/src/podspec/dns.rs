@@ -56,18 +56,27 @@ pub fn dns_warnings(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> Vec<S
     apply_limits(&mut merged(pod, cluster, node))
 }
 
+pub fn wants_cluster_dns(pod: &Pod) -> bool {
+    match spec(pod).dns_policy.as_deref().unwrap_or("ClusterFirst") {
+        "ClusterFirstWithHostNet" => true,
+        "ClusterFirst" => !crate::pod::is_host_network(pod),
+        _ => false,
+    }
+}
+
 fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let found = spec(pod);
     let on_host = found.host_network.unwrap_or(false);
     let policy = found.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let from_cluster = match policy {
-        "ClusterFirstWithHostNet" => true,
-        "ClusterFirst" => !on_host,
-        _ => false,
-    };
     let mut config = match policy {
         "None" => DnsConfig::default(),
-        _ if from_cluster && !cluster.dns_servers.is_empty() => of_cluster(pod, cluster, node),
+        _ if wants_cluster_dns(pod) && !cluster.dns_servers.is_empty() => of_cluster(pod, cluster, node),
+        // With an empty configuration, runtimes would copy the host's file after all.
+        _ if *node == Resolver::default() => DnsConfig {
+            servers: vec!["127.0.0.1".to_owned()],
+            searches: vec![".".to_owned()],
+            options: Vec::new(),
+        },
         _ => DnsConfig {
             servers: if on_host { node.servers.clone() } else { node.reachable_servers.clone() },
             searches: node.searches.clone(),
@@ -118,6 +127,9 @@ fn of_cluster(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let domain = &cluster.domain;
     let mut searches =
         vec![format!("{}.svc.{domain}", namespace(pod)), format!("svc.{domain}"), domain.clone()];
+    if domain.is_empty() {
+        searches.clear();
+    }
     add_new(&mut searches, &node.searches);
     DnsConfig { servers: cluster.dns_servers.clone(), searches, options: vec!["ndots:5".to_owned()] }
 }

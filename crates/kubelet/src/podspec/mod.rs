@@ -23,7 +23,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use crate::pod::{name, namespace, uid};
 
 pub(crate) use container::{ContainerParts, RESOURCES, container_config};
-pub(crate) use dns::{Resolver, dns_warnings, sandbox_dns};
+pub(crate) use dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
 pub(crate) use downward::{Downward, field, resource_field};
 pub(crate) use env::{EnvFiles, EnvSources, environment};
 pub(crate) use expand::expand;

@@ -353,7 +353,9 @@ fn pods_get_name_servers_that_they_can_reach() {
         let found = sandbox_dns(&pod(spec), &cluster(), &Resolver::parse(file));
         assert_eq!(found.servers.join(" "), expected, "{file:?} {spec}");
     }
-    assert!(sandbox_dns(&pod(&default), &cluster(), &Resolver::default()).servers.is_empty());
+    assert_eq!(sandbox_dns(&pod(&default), &cluster(), &Resolver::default()).servers, ["127.0.0.1"]);
+    let without_domain = ClusterFacts { domain: String::new(), ..cluster() };
+    assert_eq!(sandbox_dns(&pod(&json!({})), &without_domain, &Resolver::parse("search a")).searches, ["a"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+
 use tokio::net::TcpStream;
 
 use super::{Outcome, join, words};
@@ -41,8 +41,8 @@ pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) 
 
 async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result<&'static str, String> {
     let failed = |words: &dyn std::fmt::Display| format!("error: health rpc probe failed: {words}");
-    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(|error| failed(&error))?;
+    let (mut sender, driver) =
+        super::http::http2_handshake(Box::new(stream)).await.map_err(|error| failed(&error))?;
     let request = Request::post(format!("http://{address}{METHOD}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -70,10 +70,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result
     };
     tokio::select! {
         reply = reply => reply,
-        ended = connection => Err(match ended {
-            Ok(()) => failed(&"the connection was closed"),
-            Err(error) => failed(&error),
-        }),
+        never = driver => match never {},
     }
 }
 
@@ -108,6 +105,8 @@ fn state(frame: &[u8]) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+
     use super::*;
 
     #[test]

@@ -6,21 +6,29 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use component::http_connection::{self, ClientConnection};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{Request, Uri};
-use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http1;
+use http_body_util::{BodyExt, Empty, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::HTTPGetAction;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use transport::stream::Stream;
 
+use super::write_first::WriteFirst;
 use super::{Outcome, join, words};
 
 /// A response's body is read up to here, for the event.
 const MAX_BODY_BYTES: usize = 10 << 10;
 /// Requests for one probe, including those for redirects.
 const MAX_REQUESTS: usize = 10;
+/// Go limits only the size of a response's headers; hyper's default is 100 of them.
+const MAX_HEADERS: usize = 2000;
 /// Go's error for a server that does not speak TLS.
 const NOT_TLS: &str = "http: server gave HTTP response to HTTPS client";
 
@@ -37,13 +45,20 @@ struct Response {
     status: u16,
     location: Option<String>,
     body: Vec<u8>,
+    /// The time ran out after the headers had arrived.
+    is_body_late: bool,
 }
+
+/// Runs a connection while it is polled. It never completes: errors reach the request or its body.
+pub(super) type Driver = BoxFuture<'static, std::convert::Infallible>;
 
 impl HttpTarget {
     /// From a spec; the pod's address where it names no host.
     pub fn of(get: &HTTPGetAction, pod_ip: &str, port: u16, agent: &str) -> Self {
         let headers = get.http_headers.iter().flatten();
         let mut headers: Vec<_> = headers.map(|header| (header.name.clone(), header.value.clone())).collect();
+        // The request has no body, whatever the spec says about one.
+        headers.retain(|(name, _)| !["content-length", "transfer-encoding"].contains(&&*name.to_lowercase()));
         let agent = format!("{agent}/1.37");
         for (name, value) in [("User-Agent", agent.as_str()), ("Accept", "*/*"), ("Connection", "close")] {
             if !headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name)) {
@@ -57,7 +72,7 @@ impl HttpTarget {
             tls: get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
             host: get.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| pod_ip.to_owned()),
             port,
-            path: absolute(&escape(get.path.as_deref().unwrap_or_default())),
+            path: request_target(get.path.as_deref().unwrap_or_default()),
             headers,
         }
     }
@@ -96,6 +111,33 @@ impl HttpTarget {
         next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
         Ok(Some(next))
     }
+}
+
+/// The path and query for a spec's `path`, which upstream parses as a URL.
+fn request_target(path: &str) -> String {
+    let (before_query, query) = path.split_at(path.find(['?', '#']).unwrap_or(path.len()));
+    let is_escape = |rest: &str| {
+        rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    };
+    if !before_query.split('%').skip(1).all(is_escape) {
+        // It is no URL, so all of it is the path.
+        return absolute(&escape(&path.replace('%', "%25").replace('?', "%3F").replace('#', "%23")));
+    }
+    // A scheme and a host are replaced, so `http://localhost/healthz` works.
+    let is_scheme = |text: &str| {
+        text.strip_suffix(':').is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    };
+    let path = match before_query.split_once("//") {
+        Some((scheme, rest)) if is_scheme(scheme) || (scheme.is_empty() && !rest.starts_with('/')) => {
+            rest.find('/').map_or("", |slash| &rest[slash..])
+        }
+        _ => before_query,
+    };
+    // Strict servers such as Tomcat refuse these characters in a path.
+    let path = ['{', '}', '|', '^', '\\'].into_iter().fold(path.to_owned(), |path, character| {
+        path.replace(character, &format!("%{:02X}", u32::from(character)))
+    });
+    absolute(&escape(&(path + query)))
 }
 
 /// Drops the fragment, and percent-encodes what cannot be in a request line.
@@ -138,6 +180,11 @@ fn resolve(base: &str, reference: &str) -> String {
 /// Probes once. 200 to 399 is success; a redirect that was not followed also gives a warning.
 pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
     match get(target, limit).await {
+        // As upstream, this is no verdict: a slow page must not get a container killed.
+        Ok(Response { is_body_late: true, .. }) => Outcome::Unknown(
+            "context deadline exceeded (Client.Timeout or context cancellation while reading body)"
+                .to_owned(),
+        ),
         Ok(Response { status: 200..300, .. }) => Outcome::Success,
         Ok(Response { status: 300..400, body, .. }) => {
             let body = String::from_utf8_lossy(&body);
@@ -153,7 +200,7 @@ pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
 /// Sends a hook's request; any status counts as success. As upstream, an HTTPS request to a plain HTTP server is repeated
 /// without TLS and without its `Authorization` header. Returns the note about that for an event.
 pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option<String>, String> {
-    let began = tokio::time::Instant::now();
+    let began = Instant::now();
     let error = match get(target, limit).await {
         Ok(_) => return Ok(None),
         Err(error) if target.tls && error.ends_with(NOT_TLS) => error,
@@ -170,16 +217,16 @@ pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option
 
 async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, String> {
     let mut target = target.clone();
-    let response = tokio::time::timeout(limit, follow(&mut target)).await.unwrap_or_else(|_| {
-        Err("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned())
-    });
+    let response = follow(&mut target, Instant::now() + limit).await;
     response.map_err(|reason| format!("Get {:?}: {reason}", target.url()))
 }
 
 /// Follows redirects, leaving the last request in `target`.
-async fn follow(target: &mut HttpTarget) -> Result<Response, String> {
+async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, String> {
     for _ in 0..MAX_REQUESTS {
-        let response = send(target).await?;
+        let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+        let (response, driver) = timeout_at(deadline, send(target)).await.map_err(|_| late)??;
+        let response = read_response(response, driver, deadline).await;
         let location =
             response.location.as_deref().filter(|_| matches!(response.status, 301..=303 | 307 | 308));
         match location.map(|location| target.redirected(location)).transpose()?.flatten() {
@@ -190,16 +237,18 @@ async fn follow(target: &mut HttpTarget) -> Result<Response, String> {
     Err(format!("stopped after {MAX_REQUESTS} redirects"))
 }
 
-async fn send(target: &HttpTarget) -> Result<Response, String> {
+async fn send(target: &HttpTarget) -> Result<(http::Response<Incoming>, Driver), String> {
     let address = join(&target.host, target.port);
     let stream = TcpStream::connect(&address)
         .await
         .map_err(|error| format!("dial tcp {address}: connect: {}", words(&error)))?;
     if !target.tls {
-        return exchange(Box::new(stream), target).await;
+        return send_http1(Box::new(stream), target).await;
     }
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let config = super::tls::unauthenticated_config().map_err(|error| error.to_string())?;
+    let mut config = super::tls::unauthenticated_config().map_err(|error| error.to_string())?;
+    // Some servers, such as those that also serve gRPC, speak only HTTP/2 or refuse a client without ALPN.
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
@@ -209,55 +258,110 @@ async fn send(target: &HttpTarget) -> Result<Response, String> {
             _ => error.to_string(),
         }
     })?;
-    exchange(Box::new(stream), target).await
+    if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+        send_http2(Box::new(stream), target).await
+    } else {
+        send_http1(Box::new(stream), target).await
+    }
 }
 
-async fn exchange(stream: Stream, target: &HttpTarget) -> Result<Response, String> {
+impl HttpTarget {
+    /// A request with the spec's headers other than `Host`, whose value is returned beside it.
+    fn request(&self) -> (http::request::Builder, String) {
+        let (hosts, others): (Vec<_>, Vec<_>) =
+            self.headers.iter().partition(|(name, _)| name.eq_ignore_ascii_case("host"));
+        let request =
+            others.into_iter().fold(Request::builder(), |request, (name, value)| request.header(name, value));
+        let host = hosts.first().map_or_else(|| join(&self.host, self.port), |(_, host)| host.clone());
+        (request, host)
+    }
+}
+
+async fn send_http1(
+    stream: Stream,
+    target: &HttpTarget,
+) -> Result<(http::Response<Incoming>, Driver), String> {
     let mut builder = http1::Builder::new();
     // As Go's client does. Health endpoints are often written by hand, and tested only against that.
     builder
         .title_case_headers(true)
+        .max_headers(MAX_HEADERS)
+        .ignore_invalid_headers_in_responses(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true);
     let ClientConnection { mut sender, driver } =
-        http_connection::handshake(stream, builder).await.map_err(|error| error.to_string())?;
-    let mut request = Request::get(&target.path);
-    if !target.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
-        request = request.header("Host", join(&target.host, target.port));
-    }
-    for (name, value) in &target.headers {
-        request = request.header(name, value);
-    }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let reply = async {
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let status = response.status().as_u16();
-        let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
-        let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        // Read the body, up to the limit: closing early makes some servers log errors.
-        let (mut frames, mut body) = (response.into_body(), Vec::new());
+        http_connection::handshake(Box::new(WriteFirst::new(stream)), builder)
+            .await
+            .map_err(|error| error.to_string())?;
+    let (request, host) = target.request();
+    let request = request.uri(&target.path).header("Host", host).body(Empty::<Bytes>::new());
+    let response = sender.send_request(request.map_err(|error| error.to_string())?);
+    await_headers(response.boxed(), into_driver(driver)).await
+}
+
+async fn send_http2(
+    stream: Stream,
+    target: &HttpTarget,
+) -> Result<(http::Response<Incoming>, Driver), String> {
+    let (mut sender, driver) = http2_handshake(stream).await.map_err(|error| error.to_string())?;
+    let (request, host) = target.request();
+    let request = request.uri(format!("https://{host}{}", target.path)).body(Full::default());
+    let response = sender.send_request(request.map_err(|error| error.to_string())?);
+    await_headers(response.boxed(), driver).await
+}
+
+pub(super) async fn http2_handshake(
+    stream: Stream,
+) -> hyper::Result<(http2::SendRequest<Full<Bytes>>, Driver)> {
+    let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    Ok((sender, into_driver(connection)))
+}
+
+fn into_driver(connection: impl Future<Output = hyper::Result<()>> + Send + 'static) -> Driver {
+    Box::pin(async move {
+        if let Err(error) = connection.await {
+            tracing::trace!(%error, "a probe's connection failed");
+        }
+        std::future::pending().await
+    })
+}
+
+async fn await_headers(
+    response: BoxFuture<'_, hyper::Result<http::Response<Incoming>>>,
+    mut driver: Driver,
+) -> Result<(http::Response<Incoming>, Driver), String> {
+    let response = tokio::select! {
+        response = response => response.map_err(|error| error.to_string())?,
+        never = &mut driver => match never {},
+    };
+    Ok((response, driver))
+}
+
+/// Reads the body, up to the limit: closing early makes some servers log errors.
+async fn read_response(response: http::Response<Incoming>, driver: Driver, deadline: Instant) -> Response {
+    let status = response.status().as_u16();
+    let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
+    let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let mut frames = response.into_body();
+    let mut body = Vec::new();
+    let read_body = async {
         while body.len() < MAX_BODY_BYTES {
             match frames.frame().await {
                 Some(Ok(frame)) => body.extend(frame.data_ref().into_iter().flatten()),
+                // Unlike Go's, this TLS library reports an error when a server just closes the connection.
                 Some(Err(error)) => {
-                    tracing::trace!(%error, "failed to read the body of a probe's response");
-                    break;
+                    return tracing::trace!(%error, "failed to read the body of a probe's response");
                 }
-                None => break,
+                None => return,
             }
         }
-        body.truncate(MAX_BODY_BYTES);
-        Ok(Response { status, location, body })
     };
-    tokio::pin!(reply);
-    tokio::select! {
-        result = &mut reply => result,
-        result = driver => match result {
-            // The response may still be buffered when the connection closes.
-            Ok(()) => reply.await,
-            Err(error) => Err(error.to_string()),
-        },
-    }
+    let is_body_late = tokio::select! {
+        read = timeout_at(deadline, read_body) => read.is_err(),
+        never = driver => match never {},
+    };
+    body.truncate(MAX_BODY_BYTES);
+    Response { status, location, body, is_body_late }
 }
 
 #[cfg(test)]
@@ -281,7 +385,7 @@ mod tests {
                 Some(location) => format!("302 Found\r\nLocation: {location}"),
                 None if path == "/a%20b" => "200 OK".to_owned(),
                 None if path == "/sloppy" && request.contains("\r\nHost: ") => {
-                    "200 OK\r\nA : 1\r\nB: 2\r\n 3".to_owned()
+                    "200 OK\r\nA : 1\r\nB: 2\r\n 3\r\nServed by: me".to_owned()
                 }
                 None => "500 Failed".to_owned(),
             };
@@ -351,5 +455,97 @@ mod tests {
             () = serve(listener) => unreachable!("the server runs until it is dropped"),
             () = probes => {}
         }
+    }
+
+    #[test]
+    fn a_path_is_read_as_go_reads_a_url() {
+        for (path, expected) in [
+            ("", "/"),
+            ("healthz?a=%zz#b", "/healthz?a=%zz"),
+            ("http://localhost:8080/health?full", "/health?full"),
+            ("//host/health", "/health"),
+            ("/a//b", "/a//b"),
+            ("/to?http://b/c", "/to?http://b/c"),
+            ("/100%?a", "/100%25%3Fa"),
+            ("/{a}|%41?{b}", "/%7Ba%7D%7C%41?{b}"),
+        ] {
+            assert_eq!(request_target(path), expected, "{path}");
+        }
+    }
+
+    /// Probes a server that sends this and keeps the connection open. Time passes once it has been sent.
+    async fn probe_server_that_sends(response: &str) -> Outcome {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let server = async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.expect("a request"));
+            }
+            stream.write_all(response.as_bytes()).await.expect("sent");
+            // The client shares this thread, and reads what has arrived before any timer fires.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::pause();
+            std::future::pending().await
+        };
+        let target = HttpTarget::of(&HTTPGetAction::default(), "127.0.0.1", port, "kube-probe");
+        tokio::select! {
+            outcome = http(&target, Duration::from_secs(600)) => outcome,
+            outcome = server => outcome,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_slow_body_is_no_failure() {
+        let outcome = probe_server_that_sends("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nbegun").await;
+        assert!(
+            matches!(&outcome, Outcome::Unknown(error) if error.contains("while reading body")),
+            "{outcome:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_response_may_have_many_headers() {
+        let response = format!("HTTP/1.1 204 No Content\r\n{}\r\n", "Set-Cookie: a=b\r\n".repeat(150));
+        assert_eq!(probe_server_that_sends(&response).await, Outcome::Success);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_speaks_only_http2_is_probed() {
+        let identity = rcgen::generate_simple_self_signed(["pod".to_owned()]).expect("a certificate");
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+        let builder = transport::tls::TlsOptions::default().builder().expect("TLS").with_no_client_auth();
+        let mut config =
+            builder.with_single_cert(vec![identity.cert.der().clone()], key.into()).expect("a key");
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let server = async {
+            let (stream, _) = listener.accept().await.expect("a connection");
+            let stream = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(stream).await.expect("TLS");
+            let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
+                let status = if request.uri() == "https://example.test/healthz" { 200 } else { 404 };
+                http::Response::builder().status(status).body(Empty::<Bytes>::new())
+            });
+            let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            builder.serve_connection(TokioIo::new(stream), service).await
+        };
+        let get = serde_json::json!({"scheme": "HTTPS", "port": port, "path": "/healthz", "httpHeaders": [{"name": "Host", "value": "example.test"}]});
+        let target =
+            HttpTarget::of(&serde_json::from_value(get).expect("an action"), "127.0.0.1", port, "kube-probe");
+        tokio::select! {
+            outcome = http(&target, Duration::from_secs(600)) => assert_eq!(outcome, Outcome::Success),
+            ended = server => panic!("the connection ended: {ended:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_may_respond_before_it_has_the_request() {
+        let (client, mut server) = tokio::io::duplex(4096);
+        server.write_all(b"HTTP/1.1 200 OK\n\nok").await.expect("sent");
+        let target = HttpTarget::of(&HTTPGetAction::default(), "127.0.0.1", 80, "kube-probe");
+        let (response, _) = send_http1(Box::new(client), &target).await.expect("a response");
+        assert_eq!(response.status(), 200);
     }
 }

@@ -7,6 +7,7 @@ mod manager;
 mod metrics;
 mod prober;
 mod tls;
+mod write_first;
 
 use std::net::IpAddr;
 use std::time::Duration;

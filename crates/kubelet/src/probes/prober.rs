@@ -12,6 +12,7 @@ use crate::runtime::Runtime;
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
 /// stay spread out, because they compete for CPU time.
 const TICK: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: u32 = 3;
 /// The first readiness probe comes before most programs listen, so it is repeated after these delays. Upstream likewise
 /// probes a container that is not ready at each sync of its pod.
 const EARLY_RETRIES: [Duration; 3] =
@@ -69,6 +70,17 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
+    /// A probe that could not be run is tried again at once, so that a hiccup of the runtime does not cost a whole period.
+    async fn probe_with_retries(&self, runtime: &dyn Runtime) -> Outcome {
+        let mut attempts = 1;
+        loop {
+            match probe(runtime, &self.container, &self.spec, &self.target).await {
+                Outcome::Unknown(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Probes until the verdict is final. Calls `tell` with each result other than a plain success, and each new
     /// verdict.
     pub async fn run(
@@ -93,7 +105,7 @@ impl Prober {
         loop {
             sleep_until(next).await;
             // Boxed, so that a waiting prober does not hold the buffers of HTTP, TLS and gRPC clients.
-            let outcome = Box::pin(probe(runtime, &self.container, &self.spec, &self.target)).await;
+            let outcome = Box::pin(self.probe_with_retries(runtime)).await;
             if matches!(outcome, Outcome::Success | Outcome::Warning(_)) {
                 retries = [].iter();
             }

@@ -38,9 +38,12 @@ struct State {
     calls: Vec<(i64, String)>,
     images: BTreeSet<String>,
     exec_code: i32,
+    /// How many of the next commands cannot be run.
+    exec_errors: u32,
     memory: u64,
     start_delay: Duration,
     pull_delay: Duration,
+    sandbox_stop_delay: Duration,
     away: bool,
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
@@ -87,8 +90,16 @@ impl FakeRuntime {
         self.lock().exec_code = code;
     }
 
+    pub fn fail_next_execs(&self, count: u32) {
+        self.lock().exec_errors = count;
+    }
+
     pub fn set_start_delay(&self, delay: Duration) {
         self.lock().start_delay = delay;
+    }
+
+    pub fn set_sandbox_stop_delay(&self, delay: Duration) {
+        self.lock().sandbox_stop_delay = delay;
     }
 
     pub fn set_pull_delay(&self, delay: Duration) {
@@ -123,6 +134,7 @@ impl FakeRuntime {
         let image = |name: &&str| Image {
             id: (*name).to_owned(),
             repo_digests: vec![format!("{name}@sha256:0")],
+            size: 100,
             ..Image::default()
         };
         self.lock().listed_images = names.iter().map(image).collect();
@@ -225,6 +237,10 @@ impl Runtime for FakeRuntime {
     }
 
     async fn stop_sandbox(&self, id: &str) -> Result<(), Error> {
+        let delay = self.lock().sandbox_stop_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         let mut state = self.call(format!("stop sandbox {id}"))?;
         if let Some((sandbox, _)) = state.sandboxes.get_mut(id) {
             sandbox.set_state(PodSandboxState::SandboxNotready);
@@ -278,6 +294,7 @@ impl Runtime for FakeRuntime {
             image: config.image,
             labels: config.labels,
             annotations: config.annotations,
+            mounts: config.mounts,
             ..ContainerStatus::default()
         };
         state.containers.insert(id.clone(), (status, request.pod_sandbox_id));
@@ -318,6 +335,10 @@ impl Runtime for FakeRuntime {
     }
 
     async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error> {
+        if !resources.cpuset_cpus.is_empty() {
+            drop(self.call(format!("pin {id} to {}", resources.cpuset_cpus))?);
+            return Ok(());
+        }
         let LinuxContainerResources { cpu_quota, memory_limit_in_bytes: memory, .. } = resources;
         drop(self.call(format!("update {id} quota={cpu_quota} memory={memory}"))?);
         Ok(())
@@ -353,7 +374,11 @@ impl Runtime for FakeRuntime {
     }
 
     async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error> {
-        let state = self.call(format!("exec {}", request.cmd.join(" ")))?;
+        let mut state = self.call(format!("exec {}", request.cmd.join(" ")))?;
+        if state.exec_errors > 0 {
+            state.exec_errors -= 1;
+            return Err(Error::Unavailable("the fake is busy".to_owned()));
+        }
         Ok(ExecSyncResponse { exit_code: state.exec_code, ..ExecSyncResponse::default() })
     }
 
@@ -386,6 +411,9 @@ impl Runtime for FakeRuntime {
 
     async fn remove_image(&self, id: &str) -> Result<(), Error> {
         self.call(format!("remove image {id}"))?.images.remove(id);
+        if id.starts_with("stuck") {
+            return Err(Error::Failed { code: "Unknown", message: "the image is in use".to_owned() });
+        }
         Ok(())
     }
 

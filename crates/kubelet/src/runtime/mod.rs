@@ -107,6 +107,12 @@ pub trait Runtime: Send + Sync {
     /// image volumes itself.
     async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error>;
     async fn remove_view(&self, key: &str) -> Result<(), Error>;
+
+    /// Waits until the files of removed containers and images are deleted. Only containerd confirms a removal before that.
+    async fn wait_for_deletions(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error>;
     async fn filesystems(&self) -> Result<ImageFsInfoResponse, Error>;
     /// Subscribes to runtime events, until the connection closes. Fails if the runtime has no event stream or is down.
@@ -275,6 +281,10 @@ impl Runtime for cri::Client {
 
     async fn remove_view(&self, key: &str) -> Result<(), Error> {
         gone_is_fine(snapshots::remove(self, key).await)
+    }
+
+    async fn wait_for_deletions(&self) -> Result<(), Error> {
+        snapshots::collect_garbage(self).await
     }
 
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error> {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use cri::Error;
 use cri::messages::{
-    ImageFsInfoRequest, ImageFsInfoResponse, ImageSpec, ImageStatusRequest, RemoveSnapshotRequest,
-    SnapshotMount, SnapshotMountsRequest, ViewSnapshotRequest,
+    CreateLeaseRequest, DeleteLeaseRequest, ImageFsInfoRequest, ImageFsInfoResponse, ImageSpec,
+    ImageStatusRequest, RemoveSnapshotRequest, SnapshotMount, SnapshotMountsRequest, ViewSnapshotRequest,
 };
 
 /// The prefix of containerd's image directory; the snapshotter's name follows.
@@ -38,6 +38,19 @@ pub(crate) async fn view(
 pub(crate) async fn remove(client: &cri::Client, key: &str) -> Result<(), Error> {
     let Some(snapshotter) = snapshotter_of(client).await? else { return Ok(()) };
     client.remove_snapshot(RemoveSnapshotRequest { snapshotter, key: key.to_owned() }).await.map(drop)
+}
+
+/// Has containerd delete the snapshots that nothing refers to, and waits for that.
+pub(crate) async fn collect_garbage(client: &cri::Client) -> Result<(), Error> {
+    if snapshotter_of(client).await?.is_none() {
+        return Ok(());
+    }
+    let id = "kubelet-garbage-collection".to_owned();
+    // An interrupted kubelet may have left the lease. After any other failure, the deletion fails too.
+    if let Err(error) = client.create_lease(CreateLeaseRequest { id: id.clone() }).await {
+        tracing::debug!(%error, "failed to create a containerd lease");
+    }
+    client.delete_lease(DeleteLeaseRequest { id, sync: true }).await.map(drop)
 }
 
 async fn snapshotter_of(client: &cri::Client) -> Result<Option<String>, Error> {

@@ -20,6 +20,7 @@ use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroups::CgroupManager;
+use crate::cpu_manager::CpuManager;
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
@@ -58,6 +59,7 @@ pub(crate) struct RuntimeManager {
     pub env: EnvResolver,
     pub images: Arc<ImageManager>,
     pub volumes: Arc<VolumeManager>,
+    pub cpus: Arc<CpuManager>,
     pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
     pub user_namespaced: UserNamespaceCounts,
@@ -99,6 +101,10 @@ impl RuntimeManager {
     }
 
     fn warn_about_dns(&self, pod: &Pod) {
+        if self.node.cluster.dns_servers.is_empty() && crate::podspec::wants_cluster_dns(pod) {
+            let note = "The kubelet has no clusterDNS, so the pod gets the DNS policy Default instead of ClusterFirst";
+            self.events.pod_event(pod, EventType::Warning, "MissingClusterDNS", note);
+        }
         let warnings = match resolver::load(&self.resolv_conf) {
             Ok(resolver) => dns_warnings(pod, &self.node.cluster, &resolver),
             Err(error) => vec![format!("Failed to read {}: {error}", self.resolv_conf.display())],

@@ -30,8 +30,9 @@ impl RuntimeManager {
         let mut updates = Vec::new();
         for Found { name, id, .. } in resize.containers {
             let Some(container) = find_container(pod, &name) else { continue };
-            let wanted =
+            let mut wanted =
                 container_resources(pod, &container, &self.node.resources, self.node.cluster.oom_scope());
+            self.cpus.lift_quota(crate::pod::uid(pod), &name, &mut wanted);
             let bytes = u64::try_from(wanted.memory_limit_in_bytes).unwrap_or(0);
             let used = if bytes == 0 { 0 } else { self.runtime.memory_in_use(&id).await.map_err(text)? };
             if used > bytes {

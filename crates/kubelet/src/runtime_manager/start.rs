@@ -88,6 +88,8 @@ impl RuntimeManager {
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
         let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
         run_options.add_to(&mut config);
+        let resources = config.linux.get_or_insert_default().resources.get_or_insert_default();
+        self.cpus.pin(crate::pod::uid(pod), &container.name, resources);
         config.devices.extend(self.volumes.container_devices(pod, container).map_err(config_error)?);
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);

@@ -40,7 +40,7 @@ use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
 use crate::log_reader::{self, LogOptions, LogSource};
-use crate::pod::find_container;
+use crate::pod::{find_container, is_mirror, is_terminal};
 use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
 use crate::runtime_manager::UserNamespaceCounts;
@@ -87,6 +87,24 @@ pub(crate) struct ServerState {
     pub version: String,
     /// The configuration as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
+}
+
+impl ServerState {
+    /// The API's pods, and the static pods that have no mirror pod. Those matter most when they are what serves the API.
+    fn all_pods(&self) -> Vec<Arc<Pod>> {
+        let mut pods = self.pods.list();
+        let mut unmirrored = self.workers.active();
+        unmirrored.retain(|pod| is_mirror(pod) && self.pods.get(&ObjectKey::of(pod.as_ref())).is_none());
+        pods.extend(unmirrored);
+        pods
+    }
+
+    fn find_pod(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
+        let key = ObjectKey::new(namespace, name);
+        self.pods
+            .get(&key)
+            .or_else(|| self.all_pods().into_iter().find(|pod| ObjectKey::of(pod.as_ref()) == key))
+    }
 }
 
 /// Loads the TLS configuration and binds, so that errors are reported at start.
@@ -219,7 +237,7 @@ fn log(
 ) -> Result<Response<Body>, ErrorResponse> {
     let bad = |detail: String| (StatusCode::BAD_REQUEST, detail);
     let options = LogOptions::parse(query, source.context.clock.now()).map_err(bad)?;
-    let found = source.pods.get(&ObjectKey::new(namespace, pod));
+    let found = source.find_pod(namespace, pod);
     let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod:?} does not exist")))?;
     if find_container(&found, container).is_none() {
         return Err((StatusCode::NOT_FOUND, format!("container {container:?} not found in pod {pod:?}")));
@@ -254,6 +272,10 @@ fn subject(
 ) -> Result<(PathBuf, LogSource), String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let waiting = || {
+        // The containers of a finished pod may have been removed, or never created.
+        if is_terminal(pod) {
+            return format!("container {container:?} in pod {name:?} is terminated");
+        }
         let reason = waiting_reason(pod, container).unwrap_or_else(|| "ContainerCreating".to_owned());
         let detail = match reason.as_str() {
             "ErrImagePull" => "image can't be pulled",
@@ -284,8 +306,9 @@ fn subject(
 
 fn status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
-    let regular = status.container_statuses.iter().flatten();
-    regular.chain(status.init_container_statuses.iter().flatten()).find(|found| found.name == container)
+    let lists =
+        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
+    lists.into_iter().flatten().flatten().find(|found| found.name == container)
 }
 
 fn waiting_reason(pod: &Pod, container: &str) -> Option<String> {

@@ -81,7 +81,7 @@ pub(super) async fn reply(
             let verbose = query.split('&').any(|pair| pair.starts_with("verbose"));
             Ok(health(*part, verbose, source.beats.borrow().elapsed()))
         }
-        Page::Pods => json(&pod_list(source.pods.list().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
+        Page::Pods => json(&pod_list(source.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
         Page::Running => running(source).await,
         Page::Summary => stats(source, has_parameter("only_cpu_and_memory=true")).await,
         Page::Own => Ok(prometheus(kubelet_metrics::page(source).await)),
@@ -91,7 +91,7 @@ pub(super) async fn reply(
         }
         Page::Cadvisor => {
             let samples = source.stats.samples().await.map_err(broken)?;
-            let cpus = host::system::machine().map_err(|error| broken(error.into()))?.cpus;
+            let cpus = crate::cpu_set::machine().map_err(|error| broken(error.into()))?.cpus;
             let block_io = source.stats.block_io(samples.now.clone()).await.map_err(broken)?;
             Ok(prometheus(cadvisor(&samples.now, cpus) + &block_io))
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use component::ObjectKey;
+
 use component::http_connection::{self, ClientConnection};
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::FutureExt;
@@ -204,7 +204,7 @@ fn stream_request(
 ) -> Result<StreamRequest, ErrorResponse> {
     let none = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
     let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
-    let found = source.pods.get(&ObjectKey::new(wanted.namespace, wanted.pod)).ok_or_else(none)?;
+    let found = source.find_pod(wanted.namespace, wanted.pod).ok_or_else(none)?;
     if wanted.uid.is_some_and(|wanted| wanted != uid(&found)) {
         return Err(none());
     }

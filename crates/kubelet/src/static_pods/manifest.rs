@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api_machinery::decode::{self, Decoded};
 use api_machinery::names;
@@ -46,31 +46,40 @@ fn without_position(error: &serde_json::Error) -> String {
     error.to_string().trim_end_matches(&position).to_owned()
 }
 
-/// Reads the directory. An invalid file keeps the pod that it defined before, so a partial write or a typo stops
+/// The manifests in a directory, or the one that `path` itself is. Symlinks are followed. A missing path has none: moving the
+/// directory away is a common way to stop all static pods.
+pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, std::fs::Metadata)>> {
+    let mut files = vec![path.to_owned()];
+    if !path.is_file() {
+        files = crate::files::list(path)?;
+        files.retain(|file| !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b"."));
+    }
+    let with_metadata = |file: PathBuf| {
+        let about = std::fs::metadata(&file).ok().filter(std::fs::Metadata::is_file)?;
+        Some((file, about))
+    };
+    Ok(files.into_iter().filter_map(with_metadata).collect())
+}
+
+/// Reads the manifests. An invalid file keeps the pod that it defined before, so a partial write or a typo stops
 /// nothing.
 pub(crate) fn read(
-    directory: &Path,
+    path: &Path,
     config: &Config,
     now: Timestamp,
     before: &BTreeMap<String, Pod>,
 ) -> std::io::Result<BTreeMap<String, Pod>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // Symlinks are followed.
-        let Ok(about) = std::fs::metadata(entry.path()) else { continue };
-        if name.starts_with('.') || !about.is_file() {
-            continue;
-        }
+    for (file, about) in list(path)? {
+        let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let read = match about.len() {
-            0..=MAX_MANIFEST_BYTES => std::fs::read(entry.path()).map_err(ManifestError::Read),
+            0..=MAX_MANIFEST_BYTES => std::fs::read(&file).map_err(ManifestError::Read),
             length => Err(ManifestError::TooLarge(length)),
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => drop(found.insert(name, pod)),
             Err(error) => {
-                tracing::warn!(file = %entry.path().display(), %error, "invalid static pod manifest");
+                tracing::warn!(file = %file.display(), %error, "invalid static pod manifest");
                 found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
             }
         }
@@ -159,12 +168,21 @@ fn check(pod: &Pod) -> Result<(), ManifestError> {
         wrong.push("spec.containers is required, and each container needs an image".to_owned());
     }
     let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
-    let mentions = !mentioned(pod).is_empty() || has_trust_bundles(pod);
+    let mentions = !mentioned(pod).is_empty() || has_trust_bundles(pod) || has_claims_or_tokens(pod);
     if mentions || account.is_some_and(|name| !name.is_empty()) {
         wrong.push("static pods may not reference other objects of the API".to_owned());
     }
     debug_assert!(!uid(pod).is_empty(), "it was just given one");
     if wrong.is_empty() { Ok(()) } else { Err(ManifestError::Invalid(wrong.join("; "))) }
+}
+
+/// A mirror pod may not have these, and the Node authorizer would not let the kubelet read them.
+fn has_claims_or_tokens(pod: &Pod) -> bool {
+    let volumes = || spec(pod).volumes.iter().flatten();
+    let mut sources = volumes().filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
+    spec(pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty())
+        || volumes().any(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some())
+        || sources.any(|source| source.service_account_token.is_some() || source.pod_certificate.is_some())
 }
 
 fn decode_pod(value: &serde_json::Value) -> Result<Pod, ManifestError> {
@@ -222,6 +240,12 @@ mod tests {
                 "spec: {volumes: [{name: v, projected: {sources: [{clusterTrustBundle: {name: b, path: p}}]}}], ",
                 "may not reference",
             ),
+            (
+                "spec: {",
+                "spec: {volumes: [{name: v, persistentVolumeClaim: {claimName: c}}], ",
+                "may not reference",
+            ),
+            ("spec: {", "spec: {resourceClaims: [{name: c, resourceClaimName: c}], ", "may not reference"),
             ("spec: {", "spec: [", "yaml"),
         ];
         for (from, to, detail) in refused {

@@ -6,6 +6,7 @@
 mod manifest;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,8 @@ pub(crate) use manifest::DesiredPods;
 const WRITE_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 /// The informer may lag behind a write, so the same mirror pod is not written again for this long.
 const REWRITE_DELAY: Duration = Duration::from_millis(300);
-const WATCH_BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
+/// How often the manifests are checked for changes that the watch does not report.
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Reads the directory now and whenever it changes, until the receiver is dropped.
 pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
@@ -64,36 +66,42 @@ async fn keep_reading(
     mut files: BTreeMap<String, Pod>,
     sender: watch::Sender<DesiredPods>,
 ) {
-    let mut backoff = WATCH_BACKOFF;
+    let mut read_versions = None;
+    let mut was_notified = true;
     while !sender.is_closed() {
-        let mut dir = match Watch::of_directory(&path) {
-            Ok(dir) => dir,
-            Err(error) => {
-                tracing::warn!(directory = %path.display(), %error, "failed to watch the static pod directory; retrying");
-                backoff.wait().await;
-                continue;
+        // Created anew each time, because the directory may have been replaced. A single file is replaced in its parent.
+        let directory = path.parent().filter(|_| !path.is_dir()).unwrap_or(&path);
+        let watch = Watch::of_directory(directory);
+        let versions = file_versions(&path);
+        if (was_notified || versions != read_versions)
+            && let Some(now) = read(&clock, &config, &path, &files)
+        {
+            read_versions = versions;
+            files = now;
+            let wanted = manifest::by_name(&files);
+            sender.send_if_modified(|known| {
+                let same = known.values().map(uid).eq(wanted.values().map(uid));
+                if !same {
+                    *known = wanted;
+                }
+                !same
+            });
+        }
+        // The watch misses new links, and changes to the files that links lead to.
+        let notified = async {
+            if let Err(error) = async { watch?.changed().await }.await {
+                tracing::debug!(directory = %directory.display(), %error, "failed to watch the static pod directory; polling it");
+                std::future::pending::<()>().await;
             }
         };
-        loop {
-            // What changed before the watch began is read, too.
-            if let Some(now) = read(&clock, &config, &path, &files) {
-                files = now;
-                let wanted = manifest::by_name(&files);
-                sender.send_if_modified(|known| {
-                    let same = known.values().map(uid).eq(wanted.values().map(uid));
-                    if !same {
-                        *known = wanted;
-                    }
-                    !same
-                });
-            }
-            if let Err(error) = dir.changed().await {
-                tracing::warn!(directory = %path.display(), %error, "lost the watch on the static pod directory; retrying");
-                backoff.wait().await;
-                break;
-            }
-        }
+        was_notified = tokio::time::timeout(POLL_INTERVAL, notified).await.is_ok();
     }
+}
+
+/// What changes when a manifest does, so that a poll parses and reports nothing twice.
+fn file_versions(path: &Path) -> Option<Vec<(PathBuf, u64, i64, i64)>> {
+    let files = manifest::list(path).ok()?.into_iter();
+    Some(files.map(|(file, about)| (file, about.ino(), about.ctime(), about.ctime_nsec())).collect())
 }
 
 /// The static pod with the API metadata and status of its mirror pod.

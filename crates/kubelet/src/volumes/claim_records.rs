@@ -126,10 +126,10 @@ mod tests {
         let pod_dir = tempfile::tempdir().unwrap();
         let directory = pod_dir.path().join("volumes/kubernetes.io~claim");
         std::fs::create_dir_all(&directory).unwrap();
-        let text = r#"{"version":1,"persistentVolume":"pv","localPath":"/disk","gid":7}"#;
+        let text = include_str!("../../../skiff/tests/fixtures/node-state/claim.json");
         std::fs::write(directory.join("data.json"), text).unwrap();
         let volume = serde_json::json!({
-            "metadata": {"name": "pv", "annotations": {GID_ANNOTATION: "7"}}, "spec": {"local": {"path": "/disk"}},
+            "metadata": {"name": "disk", "annotations": {GID_ANNOTATION: "4000"}}, "spec": {"local": {"path": "/mnt"}},
         });
         let expected = ClaimRecord::of(&serde_json::from_value(volume).unwrap());
         assert_eq!(ClaimRecord::read(pod_dir.path(), "data").unwrap(), Some(expected));

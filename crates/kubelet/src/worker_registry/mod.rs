@@ -33,6 +33,14 @@ pub(crate) struct WorkerHandle {
     pub observed: watch::Receiver<Arc<RuntimePod>>,
     /// Set to evict the pod.
     pub eviction: watch::Sender<Option<Eviction>>,
+    /// Whether the pod's containers have stopped, its volumes are unmounted and its cgroup is removed.
+    pub torn_down: watch::Receiver<bool>,
+}
+
+pub(crate) struct RunningContainer {
+    pub pod_uid: String,
+    pub name: String,
+    pub id: String,
 }
 
 #[derive(Clone, Default)]
@@ -61,6 +69,29 @@ impl WorkerRegistry {
         let containers = seen.iter().flat_map(|pod| &pod.containers);
         let running = containers.filter(|found| found.state == State::Running && !found.log_path.is_empty());
         running.map(|found| (found.id.clone(), PathBuf::from(&found.log_path))).collect()
+    }
+
+    pub fn running_containers(&self) -> Vec<RunningContainer> {
+        let mut running = Vec::new();
+        for (uid, handle) in self.lock().iter() {
+            let observed = handle.observed.borrow();
+            for found in observed.containers.iter().filter(|found| found.state == State::Running) {
+                running.push(RunningContainer {
+                    pod_uid: uid.clone(),
+                    name: found.name.clone(),
+                    id: found.id.clone(),
+                });
+            }
+        }
+        running
+    }
+
+    /// Waits until a pod that is terminating has released everything but its stopped containers.
+    pub async fn wait_until_torn_down(&self, uid: &str) {
+        let Some(mut torn_down) = self.lock().get(uid).map(|handle| handle.torn_down.clone()) else { return };
+        if torn_down.wait_for(|torn_down| *torn_down).await.is_err() {
+            tracing::debug!(uid, "the pod's worker has finished");
+        }
     }
 
     /// Evicts a pod. Returns false if there is no such pod, or it is already being evicted.

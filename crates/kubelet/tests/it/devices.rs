@@ -211,3 +211,27 @@ fn a_plugin_registers_through_the_plugin_watcher() {
         });
     });
 }
+
+#[test]
+fn the_device_of_a_force_deleted_pod_is_free_for_its_successor() {
+    isolated("devices::the_device_of_a_force_deleted_pod_is_free_for_its_successor", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let (machine, plugin, _) = begin(&data).await;
+            plugin.set("a");
+            node_has(&machine, "1", "1").await;
+            let spec =
+                json!({"containers": [with_device("main", FOREVER)], "terminationGracePeriodSeconds": 1});
+            let old = machine.pod("old", spec.clone());
+            machine.status(&old, "ready", is_ready).await;
+            machine.api.delete_pod(&old, 0);
+            let new = machine.pod("new", spec);
+            machine.status(&new, "ready", is_ready).await;
+            machine.api.delete_pod(&new, 1);
+            let pods = data.join("agent/pods");
+            until("both are cleaned up", || std::fs::read_dir(&pods).is_ok_and(|pods| pods.count() == 0))
+                .await;
+            machine.end().await;
+        });
+    });
+}

@@ -5,6 +5,7 @@
 mod api;
 mod cleanup;
 mod containerd;
+mod cpus;
 mod csi;
 mod csi_failures;
 mod devices;

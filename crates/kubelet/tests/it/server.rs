@@ -275,3 +275,38 @@ async fn read_until(stream: &mut TlsStream<TcpStream>, end: &str) {
         seen.extend_from_slice(&block[..count]);
     }
 }
+
+#[test]
+fn a_static_pod_is_served_while_the_api_server_is_down() {
+    isolated("server::a_static_pod_is_served_while_the_api_server_is_down", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let authority = Authority::new();
+            let manifest = data.join("static.json");
+            let spec = json!({"containers": [shell("echo started; exec sleep 1000")], "terminationGracePeriodSeconds": 1});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "etcd"}, "spec": spec});
+            std::fs::write(&manifest, pod.to_string()).expect("a manifest");
+            let mut machine = Machine::new(&data);
+            machine.config.server = Some((([127, 0, 0, 1], 10250).into(), authority.server()));
+
+            machine.config.static_pod_path = Some(manifest.clone());
+            machine.api.set_away(true);
+            machine.start();
+            let pods = data.join("agent/pods");
+            let pod_count = || std::fs::read_dir(&pods).map_or(0, Iterator::count);
+            until("the pod is set up", || pod_count() == 1).await;
+            let logged = async {
+                while !get(&authority, "/containerLogs/default/etcd-node-1/main").await.1.contains("started")
+                {
+                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                }
+            };
+            within(logged, "its log").await;
+            assert!(get(&authority, "/pods").await.1.contains("etcd-node-1"));
+
+            std::fs::remove_file(manifest).expect("removed");
+            until("the pod is cleaned up", || pod_count() == 0).await;
+            machine.end().await;
+        });
+    });
+}

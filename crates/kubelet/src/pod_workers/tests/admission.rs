@@ -98,3 +98,14 @@ async fn a_static_pod_added_to_a_quiet_node_gets_its_mirror_and_its_resources() 
     }
     assert_eq!(node.failure(&victim).await["reason"], "Preempting");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_critical_pod_starts_only_once_its_victims_have_stopped() {
+    let node = Node::new();
+    node.runtime.set_script(Script { stop: Duration::from_secs(20), ..Script::default() });
+    node.status(&node.bind("a", "1500m", json!({}), json!({})), "ready", is_ready).await;
+    let critical = node.bind("b", "1", json!({"priority": 2_000_000_000}), json!({}));
+    node.status(&critical, "ready", is_ready).await;
+    let started = seconds(&node.runtime.calls("sandbox"))[1];
+    assert!((20..=22).contains(&started), "{started}");
+}

@@ -104,3 +104,17 @@ async fn disk_pressure_removes_the_containers_of_finished_pods_only() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(node.api.get(&path).expect("it stays")["status"], finished);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_next_eviction_waits_for_the_teardown_and_no_longer() {
+    let node = Node::new();
+    let path = node.pod(mounting(&["scratch"]), json!({"volumes": [{"name": "scratch", "emptyDir": {}}]}));
+    node.status(&path, "ready", is_ready).await;
+    let volume = node._data.path().join("agent/pods/u/volumes/kubernetes.io~empty-dir/scratch");
+    assert!(volume.exists());
+    let pod = node.workers.active().remove(0);
+    assert!(node.workers.evict("u", eviction(1)));
+    crate::eviction::wait_for_release(&node.workers, &pod, Duration::from_secs(1)).await;
+    assert!(!volume.exists() && node.runtime.calls("remove c").len() == 1);
+    assert!(node.seconds() < 5, "{}", node.seconds());
+}

@@ -106,3 +106,19 @@ async fn new_pods_are_rejected_during_shutdown() {
     node.api.put(later, json!({"metadata": {"generation": 1, "uid": "l"}, "spec": spec}));
     node.status(later, "ready", is_ready).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn critical_pods_run_until_the_others_are_torn_down() {
+    let node = Node::new();
+    let (signal, mut held) = follow(&node);
+    let driver = node.named_pod("driver", "d", json!({}), json!({"priority": 2_000_001_000}));
+    node.status(&driver, "ready", is_ready).await;
+    node.status(&node.pod(json!({}), json!({})), "ready", is_ready).await;
+    node.runtime.set_sandbox_stop_delay(Duration::from_secs(7));
+    signal.send(true).expect("the manager is listening");
+    held.wait_for(|held| !held).await.expect("it lives");
+    let mut stops = node.runtime.calls("stop ");
+    stops.retain(|call| !call.contains("sandbox"));
+    let stops = seconds(&stops);
+    assert_eq!(stops[1] - stops[0], 7);
+}

@@ -94,3 +94,12 @@ async fn containers_without_limits_follow_the_pod_level_limits() {
     let updates = node.runtime.calls("update");
     assert!(matches!(&updates[..], [one] if one.ends_with("quota=100000 memory=2000")), "{updates:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_that_cannot_be_run_is_tried_three_times() {
+    let node = Node::new();
+    node.runtime.fail_next_execs(2);
+    let probe = json!({"exec": {"command": ["check"]}, "periodSeconds": 100});
+    node.status(&node.pod(json!({"startupProbe": probe}), json!({})), "ready", is_ready).await;
+    assert!(node.seconds() < 10 && node.events("Unhealthy").is_empty(), "{}", node.seconds());
+}

@@ -48,6 +48,18 @@ impl Error {
         matches!(self, Self::Unimplemented(_))
     }
 
+    /// The server's message without the code, as container statuses show it.
+    #[must_use]
+    pub fn message(&self) -> String {
+        match self {
+            Self::Unavailable(message)
+            | Self::NotFound(message)
+            | Self::Unimplemented(message)
+            | Self::Failed { message, .. } => message.clone(),
+            Self::Deadline(deadline) => format!("no response within {deadline:?}"),
+        }
+    }
+
     pub(crate) fn from_status(status: &Status, deadline: Duration) -> Self {
         let message = status.message().to_owned();
         match status.code() {

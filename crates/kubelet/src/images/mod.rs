@@ -326,7 +326,9 @@ impl ImageManager {
         held: Vec<Credentials>,
     ) -> Result<Option<Credentials>, String> {
         let name = with_tag(wanted.name);
-        let image = ImageSpec { image: name.clone(), ..ImageSpec::default() };
+        // Runtimes pass the pod's annotations on to snapshotters that pull lazily.
+        let annotations = pod.metadata.annotations.clone().unwrap_or_default();
+        let image = ImageSpec { image: name.clone(), annotations, ..ImageSpec::default() };
         let mut candidates: Vec<_> = held.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
@@ -344,6 +346,8 @@ impl ImageManager {
             };
             match self.follow(&name, request, report).await {
                 Ok(()) => return Ok(with),
+                // Upstream omits this code, which says nothing.
+                Err(cri::Error::Failed { code: "Unknown", message }) => errors.push(message),
                 Err(error) => errors.push(error.to_string()),
             }
         }

@@ -21,6 +21,7 @@ use crate::podspec::container_hash;
 
 /// The minimum grace period, even when hooks have used up the rest.
 const MIN_GRACE: Duration = Duration::from_secs(2);
+const SANDBOX_CHANGED: &str = "Pod sandbox changed, it will be killed and re-created.";
 
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
@@ -63,7 +64,8 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
             decision.actions.push(Action::Cancel(op.clone()));
         }
     }
-    kill_all(inputs, decision);
+    let limit = inputs.memory.ending_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
+    kill_all(inputs, limit, |name| format!("Stopping container {name}"), decision);
     let busy = |op: &Op| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
     if !living(inputs.runtime).is_empty() || inputs.memory.in_flight.keys().any(busy) {
         return;
@@ -112,23 +114,26 @@ fn unstopped(inputs: &Inputs<'_>) -> Vec<String> {
     inputs.runtime.sandboxes.iter().filter(held).map(|sandbox| sandbox.id.clone()).collect()
 }
 
-/// Regular containers stop together; then sidecars, one at a time in reverse order.
-fn kill_all(inputs: &Inputs<'_>, decision: &mut Decision) {
+/// Regular containers stop together; then sidecars, one at a time in reverse order. No sidecar waits for its turn beyond
+/// `limit`, so that each does not add its minimum grace period to the pod's.
+fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, message: fn(&str) -> String, decision: &mut Decision) {
     let living = living(inputs.runtime);
     let sidecars: Vec<_> =
         init_containers(inputs.pod).iter().filter(|container| is_sidecar(container)).collect();
     let is_sidecar_name = |name: &str| sidecars.iter().any(|sidecar| sidecar.name == name);
-    let mut now: Vec<_> = living.iter().copied().filter(|name| !is_sidecar_name(name)).collect();
+    let is_overdue = limit <= inputs.now;
+    let mut now: Vec<_> =
+        living.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
     if now.is_empty() {
         let last = sidecars.iter().rev().find(|sidecar| living.contains(sidecar.name.as_str()));
         now.extend(last.map(|sidecar| sidecar.name.as_str()));
     }
-    let since = inputs.memory.ending_since.unwrap_or(inputs.now);
-    let limit = since + grace_period(inputs.pod);
+    if now.len() < living.len() {
+        decision.wake_at(limit);
+    }
     for name in &now {
         for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
-            let message = format!("Stopping container {name}");
-            kill(inputs, container, limit, message, false, decision);
+            kill(inputs, container, limit, message(name), false, decision);
         }
     }
     for sidecar in sidecars.iter().filter(|sidecar| !now.contains(&sidecar.name.as_str())) {
@@ -221,13 +226,7 @@ fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     }
     if !living(inputs.runtime).is_empty() {
         let limit = inputs.now + grace_period(inputs.pod);
-        for container in
-            inputs.runtime.containers.iter().filter(|container| container.state == State::Running)
-        {
-            let message = "Pod sandbox changed, it will be killed and re-created.".to_owned();
-            kill(inputs, container, limit, message, false, decision);
-        }
-        return;
+        return kill_all(inputs, limit, |_| SANDBOX_CHANGED.to_owned(), decision);
     }
     let busy = |op: &Op| matches!(op, Op::Start(_) | Op::Kill(_));
     if inputs.memory.in_flight.keys().any(busy) {
@@ -266,8 +265,7 @@ fn stop_strays(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) {
     let limit = inputs.now + grace_period(inputs.pod);
     let stray = |container: &&Container| container.sandbox != active.id && container.state == State::Running;
     for container in inputs.runtime.containers.iter().filter(stray) {
-        let message = "Pod sandbox changed, it will be killed and re-created.".to_owned();
-        kill(inputs, container, limit, message, false, decision);
+        kill(inputs, container, limit, SANDBOX_CHANGED.to_owned(), false, decision);
     }
 }
 
@@ -433,7 +431,9 @@ fn is_outdated(container: &ContainerSpec, found: &Container) -> bool {
 fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decision: &mut Decision) {
     let name = &container.name;
     let limit = inputs.now + grace_period(inputs.pod);
-    if is_outdated(container, found) {
+    // As upstream, an init container runs to its end, and only a later instance gets the new image.
+    let runs_to_completion = !is_sidecar(container) && init_containers(inputs.pod).contains(container);
+    if is_outdated(container, found) && !runs_to_completion {
         let message = format!("Container {name} definition changed, will be restarted");
         return kill(inputs, found, limit, message, true, decision);
     }

@@ -196,9 +196,8 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
     let running = newest.state == State::Running && !inputs.memory.is_starting(&container.name);
     let probed = inputs.memory.probed(newest);
     let lasts = kind == Kind::Regular || (kind == Kind::Init && is_sidecar(container));
-    let started = running
-        && lasts
-        && (container.startup_probe.is_none() || probed.is_some_and(|probed| probed.started));
+    let started =
+        running && (container.startup_probe.is_none() || probed.is_some_and(|probed| probed.started));
     let ready = if lasts {
         started && (container.readiness_probe.is_none() || probed.is_some_and(|probed| probed.ready))
     } else {
@@ -219,20 +218,21 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         // Reporting resources tells the API server that this node supports in-place resize.
         resources: lasting.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
-        volume_mounts: volume_mounts(container, newest),
+        volume_mounts: volume_mounts(container, &newest.recursive_read_only),
         stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
         user: newest.user.as_ref().map(user),
         ..ContainerStatus::default()
     }
 }
 
-/// The mounts as the runtime applied them.
-fn volume_mounts(container: &ContainerSpec, found: &Container) -> Option<Vec<VolumeMountStatus>> {
+/// The container's mounts. The runtime has made those at `recursive_paths` recursively read-only.
+fn volume_mounts(container: &ContainerSpec, recursive_paths: &[String]) -> Option<Vec<VolumeMountStatus>> {
     let mounts = container.volume_mounts.as_ref().filter(|mounts| !mounts.is_empty())?;
     let statuses = mounts.iter().map(|mount| {
         let read_only = mount.read_only.filter(|read_only| *read_only);
         let path = mount.mount_path.trim_matches('/');
-        let recursive = found.recursive_read_only.iter().any(|found| found.trim_matches('/') == path);
+        let recursive = mount.recursive_read_only.as_deref() == Some("Enabled")
+            || recursive_paths.iter().any(|found| found.trim_matches('/') == path);
         VolumeMountStatus {
             name: mount.name.clone(),
             mount_path: mount.mount_path.clone(),
@@ -288,6 +288,7 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
         ready: false,
         started: (kind != Kind::Ephemeral).then_some(false),
         state: Some(state),
+        volume_mounts: volume_mounts(container, &[]),
         ..ContainerStatus::default()
     }
 }
@@ -317,7 +318,8 @@ fn waiting(
         return None;
     }
     let is_replaced = kind != Kind::Ephemeral && inputs.memory.is_replaced(newest);
-    if !kind.restarts(inputs.pod, container, newest.exit_code) && !is_replaced {
+    let restarts_by_policy = kind.restarts(inputs.pod, container, newest.exit_code);
+    if !restarts_by_policy && !is_replaced {
         return None;
     }
     let memory = inputs.memory.container(&container.name);
@@ -334,7 +336,9 @@ fn waiting(
         );
         return Some(waiting_state("CrashLoopBackOff", &message));
     }
-    memory.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message))
+    let failure = memory.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message));
+    // Once the API has a container as terminated for good, it refuses every status in which that runs again.
+    failure.or_else(|| (!restarts_by_policy).then(|| creating_state(inputs.pod)))
 }
 
 fn creating_state(pod: &Pod) -> ContainerState {

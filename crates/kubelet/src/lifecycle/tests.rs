@@ -21,7 +21,7 @@ fn number(detail: &[&str], key: &str) -> Option<i64> {
 }
 
 /// Lines of `sandbox ID ready|dead [ip=] [n=]` and `NAME running|created|exited|unknown [code=] [ago=] [n=] [in=] [id=]
-/// [cpu=]`; `cpu` is the request that it was created with.
+/// [cpu=] [hash=]`; `cpu` is the request that it was created with.
 fn runtime(text: &str) -> RuntimePod {
     let mut pod = RuntimePod::default();
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
@@ -60,7 +60,7 @@ fn runtime(text: &str) -> RuntimePod {
             message: String::new(),
             image: "image".to_owned(),
             image_id: String::new(),
-            hash: String::new(),
+            hash: word(&detail, "hash").unwrap_or_default().to_owned(),
             resources: word(&detail, "cpu")
                 .map(|cpu| serde_json::from_value(json!({"requests": {"cpu": cpu}})).expect("resources")),
             log_path: String::new(),
@@ -341,8 +341,8 @@ fn init_containers_go_one_by_one_and_sidecars_stay() {
         "beside a sidecar": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running", "" => "start main 0 then 0s", "Pending; a running+, main PodInitializing";
         "a sidecar ended": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a exited code=0 ago=0; main running", "" => "start a 1 then 10s", "Running; a Completed:0, main running+";
         "its pod ended": {"restartPolicy": "Never", "initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running; main exited code=0", "" => "kill a0 30s", "Running; a running+, main Completed:0";
-        "sidecars last": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main running", "" => "kill main0 30s", "Running Ready; a running+, b running+, main running+";
-        "in reverse": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main exited", "" => "kill b0 30s", "Running; a running+, b running+, main Completed:0";
+        "sidecars last": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main running", "" => "kill main0 30s; wake +30s", "Running Ready; a running+, b running+, main running+";
+        "in reverse": {"initContainers": [{"name": "a", "restartPolicy": "Always"}, {"name": "b", "restartPolicy": "Always"}]} "deleted", "sandbox s0 ready ip=1; a running; b running; main exited", "" => "kill b0 30s; wake +30s", "Running; a running+, b running+, main Completed:0";
     });
 }
 
@@ -402,7 +402,7 @@ fn running_containers_are_resized_to_their_allocation() {
             "sandbox s0 ready ip=1; main exited cpu=1 ago=0",
             "replaced main",
             "start main 1 then 10s",
-            "Running; main Completed:0",
+            "Running; main ContainerCreating",
         ),
     ]);
 }
@@ -577,4 +577,41 @@ fn finished_containers_are_removed_after_an_eviction_and_under_disk_pressure() {
         "for its logs": {} "phase=Succeeded", "sandbox s0 dead; main exited", "stopped s0; torn" => "", "Succeeded; main Completed:0";
         "under pressure": {} "phase=Succeeded", "sandbox s0 dead; main exited", "stopped s0; torn; reclaims" => "collect main0,s0", "Succeeded; main Completed:0";
     });
+}
+
+#[test]
+fn sidecars_stop_last_whenever_a_pod_stops_but_not_after_its_grace_period() {
+    check(cases! {
+        "the sandbox died": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 dead; a running; main running", "" => "kill main0 30s; wake +30s", "Running Ready; a running+, main running+";
+        "overdue": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "deleted grace=5", "sandbox s0 ready ip=1; a running; main running", "ending ago=5; flight kill main until=1" => "kill a0 2s", "Running Ready; a running+, main running+";
+    });
+}
+
+#[test]
+fn a_new_image_replaces_no_running_init_container() {
+    check(cases! {
+        "init": {"initContainers": [{"name": "a"}]} "", "sandbox s0 ready ip=1; a running hash=old", "" => "", "Pending; a running, main PodInitializing";
+        "sidecar": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 ready ip=1; a running hash=old; main running", "" => "kill a0 30s", "Running Ready; a running+, main running+";
+    });
+}
+
+#[test]
+fn a_container_that_is_replaced_is_never_reported_as_terminated_for_good() {
+    check(cases! {
+        "on failure": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=0", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
+        "never": {"restartPolicy": "Never"} "", "sandbox s0 ready ip=1; main exited code=143", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
+    });
+}
+
+#[test]
+fn a_running_init_container_has_started_and_a_waiting_container_lists_its_mounts() {
+    let main = json!({"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let pod = pod(&json!({"initContainers": [{"name": "a"}], "containers": [main]}), "");
+    let seen = runtime("sandbox s0 ready ip=1; a running");
+    let memory = memory("", &seen);
+    let node = NodeFacts::default();
+    let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+    let status = serde_json::to_value(pod_status(&inputs)).expect("a value");
+    assert_eq!(status["initContainerStatuses"][0]["started"], true);
+    assert_eq!(status["containerStatuses"][0]["volumeMounts"], main["volumeMounts"]);
 }

@@ -33,6 +33,7 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
     };
     let huge_pages = machine.huge_pages.values().sum();
     NodeResources {
+        huge_page_sizes: machine.huge_pages.keys().sum(),
         cpu_millis: signed((machine.cpus as u64 * 1000).saturating_sub(reserved.cpu_millis)),
         cpu_quota_disabled: !config.cpu_cfs_quota,
         memory: signed(

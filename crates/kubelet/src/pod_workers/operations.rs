@@ -111,7 +111,17 @@ fn start_of(
     let added = ephemeral_containers(pod).iter().find(|added| added.name == name);
     let target = added.and_then(|added| added.target_container_name.clone());
     let target = target.filter(|target| !target.is_empty()).map(|target| (target.clone(), id_of(&target)));
-    Start { previous: id_of(&name), name, sandbox, attempt, pod_ips, target, guard: StartGuard::default() }
+    let sandbox_attempt = runtime.active().map_or(0, |active| active.attempt);
+    Start {
+        previous: id_of(&name),
+        name,
+        sandbox,
+        sandbox_attempt,
+        attempt,
+        pod_ips,
+        target,
+        guard: StartGuard::default(),
+    }
 }
 
 impl PodWorker {

@@ -27,6 +27,7 @@ mod evictions;
 mod isolation;
 mod node_status;
 mod pleg;
+mod requests;
 mod runtimes;
 mod shutdown;
 mod static_pods;

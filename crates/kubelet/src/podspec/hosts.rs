@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::hostname;
-use crate::pod::{namespace, spec};
+use super::sandbox::{fqdn, hostname};
+use crate::pod::spec;
 
 const OWN_HEADER: &str = "# Kubernetes-managed hosts file.\n";
 const HOST_HEADER: &str = "# Kubernetes-managed hosts file (host network).\n";
@@ -26,12 +26,10 @@ pub fn hosts_file(pod: &Pod, pod_ips: &[String], domain: &str, node: &str) -> St
         text.push_str(OWN_HEADER);
         text.push_str(LOCAL);
         let host = hostname(pod);
-        let subdomain = spec(pod).subdomain.as_deref().filter(|subdomain| !subdomain.is_empty());
+        let fqdn = fqdn(pod, domain);
         for ip in pod_ips {
-            let line = match subdomain {
-                Some(subdomain) => {
-                    format!("{ip}\t{host}.{subdomain}.{}.svc.{domain}\t{host}\n", namespace(pod))
-                }
+            let line = match &fqdn {
+                Some(fqdn) => format!("{ip}\t{fqdn}\t{host}\n"),
                 None => format!("{ip}\t{host}\n"),
             };
             text.push_str(&line);

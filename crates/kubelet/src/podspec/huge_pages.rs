@@ -19,9 +19,12 @@ fn limits(resources: Option<&ResourceRequirements>) -> impl Iterator<Item = (u64
     limits.filter_map(|(name, amount)| bytes(name.strip_prefix("hugepages-")?).zip(bytes(&amount.0)))
 }
 
-/// A container's own limits, and the pod-level ones for other page sizes.
-pub(super) fn container_limits(pod: &Pod, container: &Container) -> Vec<HugepageLimit> {
-    let mut all: BTreeMap<_, _> = limits(spec(pod).resources.as_ref()).collect_btree();
+/// A container's own limits, and the pod-level ones for other page sizes. The machine's remaining sizes get a limit of zero,
+/// or a container could take the pages that others have requested.
+pub(super) fn container_limits(pod: &Pod, container: &Container, page_sizes: u64) -> Vec<HugepageLimit> {
+    let sizes = (0..u64::BITS).map(|bit| 1_u64 << bit).filter(|size| page_sizes & size != 0);
+    let mut all: BTreeMap<_, _> = sizes.map(|size| (size, 0)).collect_btree();
+    all.extend(limits(spec(pod).resources.as_ref()));
     all.extend(limits(container.resources.as_ref()));
     let cgroup_name = |size: u64| match size.trailing_zeros() {
         30.. => format!("{}GB", size >> 30),

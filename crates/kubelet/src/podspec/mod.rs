@@ -33,7 +33,7 @@ pub(crate) use resources::{
     NodeResources, OomScope, container_resources, cpu_shares, limit, overhead_resources, pod_limits,
     qos_class, quantity, sandbox_resources, total_limit,
 };
-pub(crate) use sandbox::{hostname, sandbox_config};
+pub(crate) use sandbox::{check_hostname_length, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};
 pub(crate) use security::{runs_as_root, security_context};
 pub(crate) use swap::SwapLimit;

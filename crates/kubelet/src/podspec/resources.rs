@@ -26,6 +26,8 @@ pub struct NodeResources {
     pub memory: i64,
     /// Bytes of memory in the machine.
     pub memory_capacity: i64,
+    /// The machine's huge page sizes in bytes, which are powers of two, as a bit set.
+    pub huge_page_sizes: u64,
     /// Bytes of local disk.
     pub ephemeral_storage: i64,
     /// How the swap of containers is limited.
@@ -131,7 +133,7 @@ pub fn container_resources(
         memory_limit_in_bytes: limit("memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),
         unified,
-        hugepage_limits: super::huge_pages::container_limits(pod, container),
+        hugepage_limits: super::huge_pages::container_limits(pod, container, node.huge_page_sizes),
         ..cpu_limit(cpu, node)
     };
     let memory_request = request(container, "memory").map_or(0, Quantity::units);

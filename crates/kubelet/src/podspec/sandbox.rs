@@ -7,13 +7,14 @@ use cri::messages::{
 use k8s_openapi::api::core::v1::Pod;
 use small_code::CollectBTree;
 
-use super::security::{namespaces, selinux_options, supplemental_groups};
-use super::{ClusterFacts, Resolver, sandbox_dns};
+use super::security::{namespaces, selinux_options, supplemental_groups, supplemental_groups_policy};
+use super::{ClusterFacts, ConfigError, Resolver, sandbox_dns};
 use crate::pod::{all_containers, ephemeral_containers, name, namespace, spec, uid};
 
 const MAX_HOSTNAME: usize = 63;
+const MAX_KERNEL_HOSTNAME: usize = 64;
 
-pub fn hostname(pod: &Pod) -> String {
+pub(super) fn hostname(pod: &Pod) -> String {
     let found = spec(pod);
     let requested =
         found.hostname_override.as_deref().or(found.hostname.as_deref()).filter(|name| !name.is_empty());
@@ -22,14 +23,30 @@ pub fn hostname(pod: &Pod) -> String {
     cut.trim_end_matches(['-', '.']).to_owned()
 }
 
+/// The pod's fully qualified name, if it has a subdomain. `hostnameOverride` replaces the whole name.
+pub(super) fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
+    let subdomain = spec(pod).subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
+    let is_overridden = spec(pod).hostname_override.is_some();
+    (!is_overridden).then(|| format!("{}.{subdomain}.{}.svc.{cluster_domain}", hostname(pod), namespace(pod)))
+}
+
 /// The kernel's host name: the FQDN with `setHostnameAsFQDN`, if the pod has one.
 fn kernel_hostname(pod: &Pod, cluster: &ClusterFacts) -> String {
-    let host = hostname(pod);
-    let subdomain = spec(pod).subdomain.as_deref().filter(|subdomain| !subdomain.is_empty());
-    match subdomain.filter(|_| spec(pod).set_hostname_as_fqdn.unwrap_or(false)) {
-        Some(subdomain) => format!("{host}.{subdomain}.{}.svc.{}", namespace(pod), cluster.domain),
-        None => host,
+    let uses_fqdn = spec(pod).set_hostname_as_fqdn.unwrap_or(false);
+    fqdn(pod, &cluster.domain).filter(|_| uses_fqdn).unwrap_or_else(|| hostname(pod))
+}
+
+/// Refuses a host name that the kernel would, for which runtimes report only "invalid argument".
+pub fn check_hostname_length(config: &PodSandboxConfig) -> Result<(), ConfigError> {
+    let length = config.hostname.len();
+    if length <= MAX_KERNEL_HOSTNAME {
+        return Ok(());
     }
+    Err(ConfigError::new(format!(
+        "failed to construct FQDN from pod hostname and cluster domain, FQDN {} is too long \
+         ({MAX_KERNEL_HOSTNAME} characters is the max, {length} characters requested)",
+        config.hostname
+    )))
 }
 
 pub fn sandbox_config(
@@ -56,7 +73,7 @@ pub fn sandbox_config(
         hostname: if on_host { String::new() } else { kernel_hostname(pod, cluster) },
         log_directory: log_directory.to_owned(),
         dns_config: Some(sandbox_dns(pod, cluster, resolver)),
-        port_mappings: if on_host { Vec::new() } else { port_mappings(pod) },
+        port_mappings: port_mappings(pod),
         labels,
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         linux: Some(linux(pod, cluster)),
@@ -83,6 +100,7 @@ fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
                 localhost_ref: String::new(),
             }),
             supplemental_groups: supplemental_groups(pod),
+            supplemental_groups_policy: supplemental_groups_policy(pod).into(),
             selinux_options: selinux_options(pod, None),
             run_as_user: context.run_as_user.map(|value| Int64Value { value }),
             // Runtimes refuse a group without a user.
@@ -102,10 +120,11 @@ fn sysctl_name(name: &str) -> String {
     name.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join(".")
 }
 
+/// As upstream, the runtime also learns of ports that it need not map: those without a host port, and those of a pod on the
+/// host's network.
 fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
     let ports = all_containers(pod).flat_map(|container| container.ports.iter().flatten());
-    let mapped = ports.filter(|port| port.host_port.is_some_and(|port| port > 0));
-    mapped
+    ports
         .map(|port| PortMapping {
             protocol: match port.protocol.as_deref() {
                 Some("UDP") => Protocol::Udp,

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::ConfigError;
-use crate::pod::spec;
+use crate::pod::{full_name, spec};
 
 /// Paths that the default `procMount` hides.
 const MASKED_PATHS: [&str; 12] = [
@@ -64,6 +64,13 @@ pub(super) fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     groups
 }
 
+pub(super) fn supplemental_groups_policy(pod: &Pod) -> SupplementalGroupsPolicy {
+    match pod_context(pod).supplemental_groups_policy.as_deref() {
+        Some("Strict") => SupplementalGroupsPolicy::Strict,
+        _ => SupplementalGroupsPolicy::Merge,
+    }
+}
+
 /// Enforces `runAsNonRoot`. `image_user` is the image's user: a number, a name, or empty.
 /// Errors: the container would run as root, or that cannot be ruled out.
 pub fn runs_as_root(
@@ -78,7 +85,7 @@ pub fn runs_as_root(
         return Ok(());
     }
     let refuse = |detail: String| Err(ConfigError::new(detail));
-    let place = format!("(pod: {:?}, container: {})", super::name(pod), container.name);
+    let place = format!("(pod: {:?}, container: {})", full_name(pod), container.name);
     match (own.run_as_user.or(context.run_as_user), image_uid) {
         (Some(0), _) => refuse(format!("container's runAsUser breaks non-root policy {place}")),
         (Some(_), _) => Ok(()),
@@ -95,11 +102,10 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
     let context = pod_context(pod);
     let own = container.security_context.clone().unwrap_or_default();
     let privileged = own.privileged.unwrap_or(false);
-    let whole_proc = privileged || own.proc_mount.as_deref() == Some("Unmasked");
+    // It is the runtime that unmasks the paths for a privileged container.
+    let whole_proc = own.proc_mount.as_deref() == Some("Unmasked");
     let number = |value: Option<i64>| value.map(|value| Int64Value { value });
     let paths = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
-    let strict = context.supplemental_groups_policy.as_deref() == Some("Strict");
-    let policy = if strict { SupplementalGroupsPolicy::Strict } else { SupplementalGroupsPolicy::Merge };
     let apparmor = app_armor_profile(pod, container);
     LinuxContainerSecurityContext {
         capabilities: Some(capabilities(&own)),
@@ -109,7 +115,7 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         run_as_group: number(own.run_as_group.or(context.run_as_group)),
         readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: supplemental_groups(pod),
-        supplemental_groups_policy: policy.into(),
+        supplemental_groups_policy: supplemental_groups_policy(pod).into(),
         no_new_privs: own.allow_privilege_escalation == Some(false),
         masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED_PATHS) },
         readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY_PATHS) },

@@ -38,6 +38,7 @@ const NODE: NodeResources = NodeResources {
     swap: SwapLimit::Unmanaged,
     memory: 8 << 30,
     memory_capacity: 8 << 30,
+    huge_page_sizes: 0,
     ephemeral_storage: 100 << 30,
 };
 
@@ -382,11 +383,14 @@ fn sandbox_config_has_names_ports_and_namespaces() {
         .iter()
         .map(|port| (port.protocol(), port.container_port, port.host_port, port.host_ip.as_str()))
         .collect();
-    assert_eq!(mapped, [(Protocol::Tcp, 80, 8080, ""), (Protocol::Udp, 53, 53, "192.0.2.1")]);
+    assert_eq!(
+        mapped,
+        [(Protocol::Tcp, 80, 8080, ""), (Protocol::Udp, 53, 53, "192.0.2.1"), (Protocol::Tcp, 1, 0, "")]
+    );
     let host = config(
         &json!({"hostNetwork": true, "hostPID": true, "containers": [{"name": "main", "ports": ports}]}),
     );
-    assert!(host.port_mappings.is_empty() && host.hostname.is_empty());
+    assert!(host.port_mappings.len() == 3 && host.hostname.is_empty());
     let options =
         host.linux.and_then(|linux| linux.security_context).and_then(|context| context.namespace_options);
     let options = options.expect("namespaces");
@@ -419,7 +423,7 @@ fn a_containers_own_settings_win_over_its_pods() {
     );
     assert_eq!(found.seccomp.expect("a profile").profile_type(), ProfileType::RuntimeDefault);
     let root = security_context(&pod, &spec(&pod).containers[1]);
-    assert!(root.privileged && root.masked_paths.is_empty());
+    assert!(root.privileged && root.masked_paths == found.masked_paths);
     assert_eq!(root.seccomp.expect("a profile").profile_type(), ProfileType::Unconfined);
 }
 
@@ -440,27 +444,27 @@ fn run_as_non_root_is_enforced() {
             strict(json!({})),
             Some(0),
             "",
-            Err("container has runAsNonRoot and image will run as root (pod: \"p\", container: main)"),
+            Err("container has runAsNonRoot and image will run as root (pod: \"p_d(u)\", container: main)"),
         ),
         (
             strict(json!({"runAsUser": 0})),
             Some(5),
             "",
-            Err("container's runAsUser breaks non-root policy (pod: \"p\", container: main)"),
+            Err("container's runAsUser breaks non-root policy (pod: \"p_d(u)\", container: main)"),
         ),
         (
             strict(json!({})),
             None,
             "www",
             Err(
-                "container has runAsNonRoot and image has non-numeric user (www), cannot verify user is non-root (pod: \"p\", container: main)",
+                "container has runAsNonRoot and image has non-numeric user (www), cannot verify user is non-root (pod: \"p_d(u)\", container: main)",
             ),
         ),
         (
             strict(json!({})),
             None,
             "",
-            Err("container has runAsNonRoot and image will run as root (pod: \"p\", container: main)"),
+            Err("container has runAsNonRoot and image will run as root (pod: \"p_d(u)\", container: main)"),
         ),
     ];
     for (pod, uid, user, expected) in cases {
@@ -584,4 +588,31 @@ fn seccomp_default_applies_only_without_a_profile() {
 fn a_dns_option_with_an_empty_value_is_a_flag() {
     let pod = pod(&json!({"dnsPolicy": "None", "dnsConfig": {"options": [{"name": "edns0", "value": ""}]}}));
     assert_eq!(sandbox_dns(&pod, &cluster(), &Resolver::default()).options, ["edns0"]);
+}
+
+#[test]
+fn a_host_name_that_the_kernel_would_refuse_has_upstreams_error() {
+    let check = |length: usize| {
+        let pod = pod(&json!({"hostname": "h".repeat(length), "subdomain": "s", "setHostnameAsFQDN": true}));
+        check_hostname_length(&sandbox_config(&pod, 0, &cluster(), &Resolver::default(), "/logs"))
+    };
+    assert_eq!(check(42), Ok(()));
+    let error = check(43).expect_err("too long").0;
+    assert!(error.ends_with("is too long (64 characters is the max, 65 characters requested)"), "{error}");
+}
+
+#[test]
+fn a_hostname_override_has_no_subdomain() {
+    let pod = pod(&json!({"hostnameOverride": "a.test", "subdomain": "s"}));
+    let text = hosts_file(&pod, &["10.0.0.1".to_owned()], "cluster.local", "");
+    assert!(text.ends_with("10.0.0.1\ta.test\n"), "{text}");
+}
+
+#[test]
+fn huge_pages_that_a_container_does_not_request_are_limited_to_zero() {
+    let node = NodeResources { huge_page_sizes: (2 << 20) | (1 << 30), ..NODE };
+    let pod = with(&json!({"resources": {"limits": {"hugepages-2Mi": "4Mi"}}}));
+    let limits = container_resources(&pod, main(&pod), &node, OomScope::Process).hugepage_limits;
+    let limits: Vec<_> = limits.iter().map(|limit| (limit.page_size.as_str(), limit.limit)).collect();
+    assert_eq!(limits, [("2MB", 4 << 20), ("1GB", 0)]);
 }

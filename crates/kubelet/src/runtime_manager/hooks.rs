@@ -3,10 +3,41 @@
 use std::time::Duration;
 
 use cri::messages::ExecSyncRequest;
-use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
+use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 
+use crate::pod::full_name;
 use crate::probes::{HttpTarget, port_number, reach};
 use crate::runtime::Runtime;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub(crate) struct HookError {
+    cause: String,
+    /// What an exec hook printed.
+    output: String,
+}
+
+impl HookError {
+    fn without_output(cause: String) -> Self {
+        Self { cause, output: String::new() }
+    }
+
+    /// Upstream's message for the container's status.
+    pub fn describe(&self, pod: &Pod, container: &Container, hook: &LifecycleHandler) -> String {
+        let failure = format!(
+            "for Container {:?} in Pod {:?} failed - error: {}",
+            container.name,
+            full_name(pod),
+            self.cause
+        );
+        if let Some(exec) = &hook.exec {
+            let command = exec.command.as_deref().unwrap_or_default().join(" ");
+            return format!("Exec lifecycle hook ([{command}]) {failure}, message: {:?}", self.output);
+        }
+        let path = hook.http_get.as_ref().and_then(|get| get.path.as_deref()).unwrap_or_default();
+        format!("HTTP lifecycle hook ({path}) {failure}")
+    }
+}
 
 /// Runs one hook to its end. The caller bounds its time. Returns the note of a `LifecycleHTTPFallback` event, if one is due.
 pub(crate) async fn run(
@@ -16,22 +47,26 @@ pub(crate) async fn run(
     pod_ip: &str,
     hook: &LifecycleHandler,
     limit: Duration,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, HookError> {
     if let Some(exec) = &hook.exec {
         let cmd = exec.command.clone().unwrap_or_default();
         let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
         let request = ExecSyncRequest { container_id: container_id.to_owned(), cmd: cmd.clone(), timeout };
-        let response = runtime.exec(request).await.map_err(|error| error.to_string())?;
+        let response =
+            runtime.exec(request).await.map_err(|error| HookError::without_output(error.to_string()))?;
         if response.exit_code == 0 {
             return Ok(None);
         }
-        let output = String::from_utf8_lossy(&response.stderr).into_owned();
-        return Err(format!("command '{}' exited with {}: {output}", cmd.join(" "), response.exit_code));
+        let stderr = String::from_utf8_lossy(&response.stderr);
+        return Err(HookError {
+            cause: format!("command '{}' exited with {}: {stderr}", cmd.join(" "), response.exit_code),
+            output: format!("{}{stderr}", String::from_utf8_lossy(&response.stdout)),
+        });
     }
     if let Some(get) = &hook.http_get {
-        let port = port_number(container, &get.port)?;
+        let port = port_number(container, &get.port).map_err(HookError::without_output)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
-        return reach(&target, limit).await;
+        return reach(&target, limit).await.map_err(HookError::without_output);
     }
     if let Some(pause) = &hook.sleep {
         let wanted = Duration::from_secs(u64::try_from(pause.seconds).unwrap_or(0));

@@ -34,7 +34,7 @@ impl RuntimeManager {
         let left = grace.saturating_sub(begun.elapsed());
         // The CRI takes whole seconds, so round up.
         let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
-        let seconds = whole.max(MIN_STOP_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
+        let seconds = whole.max(MIN_STOP_SECONDS);
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
         stop(self.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
     }
@@ -53,8 +53,8 @@ impl RuntimeManager {
             Ok(Ok(Some(note))) => {
                 self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note)
             }
-            Ok(Err(detail)) => {
-                tracing::warn!(container = kill.name, detail, "preStop hook failed");
+            Ok(Err(error)) => {
+                tracing::warn!(container = kill.name, %error, "preStop hook failed");
                 let note = "PreStopHook failed";
                 self.events.container_event(pod, &kill.name, EventType::Warning, "FailedPreStopHook", note);
             }
@@ -72,7 +72,7 @@ async fn stop(
     signal: Option<StopSignal>,
     seconds: i64,
 ) -> Result<(), cri::Error> {
-    let Some(signal) = signal.filter(|_| seconds > 0) else {
+    let Some(signal) = signal else {
         return runtime.stop_container(id, seconds).await;
     };
     match runtime.signal_container(id, signal.number, Duration::from_secs(seconds.unsigned_abs())).await {

@@ -6,6 +6,7 @@ mod bandwidth;
 mod env;
 mod hooks;
 mod kill;
+mod masked_paths;
 mod metrics;
 mod resize;
 mod resolver;
@@ -33,7 +34,8 @@ use crate::node_info::NodeInfo;
 use crate::paths::Paths;
 use crate::pod::uid;
 use crate::podspec::{
-    ConfigError, dns_warnings, overhead_resources, pod_limits, sandbox_config, sandbox_resources,
+    ConfigError, check_hostname_length, dns_warnings, overhead_resources, pod_limits, sandbox_config,
+    sandbox_resources,
 };
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
@@ -123,12 +125,21 @@ impl RuntimeManager {
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);
+        check_hostname_length(&config).map_err(|error| error.to_string())?;
         isolation.apply_to_sandbox(&mut config);
-        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
-        self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(|error| error.to_string())?;
+        self.add_volume_groups_to_sandbox(pod, &mut config).map_err(|error| error.to_string())?;
         let runtime_handler = self.classes.handler(pod).await?;
         let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
         self.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    fn add_volume_groups_to_sandbox(
+        &self,
+        pod: &Pod,
+        config: &mut PodSandboxConfig,
+    ) -> Result<(), ConfigError> {
+        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+        self.add_volume_groups(pod, &mut context.supplemental_groups)
     }
 
     /// Adds the groups that the pod's PersistentVolumes grant.

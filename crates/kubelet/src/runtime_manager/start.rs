@@ -7,7 +7,7 @@ use component::events::EventType;
 use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::{Kill, RuntimeManager, StartGuard, hooks};
+use super::{Kill, RuntimeManager, StartGuard, hooks, masked_paths};
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::log_links;
@@ -18,6 +18,8 @@ use crate::volumes::MountParts;
 pub(crate) struct Start {
     pub name: String,
     pub sandbox: String,
+    /// The number of earlier sandboxes.
+    pub sandbox_attempt: u32,
     pub attempt: u32,
     pub pod_ips: Vec<String>,
     /// The ID of its previous instance.
@@ -51,7 +53,7 @@ impl RuntimeManager {
                 .map_err(|message| Waiting::new("NetworkNotReady", message))?;
         }
         let log_dir = self.paths.log_dir(pod);
-        let mut sandbox = self.sandbox_config(pod, 0);
+        let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);
         let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
         if !by_runtime.is_empty() && self.node.facts.runtime_name == "docker" {
             let message = "ImageVolumeMountFailed: Docker does not support image volumes";
@@ -62,6 +64,7 @@ impl RuntimeManager {
         let isolation = self.isolation.resolve(pod, Some(container)).await;
         let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
         isolation.apply_to_sandbox(&mut sandbox);
+        self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;
         stop_signal::validate(container).map_err(config_error)?;
         check_user(pod, container, &image).map_err(config_error)?;
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
@@ -94,6 +97,7 @@ impl RuntimeManager {
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);
         default_user(&mut config, &image);
+        mask_machine_paths(&mut config).map_err(config_error)?;
         let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
         self.add_volume_groups(pod, &mut context.supplemental_groups).map_err(config_error)?;
         self.limit_bandwidth(pod, &start.sandbox).await;
@@ -117,7 +121,7 @@ impl RuntimeManager {
         let Some(created) = start.guard.protect(self.runtime.create_container(request)).await else {
             return Ok(());
         };
-        let id = created.map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
+        let id = created.map_err(|error| Waiting::new("CreateContainerError", error.message()))?;
         let event = |reason: &str, note: &str| {
             self.events.container_event(pod, &container.name, EventType::Normal, reason, note);
         };
@@ -126,7 +130,7 @@ impl RuntimeManager {
         let Some(started) = start.guard.protect(self.runtime.start_container(&id)).await else {
             return Ok(());
         };
-        started.map_err(|error| Waiting::new("RunContainerError", error.to_string()))?;
+        started.map_err(|error| Waiting::new("RunContainerError", error.message()))?;
         event("Started", "Container started");
         if let Some(links) = self.paths.links_dir()
             && let Err(error) = log_links::link(&links, pod, &container.name, &id, log)
@@ -167,7 +171,7 @@ impl RuntimeManager {
         if let Ok(Some(note)) = &result {
             self.events.pod_event(pod, EventType::Warning, "LifecycleHTTPFallback", note);
         }
-        let Err(detail) = result else { return Ok(()) };
+        let Err(error) = result else { return Ok(()) };
         // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
@@ -179,7 +183,7 @@ impl RuntimeManager {
             again: false,
         };
         self.kill(pod, &end, pod_ip).await.map_err(|error| Waiting::new("PostStartHookError", error))?;
-        Err(Waiting::new("PostStartHookError", detail))
+        Err(Waiting::new("PostStartHookError", error.describe(pod, container, hook)))
     }
 
     /// Tells the user if the signal of a new container depends on the runtime, and the runtime does not confirm it.
@@ -205,11 +209,25 @@ fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), Con
     runs_as_root(pod, container, uid, &image.username)
 }
 
-/// Runtimes refuse `runAsGroup` without a user: that is the image's then.
+/// Upstream always names the user, so the runtime runs the one that `runAsNonRoot` was checked against. Runtimes also refuse
+/// `runAsGroup` without a user.
 fn default_user(config: &mut ContainerConfig, image: &Image) {
     let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
-    if context.run_as_group.is_some() && context.run_as_user.is_none() {
+    if context.run_as_user.is_none() {
         context.run_as_user = image.uid.or(image.username.is_empty().then_some(Int64Value { value: 0 }));
         context.run_as_username.clone_from(&image.username);
     }
+}
+
+fn mask_machine_paths(config: &mut ContainerConfig) -> Result<(), ConfigError> {
+    let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+    // `procMount: Unmasked`
+    if context.masked_paths.is_empty() {
+        return Ok(());
+    }
+    let directory = masked_paths::CPU_DIRECTORY;
+    let paths = masked_paths::thermal_throttle_paths(Path::new(directory))
+        .map_err(|error| ConfigError::new(format!("failed to list {directory}: {error}")))?;
+    context.masked_paths.extend(paths);
+    Ok(())
 }

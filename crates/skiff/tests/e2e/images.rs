@@ -150,7 +150,7 @@ fn credentials_depend_on_the_caller(cluster: &Cluster, directory: &Path) {
     succeeds(cluster, "friend");
     hears(cluster, "friend", "already present on machine and can be accessed by the pod");
     let image = format!("image \"{OF_PODS}/good/app:1\"");
-    hears(cluster, "stranger", &format!("Warning Failed: Failed to pull {image}: rpc error: code = "));
+    hears(cluster, "stranger", &format!("Warning Failed: Failed to pull {image}: "));
     hears(cluster, "stranger", "Warning Failed: Error: ErrImagePull\n");
     hears(cluster, "stranger", &format!("Normal BackOff: Back-off pulling {image}\n"));
     hears(cluster, "stranger", "Warning Failed: Error: ImagePullBackOff\n");

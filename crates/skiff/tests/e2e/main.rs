@@ -29,6 +29,7 @@ mod join;
 mod kills;
 mod kubeadm;
 mod kubectl;
+mod kubelets;
 mod life;
 mod limits;
 mod linearizability;

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import yaml
-
 from .kinds import Json
 
 MERGE_PATCH = "application/merge-patch+json"
@@ -34,15 +32,12 @@ class ApiError(Exception):
 
 
 class Api:
-    """Connects with a kubeconfig that names its certificate files."""
+    """Connects to HOST:PORT with a client certificate."""
 
-    def __init__(self, kubeconfig: Path) -> None:
-        config = yaml.safe_load(kubeconfig.read_text())
-        cluster = config["clusters"][0]["cluster"]
-        user = config["users"][0]["user"]
-        self._tls = ssl.create_default_context(cafile=cluster["certificate-authority"])
-        self._tls.load_cert_chain(user["client-certificate"], user["client-key"])
-        self._address = cluster["server"].removeprefix("https://")
+    def __init__(self, address: str, authority: Path, certificate: Path, key: Path) -> None:
+        self._tls = ssl.create_default_context(cafile=authority)
+        self._tls.load_cert_chain(certificate, key)
+        self._address = address
         self._thread_state = threading.local()
 
     def _connect(self) -> http.client.HTTPSConnection:

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import yaml
+
 from . import kubelet, manifests
 from .api import Api, Response, wait_until
 from .kinds import (
@@ -48,11 +50,20 @@ CONTROLLER_FLAGS = [
 KUBELET_THREADS = 3
 
 
+def connect(kubeconfig: Path) -> Api:
+    """The kubeconfig must name its certificate files."""
+    config = yaml.safe_load(kubeconfig.read_text())
+    cluster = config["clusters"][0]["cluster"]
+    user = config["users"][0]["user"]
+    files = (cluster["certificate-authority"], user["client-certificate"], user["client-key"])
+    return Api(cluster["server"].removeprefix("https://"), *map(Path, files))
+
+
 class Cluster:
     def __init__(self, name: str, kubeconfig: Path, commands: dict[str, list[str]], directory: Path) -> None:
         """`commands` has the command lines of the `controllers` and the `scheduler`. Their logs go to the directory."""
         self.name = name
-        self.api = Api(kubeconfig)
+        self.api = connect(kubeconfig)
         self.views: dict[str, View] = {}
         self._directory = directory
         self._processes: list[subprocess.Popen[bytes]] = []

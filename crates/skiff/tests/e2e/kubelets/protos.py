@@ -1,0 +1,71 @@
+"""The CRI, CSI and plugin registration messages, from the descriptors that Go embeds in the stock kubelet.
+
+Requests are therefore decoded with upstream's field names and numbers, not with Skiff's.
+"""
+
+import mmap
+import zlib
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory, timestamp_pb2, wrappers_pb2
+
+from control_loops.kinds import Json
+
+#: An instance of a message class that is built at run time.
+Message = Any
+
+CRI_FILE = b"staging/src/k8s.io/cri-api/pkg/apis/runtime/v1/api.proto"
+REGISTRATION_FILE = b"staging/src/k8s.io/kubelet/pkg/apis/pluginregistration/v1/api.proto"
+CSI_FILE = b"github.com/container-storage-interface/spec/csi.proto"
+#: The `syntax` field, which ends a serialized file descriptor.
+LAST_FIELD = b"\x62\x06proto3"
+GZIP_HEADER = b"\x1f\x8b\x08\x00\x00\x00\x00\x00"
+MAX_COMPRESSED_BYTES = 1 << 16
+
+
+def _name_field(file: bytes) -> bytes:
+    return bytes([0x0A, len(file)]) + file + b"\x12"
+
+
+def _raw_descriptor(binary: mmap.mmap, file: bytes) -> bytes:
+    start = binary.find(_name_field(file), 0)
+    if start < 0:
+        raise LookupError(f"the stock kubelet has no descriptor of {file.decode()}")
+    return binary[start : binary.find(LAST_FIELD, start) + len(LAST_FIELD)]
+
+
+def _compressed_descriptor(binary: mmap.mmap, file: bytes) -> bytes:
+    start = -1
+    while (start := binary.find(GZIP_HEADER, start + 1)) >= 0:
+        try:
+            content = zlib.decompressobj(wbits=31).decompress(binary[start : start + MAX_COMPRESSED_BYTES])
+        except zlib.error:
+            # These bytes only look like a header.
+            continue
+        if content.startswith(_name_field(file)):
+            return content
+    raise LookupError(f"the stock kubelet has no descriptor of {file.decode()}")
+
+
+class Protos:
+    def __init__(self, stock_kubelet: Path) -> None:
+        self._pool = descriptor_pool.DescriptorPool()
+        for imported in (descriptor_pb2, timestamp_pb2, wrappers_pb2):
+            self._pool.AddSerializedFile(imported.DESCRIPTOR.serialized_pb)
+        with stock_kubelet.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as binary:
+            self._pool.AddSerializedFile(_raw_descriptor(binary, CRI_FILE))
+            self._pool.AddSerializedFile(_raw_descriptor(binary, REGISTRATION_FILE))
+            self._pool.AddSerializedFile(_compressed_descriptor(binary, CSI_FILE))
+
+    def decode(self, type_name: str, data: bytes) -> Message:
+        return message_factory.GetMessageClass(self._pool.FindMessageTypeByName(type_name)).FromString(data)
+
+    def encode(self, type_name: str, **fields: object) -> bytes:
+        message = message_factory.GetMessageClass(self._pool.FindMessageTypeByName(type_name))(**fields)
+        data: bytes = message.SerializeToString()
+        return data
+
+
+def to_json(message: Message) -> Json:
+    return json_format.MessageToDict(message, preserving_proto_field_name=True)

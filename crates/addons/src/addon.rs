@@ -1,21 +1,26 @@
 //! One manifest file: its state between passes, and the steps that sync it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use tokio::time::Instant;
 
 use crate::api::{ADDON_KEY, Location, ObjectClient};
 use crate::directory::ManifestFile;
-use crate::manifest::{self, Document};
+use crate::manifest::{self, Document, Manifest};
 use crate::object::ObjectRef;
+use crate::ownership::leave_fields_to_controllers;
 use crate::record::{self, Record, Source};
+use crate::strategy::replace_rolling_update;
 
 /// How long a file must be unchanged before the objects that it lacks are deleted: it may be half written.
 const PRUNE_DELAY: Duration = Duration::from_secs(2);
 
-/// A problem with a file, which is reported as a warning event.
+const BLANK_FILE: &str = "the file has only comments, so its former objects are kept; to delete them, start the server with \
+                          --disable, or write `{apiVersion: v1, kind: List, items: []}` into the file";
+
+/// A problem with a file, or a notice about it. Both are reported as events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub reason: &'static str,
@@ -34,6 +39,14 @@ pub(crate) struct Addon {
     /// There is nothing to do until the file, the record or an object changes.
     pub is_settled: bool,
     pub problems: Vec<Problem>,
+    /// What was done that the file does not spell out. Taken when it is reported.
+    pub notices: Vec<Problem>,
+    /// The file has new content that is not applied yet. It then wins over all other managers, as with `kubectl apply`.
+    is_new_version: bool,
+    /// How often a manager's change was undone, by the object's path and the manager.
+    restores: BTreeMap<(String, String), u32>,
+    /// The paths and managers about which a notice was given.
+    yielded: BTreeSet<(String, String)>,
 }
 
 impl Addon {
@@ -48,11 +61,19 @@ impl Addon {
             record_version: None,
             is_settled: false,
             problems: Vec::new(),
+            notices: Vec::new(),
+            is_new_version: false,
+            restores: BTreeMap::new(),
+            yielded: BTreeSet::new(),
         }
     }
 
     pub fn fail(&mut self, reason: &'static str, message: impl std::fmt::Display) {
         self.problems.push(Problem { reason, message: format!("{}: {message:#}", self.file.path.display()) });
+    }
+
+    fn notice(&mut self, reason: &'static str, message: impl std::fmt::Display) {
+        self.notices.push(Problem { reason, message: format!("{}: {message}", self.file.path.display()) });
     }
 
     /// Forgets the objects that have changed since they were applied.
@@ -83,17 +104,24 @@ impl Addon {
         if !self.file.is_unchanged() {
             return Ok(None);
         }
-        let documents = match documents {
-            Ok(documents) => documents,
+        let Manifest { documents, is_blank } = match documents {
+            Ok(manifest) => manifest,
             Err(error) => {
                 self.fail("ParseManifestFailed", error);
                 self.is_settled = true;
                 return Ok(None);
             }
         };
-        self.declared = documents.iter().map(|document| document.reference.clone()).collect();
-        let own = Source { checksum, server: server.to_owned(), modified: self.file.modified };
         let stored = Record::get(client, &self.name).await?;
+        // A download that broke off after a header of comments must not delete an application.
+        if is_blank && stored.as_ref().is_some_and(|record| !record.objects.is_empty()) {
+            self.fail("ParseManifestFailed", BLANK_FILE);
+            self.is_settled = true;
+            return Ok(None);
+        }
+        self.declared = documents.iter().map(|document| document.reference.clone()).collect();
+        self.is_new_version |= stored.as_ref().is_none_or(|record| record.source.checksum != checksum);
+        let own = Source { checksum, server: server.to_owned(), modified: self.file.modified };
         let mut record = stored.clone().unwrap_or_else(|| Record::new(&self.name, own.clone()));
         let Some(source) = record.source.after(&own) else {
             let newer = &record.source.server;
@@ -108,6 +136,8 @@ impl Addon {
         record.source = source;
         record.objects.retain(|object| !self.declared.contains(object));
         record.objects.extend(self.declared.iter().cloned());
+        let jobs: Vec<String> = documents.iter().filter_map(Document::expiring_job).collect();
+        record.started_jobs.retain(|job| jobs.contains(job));
         if stored.as_ref() != Some(&record) && !record.save(client).await? {
             return Ok(None);
         }
@@ -118,12 +148,20 @@ impl Addon {
     pub async fn apply(
         &mut self,
         client: &ObjectClient,
+        record: &mut Record,
         document: &mut Document,
         at: Location,
     ) -> Result<()> {
-        if self.applied.contains_key(&at.path) {
+        let job = document.expiring_job();
+        if self.applied.contains_key(&at.path)
+            || job.as_ref().is_some_and(|job| record.started_jobs.contains(job))
+        {
             return Ok(());
         }
+        if !self.is_new_version {
+            self.yield_to_controllers(client, &at.path, document).await?;
+        }
+        replace_rolling_update(client, &at.path, document).await?;
         let metadata = &mut document.body["metadata"];
         metadata["annotations"][ADDON_KEY] = self.name.as_str().into();
         if at.namespaced {
@@ -138,7 +176,38 @@ impl Addon {
                 _ => error,
             }
         });
-        self.applied.insert(at.path, applied?.resource_version);
+        let version = applied?.resource_version;
+        if let Some(job) = job {
+            // At once, because the Job may be over and gone before the rest of the file is applied.
+            record.started_jobs.insert(job);
+            ensure!(record.save(client).await?, "another server has changed the add-on's record");
+        } else {
+            self.applied.insert(at.path, version);
+        }
+        Ok(())
+    }
+
+    /// Removes the fields from `document` that a controller has taken over in the live object at `path`.
+    async fn yield_to_controllers(
+        &mut self,
+        client: &ObjectClient,
+        path: &str,
+        document: &mut Document,
+    ) -> Result<()> {
+        let Some(live) = client.metadata(path).await? else { return Ok(()) };
+        let count_restore = |manager: &str| {
+            let count = self.restores.entry((path.to_owned(), manager.to_owned())).or_default();
+            std::mem::replace(count, count.saturating_add(1))
+        };
+        for manager in leave_fields_to_controllers(&mut document.body, &live.managed_fields, count_restore) {
+            let message = format!(
+                "line {}: {}: the fields that {manager:?} sets are left to it until the file changes",
+                document.line, document.reference
+            );
+            if self.yielded.insert((path.to_owned(), manager)) {
+                self.notice("FieldsLeftToController", message);
+            }
+        }
         Ok(())
     }
 
@@ -149,6 +218,7 @@ impl Addon {
         mut record: Record,
         all: &[ObjectRef],
     ) -> Result<()> {
+        self.is_new_version = false;
         if record.objects != self.declared {
             if self.seen_at.elapsed() < PRUNE_DELAY || !self.file.is_unchanged() {
                 return Ok(());
@@ -159,7 +229,13 @@ impl Addon {
                 return Ok(());
             }
             record.objects.retain(|object| !self.declared.contains(object));
-            delete_objects(client, &record, all).await?;
+            let deleted = delete_objects(client, &record, all).await?;
+            if !deleted.is_empty() {
+                self.notice(
+                    "DeletedObjects",
+                    format!("deleted what the file no longer has: {}", deleted.join(", ")),
+                );
+            }
             record.objects = self.declared.clone();
             if !record.save(client).await? {
                 return Ok(());
@@ -171,11 +247,13 @@ impl Addon {
 }
 
 /// Deletes a record's objects, except those in `declared` and those that no longer have the add-on's annotation.
+/// Returns their kinds and names.
 pub(crate) async fn delete_objects(
     client: &mut ObjectClient,
     record: &Record,
     declared: &[ObjectRef],
-) -> Result<()> {
+) -> Result<Vec<String>> {
+    let mut deleted = Vec::new();
     for object in record.objects.iter().rev() {
         let context = || format!("cannot delete {object}");
         let Some(at) = client.locate(object).await.with_context(context)? else { continue };
@@ -191,7 +269,8 @@ pub(crate) async fn delete_objects(
         } else {
             client.delete(&at.path, &found.uid).await.with_context(context)?;
             tracing::info!(addon = record.name, %object, "deleted an object of an add-on");
+            deleted.push(object.to_string());
         }
     }
-    Ok(())
+    Ok(deleted)
 }

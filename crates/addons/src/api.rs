@@ -14,7 +14,7 @@ use crate::object::ObjectRef;
 
 /// The annotation that names the add-on of an object, and the label of records.
 pub(crate) const ADDON_KEY: &str = "skiff.dev/addon";
-const FIELD_MANAGER: &str = "skiff-addons";
+pub(crate) const FIELD_MANAGER: &str = "skiff-addons";
 /// Longer than an admission webhook may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const ONLY_METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
@@ -26,6 +26,16 @@ pub(crate) struct Metadata {
     pub uid: String,
     pub resource_version: String,
     pub annotations: BTreeMap<String, String>,
+    pub managed_fields: Vec<ManagedFields>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ManagedFields {
+    pub manager: String,
+    pub operation: String,
+    pub subresource: String,
+    pub fields_v1: Value,
 }
 
 #[derive(Deserialize)]
@@ -103,6 +113,13 @@ impl ObjectClient {
         let request = http::Request::patch(uri).header(CONTENT_TYPE, "application/apply-patch+yaml");
         let response = self.send(request, Some(object)).await?.map_err(explain)?;
         Ok(serde_json::from_str::<Envelope>(&response)?.metadata)
+    }
+
+    /// Returns the patched object.
+    pub async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value> {
+        let request = http::Request::patch(format!("{path}?fieldManager={FIELD_MANAGER}"))
+            .header(CONTENT_TYPE, "application/merge-patch+json");
+        Ok(serde_json::from_str(&self.send(request, Some(patch)).await?.map_err(explain)?)?)
     }
 
     /// Deletes the object with this UID, and its dependents.

@@ -138,7 +138,8 @@ impl Controller {
     /// Applies what has changed in all files, then deletes what they have dropped.
     async fn sync(&mut self) -> Result<()> {
         let mut client = ObjectClient::new(self.client.clone());
-        let (mut records, mut documents) = (Vec::new(), Vec::new());
+        let mut records = BTreeMap::new();
+        let mut documents = Vec::new();
         for (name, addon) in &mut self.addons {
             addon.detect_drift(&client).await?;
             if addon.is_settled {
@@ -147,7 +148,7 @@ impl Controller {
             addon.problems.clear();
             match addon.prepare(&client, &self.config.server_name).await {
                 Ok(Some((record, own))) => {
-                    records.push((name.clone(), record));
+                    records.insert(name.clone(), record);
                     documents
                         .extend(own.into_iter().enumerate().map(|(index, one)| (name.clone(), index, one)));
                 }
@@ -159,15 +160,17 @@ impl Controller {
         let mut crd_deadline = Instant::now();
         for (name, index, mut document) in documents {
             let located = self.locate(&mut client, (&name, index), &document, crd_deadline).await;
-            let Some(addon) = self.addons.get_mut(&name) else { continue };
+            let (Some(addon), Some(record)) = (self.addons.get_mut(&name), records.get_mut(&name)) else {
+                continue;
+            };
             let applied = match located {
-                Ok(at) => addon.apply(&client, &mut document, at).await,
+                Ok(at) => addon.apply(&client, record, &mut document, at).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = applied {
                 addon.fail(
                     "ApplyManifestFailed",
-                    format!("line {}: {}: {error:#}", document.line, document.reference),
+                    format!("line {}: {}: {error:#}{}", document.line, document.reference, document.remark),
                 );
             } else if document.reference.is_crd() && !self.reported.contains_key(&name) {
                 crd_deadline = Instant::now() + CRD_TIMEOUT;
@@ -246,7 +249,11 @@ impl Controller {
 
     /// Logs each file's outcome and records it as events, when it has changed.
     fn report(&mut self) {
-        for (name, addon) in &self.addons {
+        for (name, addon) in &mut self.addons {
+            for Problem { reason, message } in std::mem::take(&mut addon.notices) {
+                tracing::info!(reason, detail = message, "synced a manifest");
+                self.events.event(&record::reference(name), EventType::Normal, reason, message);
+            }
             let problems = &addon.problems[..addon.problems.len().min(MAX_REPORTED)];
             let is_known = |(known, at): &(Vec<Problem>, Instant)| {
                 known == problems && (problems.is_empty() || at.elapsed() < REPORT_INTERVAL)

@@ -4,7 +4,7 @@
 //! which says whose version of the file counts and which objects it has created.
 //!
 //! Layers, from the bottom: `object`, `manifest`, `directory` and `packaged` read and write files; `api` and `record` talk to
-//! the API server; `addon` syncs one file; `controller` loops over all; `options` has the flags.
+//! the API server; `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `controller` loops over all; `options` has the flags.
 
 mod addon;
 mod api;
@@ -13,7 +13,9 @@ mod directory;
 mod manifest;
 mod object;
 pub mod options;
+mod ownership;
 mod packaged;
 mod record;
+mod strategy;
 
 pub use controller::{Config, run};

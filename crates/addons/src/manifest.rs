@@ -1,10 +1,9 @@
 //! Parses a manifest file into objects that know their lines. Pure.
 
-use std::borrow::Cow;
-
-use api_machinery::decode::{MAX_BYTES, yaml};
+use api_machinery::decode::yaml::{self, ManifestDocument};
 use api_machinery::names::is_path_segment;
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use crate::object::ObjectRef;
 
@@ -19,61 +18,41 @@ pub(crate) struct Document {
     pub line: usize,
     pub reference: ObjectRef,
     pub body: Value,
+    /// Names an invisible character in the document, for errors about it.
+    pub remark: String,
+}
+
+impl Document {
+    /// The checksum of a Job that its controller deletes after it has finished.
+    pub fn expiring_job(&self) -> Option<String> {
+        let is_job = self.reference.api_version == "batch/v1" && self.reference.kind == "Job";
+        let expires = is_job && !self.body["spec"]["ttlSecondsAfterFinished"].is_null();
+        expires.then(|| format!("{:x}", Sha256::digest(self.body.to_string())))
+    }
+}
+
+/// The content of a file.
+pub(crate) struct Manifest {
+    pub documents: Vec<Document>,
+    /// It has only comments and separators: not even an empty List.
+    pub is_blank: bool,
 }
 
 /// All objects of a file, or its first error, which begins with the line.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Document>, String> {
-    let text = match bytes.len() {
-        ..=MAX_BYTES => yaml::text(bytes).map_err(|error| error.to_string())?,
-        _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| error.to_string())?),
-    };
-    let text = text.trim_start_matches('\u{feff}');
+pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest, String> {
     // A failed download or a full disk leaves such a file.
-    if text.trim().is_empty() {
+    if bytes.trim_ascii().is_empty() {
         return Err("line 1: the file is empty".to_owned());
     }
+    let sources = yaml::documents(bytes).map_err(|error| error.to_string())?;
+    let is_blank = sources.iter().all(|source| source.value.is_null());
     let mut documents = Vec::new();
-    for (first_line, chunk) in split(text) {
-        let Some(offset) = chunk.lines().position(is_content) else { continue };
-        let line = first_line + offset;
-        let value: Value =
-            yaml::from_str(chunk).map_err(|error| locate(&error.to_string(), first_line, line))?;
-        collect(value, line, &mut documents).map_err(|error| format!("line {line}: {error}"))?;
+    for ManifestDocument { line, value, remark } in sources {
+        let first = documents.len();
+        collect(value, line, &mut documents).map_err(|error| format!("line {line}: {error}{remark}"))?;
+        documents[first..].iter_mut().for_each(|document| document.remark.clone_from(&remark));
     }
-    Ok(documents)
-}
-
-fn after_separator(line: &str) -> Option<&str> {
-    line.strip_prefix("---").filter(|rest| rest.chars().next().is_none_or(char::is_whitespace))
-}
-
-fn is_content(line: &str) -> bool {
-    let rest = after_separator(line).unwrap_or(line).trim();
-    !(rest.is_empty() || rest.starts_with('#') || line.starts_with('%'))
-}
-
-/// The YAML documents, each with the number of its first line.
-fn split(text: &str) -> Vec<(usize, &str)> {
-    let (mut chunks, mut start, mut first_line, mut offset) = (Vec::new(), 0, 1, 0);
-    for (index, line) in text.split_inclusive('\n').enumerate() {
-        if after_separator(line).is_some() {
-            chunks.push((first_line, &text[start..offset]));
-            (start, first_line) = (offset, index + 1);
-        }
-        offset += line.len();
-    }
-    chunks.push((first_line, &text[start..]));
-    chunks
-}
-
-/// Turns the line within a document into the line within the file.
-fn locate(error: &str, first_line: usize, fallback: usize) -> String {
-    let error = error.strip_prefix("yaml: ").unwrap_or(error);
-    let located = error.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
-    match located.and_then(|(line, message)| Some((line.parse::<usize>().ok()?, message))) {
-        Some((line, message)) => format!("line {}: {message}", first_line + line - 1),
-        None => format!("line {fallback}: {error}"),
-    }
+    Ok(Manifest { documents, is_blank })
 }
 
 fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<(), String> {
@@ -98,7 +77,7 @@ fn collect(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Resu
     if let Some(metadata) = value["metadata"].as_object_mut() {
         metadata.retain(|field, _| !SERVER_FIELDS.contains(&field.as_str()));
     }
-    documents.push(Document { line, reference, body: value });
+    documents.push(Document { line, reference, body: value, remark: String::new() });
     Ok(())
 }
 
@@ -141,8 +120,8 @@ mod tests {
         let text = format!(
             "\u{feff}%YAML 1.1\n--- # first\n{a}\n---\n# nothing\n---\n\nkind: List\nitems:\n- {b}\n- {c}\n...\n--- {d}\n---\n"
         );
-        for text in [text.replace('\n', "\r\n"), text] {
-            let found = parse(text.as_bytes()).expect("valid");
+        for text in [text.replace('\n', "\r\n"), text.replace('\n', "\r"), text] {
+            let found = parse(text.as_bytes()).expect("valid").documents;
             let found: Vec<_> = found.iter().map(|one| (one.line, one.reference.name.as_str())).collect();
             assert_eq!(found, [(3, "a"), (8, "b"), (8, "c"), (13, "d")]);
         }

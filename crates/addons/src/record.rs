@@ -1,5 +1,7 @@
 //! The ConfigMap in which servers record an add-on: which version of its file counts, and which objects it has.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde::{Deserialize, Serialize};
@@ -43,6 +45,9 @@ pub(crate) struct Record {
     pub source: Source,
     /// The objects that may exist, in the order of the file. They are recorded before they are applied.
     pub objects: Vec<ObjectRef>,
+    /// The checksums of the Jobs with a TTL that have been created. They are not created again after their removal.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub started_jobs: BTreeSet<String>,
     /// Those of the ConfigMap; empty until it exists.
     #[serde(skip)]
     pub resource_version: String,

@@ -186,6 +186,8 @@ async fn only_a_valid_file_deletes_objects() {
     for (text, error) in [
         (format!("{first}a: b: c"), "a.yaml: line 3: mapping values are not allowed"),
         (String::new(), "a.yaml: line 1: the file is empty"),
+        ("# a header\n---\n".to_owned(), "a.yaml: the file has only comments"),
+        (first.replace("data:", "\u{200b}data:"), "; line 1 contains U+200B (zero-width space)"),
         (
             format!("{first}{{apiVersion: v1, kind: Secret, metadata: {{name: s}}, dat: {{}}}}"),
             "line 3: Secret \"s\": ",
@@ -208,6 +210,7 @@ async fn only_a_valid_file_deletes_objects() {
     cluster.write("s/b.yaml", &maps(&["moved"], "two"));
     let server = cluster.start("s", &[], None);
     cluster.until(&format!("{MAPS}/dropped"), Value::is_null).await;
+    cluster.event("deleted what the file no longer has: ConfigMap \"dropped\"").await;
     assert_eq!(cluster.map_becomes("moved", "two").await["metadata"]["uid"], moved["metadata"]["uid"]);
     assert_eq!(cluster.send("GET", "/api/v1/namespaces/shop", "").await["status"]["phase"], "Active");
 
@@ -220,6 +223,74 @@ async fn only_a_valid_file_deletes_objects() {
             && cluster.has_map("moved").await
             && cluster.path("s/a.yaml").exists()
     );
+}
+
+const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
+
+fn deployment(more_spec: &str) -> String {
+    format!(
+        "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}}, spec: {{{more_spec}, selector: {{matchLabels: {{a: b}}}},
+          template: {{metadata: {{labels: {{a: b}}}}, spec: {{containers: [{{name: c, image: web}}]}}}}}}}}\n---\n"
+    )
+}
+
+#[tokio::test]
+async fn the_update_strategy_follows_the_file() {
+    let cluster = Cluster::new().await;
+    let _server = cluster.start("s", &[], None);
+    for (spec, expected) in [
+        ("replicas: 1", "RollingUpdate"),
+        ("strategy: {type: Recreate}", "Recreate"),
+        ("replicas: 2", "RollingUpdate"),
+    ] {
+        cluster.write("s/a.yaml", &deployment(spec));
+        cluster.until(WEB, |found| found["spec"]["strategy"]["type"] == expected).await;
+    }
+}
+
+#[tokio::test]
+async fn controllers_keep_what_they_change_or_remove() {
+    let cluster = Cluster::new().await;
+    let job = |image: &str| {
+        format!(
+            "{{apiVersion: batch/v1, kind: Job, metadata: {{name: seed}}, spec: {{ttlSecondsAfterFinished: 0,
+              template: {{spec: {{restartPolicy: Never, containers: [{{name: c, image: {image}}}]}}}}}}}}\n---\n"
+        )
+    };
+    let others = maps(&["placeholder"], "''") + &maps(&["contested", "last"], "one");
+    cluster.write("s/a.yaml", &(job("one") + &deployment("replicas: 1") + &others));
+    let server = cluster.start("s", &[], None);
+    cluster.event("Applied ").await;
+
+    let seed = "/apis/batch/v1/namespaces/default/jobs/seed";
+    cluster.send("DELETE", &format!("{seed}?propagationPolicy=Background"), "").await;
+    let scale = format!("{WEB}/scale?fieldManager=kube-controller-manager");
+    cluster.send("PATCH", &scale, r#"{"spec": {"replicas": 5}}"#).await;
+    let set = async |name: &str, manager: &str| {
+        cluster
+            .send("PATCH", &format!("{MAPS}/{name}?fieldManager={manager}"), r#"{"data": {"key": "theirs"}}"#)
+            .await
+    };
+    set("placeholder", "injector").await;
+    for _ in 0..2 {
+        set("contested", "operator").await;
+        cluster.map_becomes("contested", "one").await;
+    }
+    set("contested", "operator").await;
+    cluster.event("the fields that \"operator\" sets are left to it").await;
+    cluster.map_becomes("contested", "theirs").await;
+
+    server.stop().await;
+    set("last", "kubectl-edit").await;
+    let _server = cluster.start("s", &[], None);
+    cluster.map_becomes("last", "one").await;
+    assert_eq!(cluster.send("GET", WEB, "").await["spec"]["replicas"], 5);
+    assert_eq!(cluster.send("GET", &format!("{MAPS}/placeholder"), "").await["data"]["key"], "theirs");
+    assert!(cluster.send("GET", seed, "").await.is_null());
+
+    cluster.write("s/a.yaml", &(job("two") + &deployment("replicas: 2")));
+    cluster.until(WEB, |found| found["spec"]["replicas"] == 2).await;
+    assert!(!cluster.send("GET", seed, "").await.is_null());
 }
 
 #[tokio::test]

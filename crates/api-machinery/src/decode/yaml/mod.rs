@@ -5,6 +5,8 @@
 
 mod deserializer;
 mod dialect;
+mod documents;
+mod invisible;
 mod scalar;
 mod settings;
 #[cfg(test)]
@@ -21,6 +23,8 @@ use super::{DecodeError, Decoded, MAX_BYTES, Seed, finish, json, malformed};
 use crate::field::Path;
 use crate::schema::View;
 
+pub use documents::{ManifestDocument, documents};
+pub use invisible::invisible_character_remark;
 pub use settings::{Setting, SettingValue, line_of, settings};
 
 /// The finding for input with content after its first document, which upstream drops silently.
@@ -59,6 +63,15 @@ fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeEr
 /// # Errors
 /// Invalid YAML, a duplicate key, a second document, or a value that does not fit `T`; each with its line.
 pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
+    read_single_document(text).map_err(|error| match error {
+        DecodeError::Malformed(message) => {
+            DecodeError::Malformed(message + &invisible_character_remark(text, 1))
+        }
+        other => other,
+    })
+}
+
+fn read_single_document<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
     if text.len() > MAX_BYTES {
         return Err(DecodeError::TooLarge);
     }
@@ -81,6 +94,10 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     if bytes.len() > MAX_BYTES {
         return Err(DecodeError::TooLarge);
     }
+    decode_text(bytes)
+}
+
+fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();

@@ -115,7 +115,8 @@ pub(crate) struct CsiManager {
     mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
     volume_locks: KeyedLock<String>,
-    changed: watch::Sender<()>,
+    /// The drivers that are known to need no attachments. Receivers are also notified when the volumes in use change.
+    changed: watch::Sender<BTreeSet<String>>,
     /// Serializes updates of the CSINode and the Node.
     writer: tokio::sync::Mutex<()>,
 }
@@ -142,7 +143,7 @@ impl CsiManager {
         })
     }
 
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub fn changes(&self) -> watch::Receiver<BTreeSet<String>> {
         self.changed.subscribe()
     }
 

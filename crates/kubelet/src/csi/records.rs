@@ -1,5 +1,6 @@
 //! Where CSI volumes are staged and published, and the records in the pods' directories from which they are unpublished.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -225,11 +226,13 @@ pub(super) fn unstaging(paths: &Paths) -> io::Result<Vec<PodVolume>> {
     Ok(found)
 }
 
-/// The volumes for the Node's `volumesInUse`, which must not be detached.
-pub(crate) fn in_use(paths: &Paths) -> io::Result<Vec<String>> {
+/// The volumes for the Node's `volumesInUse`, which must not be detached. As upstream, those of drivers without attachments are
+/// left out: an attachment from before the driver's CSIDriver existed could never be deleted otherwise.
+pub(crate) fn in_use(paths: &Paths, without_attachments: &BTreeSet<String>) -> io::Result<Vec<String>> {
     // In the order in which a record moves, so that none is missed.
     let mut volumes = persistent(paths)?;
     volumes.extend(unstaging(paths)?);
+    volumes.retain(|volume| !without_attachments.contains(&volume.record.driver_name));
     let mut found: Vec<_> = volumes.iter().map(|volume| volume.record.unique_name()).collect();
     found.stable_sort();
     found.dedup();
@@ -274,7 +277,10 @@ mod tests {
         {
             assert!(PodVolume::at(&paths, &other).is_none(), "{other:?}");
         }
-        assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/d^1", "kubernetes.io/csi/d^2"]);
+        assert_eq!(
+            in_use(&paths, &BTreeSet::new()).unwrap(),
+            ["kubernetes.io/csi/d^1", "kubernetes.io/csi/d^2"]
+        );
     }
 
     #[test]
@@ -287,7 +293,7 @@ mod tests {
         let file = file.join(format!("{}.json", attachments::digest(&["kubernetes.io/csi/d^1"])));
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, text).unwrap();
-        assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/d^1"]);
+        assert_eq!(in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/d^1"]);
         assert_eq!(unstaging(&paths).unwrap()[0].unstage_file(&paths), file);
     }
 
@@ -300,7 +306,7 @@ mod tests {
         let file = data.path().join("agent/csi-unstaging").join(NAME);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, text).unwrap();
-        assert_eq!(in_use(&paths).unwrap(), ["kubernetes.io/csi/mock.example^one"]);
+        assert_eq!(in_use(&paths, &BTreeSet::new()).unwrap(), ["kubernetes.io/csi/mock.example^one"]);
         let volume = unstaging(&paths).unwrap().remove(0);
         std::fs::remove_file(&file).unwrap();
         volume.write_unstage_file(&paths).unwrap();

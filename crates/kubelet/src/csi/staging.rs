@@ -121,7 +121,7 @@ impl CsiManager {
             unmount_and_remove(self.mounts.as_ref(), &volume.staging_dir(paths))?;
         }
         files::remove_file(&file)?;
-        self.changed.send_replace(());
+        self.changed.send_modify(|_| ());
         Ok(())
     }
 }

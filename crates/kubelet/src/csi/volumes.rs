@@ -75,6 +75,10 @@ impl CsiManager {
         let found = get(Api::<CSIDriver>::all(self.context.client.clone()), driver).await?;
         let spec = found.map(|found| found.spec).unwrap_or_default();
         self.lock().specs.insert(driver.to_owned(), (Instant::now(), spec.clone()));
+        self.changed.send_if_modified(|without_attachments| match spec.attach_required {
+            Some(false) => without_attachments.insert(driver.to_owned()),
+            _ => without_attachments.remove(driver),
+        });
         Ok(spec)
     }
 
@@ -152,7 +156,7 @@ impl CsiManager {
     /// Waits until the Node's `volumesInUse` lists the volume, which keeps the attach/detach controller from detaching
     /// it.
     async fn wait_until_reported_in_use(&self, volume: &String) -> Result<(), String> {
-        self.changed.send_replace(());
+        self.changed.send_modify(|_| ());
         let api = Api::<Node>::all(self.context.client.clone());
         let shown = async {
             while get(api.clone(), &self.node)
@@ -353,7 +357,7 @@ impl CsiManager {
         }
         // Last: until the record is gone, the volume counts as in use and the calls are retried.
         volume.remove(paths)?;
-        self.changed.send_replace(());
+        self.changed.send_modify(|_| ());
         Ok(())
     }
 }

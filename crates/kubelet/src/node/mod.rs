@@ -8,6 +8,7 @@ mod metadata;
 mod prerequisites;
 mod status;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -75,7 +76,8 @@ pub(crate) struct NodeStatusManager {
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
     pub devices: watch::Receiver<Amounts>,
-    pub volumes: watch::Receiver<()>,
+    /// The CSI drivers without attachments. Also notified when the volumes in use change.
+    pub volumes: watch::Receiver<BTreeSet<String>>,
     /// The node's pod CIDR, once it has one.
     pub pod_cidr: watch::Sender<Option<String>>,
     /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
@@ -206,7 +208,8 @@ impl NodeStatusManager {
         });
         let (pressure, devices) = (self.pressure.borrow().clone(), self.devices.borrow().clone());
         let ending = *self.ending.borrow();
-        let volumes = csi::in_use(&self.config.paths());
+        let without_attachments = self.volumes.borrow().clone();
+        let volumes = csi::in_use(&self.config.paths(), &without_attachments);
         let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);

@@ -176,7 +176,20 @@ async fn a_slow_volume_does_not_delay_the_next(machine: &Machine, driver: &Drive
     delete(machine, &pod).await;
 }
 
+async fn a_volume_without_attachment_is_not_reported_in_use(machine: &Machine) {
+    let pod = pod_with_claim(machine, "unattached");
+    machine.status(&pod, "ready", is_ready).await;
+    no_volume_is_in_use(machine).await;
+    delete(machine, &pod).await;
+}
+
 async fn failed_unstaging_holds_the_volume_and_no_pod(machine: &mut Machine, driver: &Driver) {
+    machine.api.put(&format!("csidrivers/{DRIVER}"), json!({"spec": {"attachRequired": true}}));
+    let name = pod_rules::attachments::name(DRIVER, "1", "node-1");
+    let spec = json!({"attacher": DRIVER, "nodeName": "node-1", "source": {"persistentVolumeName": "disk"}});
+    machine
+        .api
+        .put(&format!("volumeattachments/{name}"), json!({"spec": spec, "status": {"attached": true}}));
     driver.set_fault("unstage", Fault::Refuses);
     let mut expected = Vec::new();
     for name in ["first", "second"] {
@@ -223,6 +236,9 @@ fn slow_and_failing_calls_leak_no_volume_and_hold_no_pod() {
             a_mount_does_not_prove_publication(&machine, &driver).await;
             driver.clear_calls();
             a_slow_volume_does_not_delay_the_next(&machine, &driver).await;
+            driver.clear_calls();
+            a_volume_without_attachment_is_not_reported_in_use(&machine).await;
+            until("unstaging", || driver.calls().ends_with("unstage")).await;
             driver.clear_calls();
             failed_unstaging_holds_the_volume_and_no_pod(&mut machine, &driver).await;
             machine.end().await;

@@ -74,8 +74,11 @@ fn prepare(layout: &Layout, node: &str) -> Result<()> {
     for (own, usual) in persistent {
         mounts.bind(&path_of(&own), Path::new(usual)).with_context(|| format!("cannot mount {usual}"))?;
     }
-    for empty in ["/run", "/tmp"] {
-        mounts.tmpfs(Path::new(empty), None).with_context(|| format!("cannot mount {empty}"))?;
+    // The modes of an ordinary machine, which pods with a hostPath volume rely on.
+    for (empty, mode) in [("/run", 0o755), ("/tmp", 0o1777)] {
+        let mounted = mounts.tmpfs(Path::new(empty), None);
+        let mounted = mounted.and_then(|()| host::files::set_mode(Path::new(empty), mode));
+        mounted.with_context(|| format!("cannot mount {empty}"))?;
     }
     let program = Path::new(PROGRAM);
     std::fs::create_dir_all(program.parent().unwrap_or(program)).context("cannot create /run/skiff")?;

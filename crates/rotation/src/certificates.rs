@@ -48,6 +48,8 @@ pub struct Settings {
     pub user_kubeconfig: Option<PathBuf>,
     /// `--write-kubeconfig-mode`.
     pub kubeconfig_mode: Option<u32>,
+    /// `--write-kubeconfig-group`.
+    pub kubeconfig_group: Option<u32>,
     /// The time.
     pub clock: Clock,
     /// For serial numbers.
@@ -88,6 +90,14 @@ pub struct ServerCertificates {
     unsaved: bool,
     checked: Instant,
     warned_at_days: i64,
+}
+
+/// Never follows a symlink out of the directory, which may be a user's.
+fn set_group(path: &std::path::Path, group: u32) -> Result<()> {
+    let (directory, name) = path.parent().zip(path.file_name()).context("the kubeconfig has no file name")?;
+    host::files::read_regular_beneath(directory, name.as_ref())
+        .and_then(|file| std::os::unix::fs::fchown(&file, None, Some(group)))
+        .with_context(|| format!("cannot set the group of {}", path.display()))
 }
 
 fn authentication(pki: &Pki) -> AuthenticationUpdate {
@@ -158,6 +168,15 @@ impl ServerCertificates {
             );
         }
         let path = user_kubeconfig.clone().unwrap_or_else(|| self.pki.kubeconfig_path(Client::Admin));
+        // Before the mode, which would otherwise open the file to its previous group.
+        if let Some(group) = self.settings.kubeconfig_group {
+            set_group(&path, group).context("--write-kubeconfig-group")?;
+            if kubeconfig_mode.is_none() {
+                tracing::warn!(
+                    "--write-kubeconfig-group: to let the group read the file, add --write-kubeconfig-mode 0640"
+                );
+            }
+        }
         admin_kubeconfig::set_mode(data_dir, &path, *kubeconfig_mode)
     }
 

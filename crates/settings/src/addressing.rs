@@ -12,6 +12,8 @@ use controllers::node_ipam::check_apart;
 use host::ip_family::IpFamily;
 use host::network::NodeRanges;
 
+use crate::interface::Interface;
+
 /// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
 const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
 const SERVICE_CIDRS: [&str; 2] = ["10.43.0.0/16", "fd00:43::/112"];
@@ -28,6 +30,9 @@ pub struct AddressingFlags {
     /// IP addresses of the node, one per IP family; defaults to the source address of the default route
     #[arg(long, short = 'i', value_delimiter = ',')]
     node_ip: Vec<IpAddr>,
+    /// Network interface for the traffic between nodes; its addresses become the default of --node-ip
+    #[arg(long, value_parser = Interface::find, value_name = "INTERFACE")]
+    flannel_iface: Option<Interface>,
     /// CIDRs of pod IPs, one per IP family; defaults to 10.42.0.0/16 for IPv4 and fd00:42::/56 for IPv6
     #[arg(long, value_delimiter = ',', value_parser = cidr("--cluster-cidr"))]
     cluster_cidr: Vec<Range>,
@@ -40,13 +45,19 @@ pub struct AddressingFlags {
 }
 
 impl AddressingFlags {
-    /// `--node-ip`, or the host's address in each family of the cluster's CIDRs, in their order.
+    /// `--node-ip`, or the address of `--flannel-iface` or the host in each family of the cluster's CIDRs, in their order.
     pub fn node_ips(&self) -> Vec<IpAddr> {
         if !self.node_ip.is_empty() {
             return self.node_ip.clone();
         }
         let given = if self.service_cidr.is_empty() { &self.cluster_cidr } else { &self.service_cidr };
         let family = |range: &Range| if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
+        if let Some(Interface { addresses, .. }) = &self.flannel_iface {
+            let of_family =
+                |range: &Range| addresses.iter().find(|address| address.is_ipv4() == range.is_v4());
+            let found: Vec<IpAddr> = given.iter().filter_map(of_family).copied().collect();
+            return if found.is_empty() { vec![addresses[0]] } else { found };
+        }
         // The fallback reports why addresses cannot be listed.
         let found =
             given.iter().filter_map(|range| host::links::primary_address(family(range)).ok().flatten());
@@ -132,6 +143,7 @@ impl AddressingFlags {
         one_per_family("--cluster-dns", self.cluster_dns.iter().map(IpAddr::is_ipv4))?;
         one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
         one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
+        self.check_interface()?;
         let (pods, services, addresses) = (self.cluster_cidrs(), self.service_cidrs(), self.node_ips());
         let families = |ranges: &[Range]| ranges.iter().map(Range::family).collect::<Vec<_>>().join(",");
         ensure!(
@@ -161,6 +173,19 @@ impl AddressingFlags {
         }
         Ok(())
     }
+
+    /// Pod traffic goes between the nodes' addresses. With another one, it would bypass the interface, which may be a VPN.
+    fn check_interface(&self) -> Result<()> {
+        let Some(Interface { name, addresses }) = &self.flannel_iface else { return Ok(()) };
+        for address in &self.node_ip {
+            ensure!(
+                addresses.contains(address),
+                "--flannel-iface: {name} does not have the address {address} of --node-ip, which carries the pod \
+                 traffic; remove --node-ip, or move that address to --node-external-ip"
+            );
+        }
+        Ok(())
+    }
 }
 
 fn cidr(flag: &'static str) -> impl Fn(&str) -> Result<Range, String> + Clone + Send + Sync + 'static {
@@ -184,8 +209,23 @@ mod tests {
             node_ip: vec![node_ip.parse().unwrap()],
             cluster_cidr: ranges(cluster_cidr),
             service_cidr: ranges(service_cidr),
-            cluster_dns: Vec::new(),
+            ..AddressingFlags::default()
         }
+    }
+
+    #[test]
+    fn the_flannel_interface_has_the_node_addresses() {
+        let addresses: Vec<IpAddr> = ["192.0.2.7", "2001:db8::7"].map(|text| text.parse().unwrap()).into();
+        let flannel_iface = Some(Interface { name: "wg0".to_owned(), addresses: addresses.clone() });
+        let dual_stack = flags("192.0.2.1", &["10.42.0.0/16", "fd42::/56"], &[]);
+        let mut flags = AddressingFlags { flannel_iface, ..dual_stack };
+        let error = flags.check().unwrap_err().to_string();
+        assert!(error.contains("wg0 does not have the address 192.0.2.1"), "{error}");
+        flags.node_ip.clear();
+        flags.check().unwrap();
+        assert_eq!(flags.node_ips(), addresses);
+        flags.cluster_cidr.clear();
+        assert_eq!(flags.node_ips(), addresses[..1]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub mod addressing;
 pub mod cluster;
 pub mod command_line;
 pub mod config_file;
+mod interface;
 pub mod packaged;
 pub mod recorded;
 pub mod registration;

@@ -28,6 +28,9 @@ pub struct ServingFlags {
     /// Permissions of the --write-kubeconfig file, in octal; that file then defaults to /etc/skiff/skiff.yaml
     #[arg(long, env = "SKIFF_KUBECONFIG_MODE", value_parser = file_mode, value_name = "MODE")]
     pub write_kubeconfig_mode: Option<u32>,
+    /// Group of the --write-kubeconfig file: a name in /etc/group, or a number
+    #[arg(long, value_parser = group_id, value_name = "GROUP")]
+    pub write_kubeconfig_group: Option<u32>,
     /// Port range of NodePort Services
     #[arg(long, default_value = "30000-32767", value_parser = port_range)]
     pub service_node_port_range: RangeInclusive<u16>,
@@ -103,6 +106,21 @@ fn file_mode(text: &str) -> Result<u32, String> {
     mode.ok_or_else(|| "must be an octal mode such as 0644".to_owned())
 }
 
+/// Reads the file itself, because a static program cannot load the plugins for other group databases.
+fn group_id(text: &str) -> anyhow::Result<u32> {
+    if let Ok(id) = text.parse() {
+        return Ok(id);
+    }
+    let groups = std::fs::read_to_string("/etc/group")
+        .map_err(|error| anyhow::anyhow!("cannot read /etc/group: {error}"))?;
+    let id = groups.lines().find_map(|line| {
+        let mut fields = line.split(':');
+        fields.next().filter(|name| *name == text)?;
+        fields.nth(1)?.parse().ok()
+    });
+    id.ok_or_else(|| anyhow::anyhow!("/etc/group has no group {text:?}; create it, or give its number"))
+}
+
 /// `FIRST-LAST`, or `FIRST+COUNT` as upstream.
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let numbers = |sign: char| {
@@ -149,7 +167,9 @@ mod tests {
             (good.write_kubeconfig_mode, good.service_node_port_range.clone()),
             (Some(0o644), 80..=82)
         );
+        assert_eq!(["root", "27"].map(|group| group_id(group).ok()), [Some(0), Some(27)]);
         for bad in [
+            "--write-kubeconfig-group no-such-group",
             "--tls-san https://a",
             "--tls-san a:6443",
             "--write-kubeconfig-mode 4755",

@@ -88,7 +88,17 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine
         &Origin::own(),
     );
     let complete = complete.unwrap_or_else(|error| {
-        let message = api_machinery::terminal::escape(&format!("{error:#}"));
+        let problems = match error.downcast::<command_line::InvalidSettings>() {
+            Ok(invalid) => {
+                for warning in &invalid.warnings {
+                    eprintln!("warning: {}", api_machinery::terminal::escape(warning));
+                }
+                invalid.problems
+            }
+            Err(error) => vec![format!("{error:#}")],
+        };
+        let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
+        let message = lines.join("\nerror: ");
         clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
     });
     let warnings = [line.warnings, complete.warnings.clone()].concat();

@@ -24,7 +24,7 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub serving: settings::serving::ServingFlags,
     /// Also write the admin kubeconfig to this file
-    #[arg(long, env = "SKIFF_KUBECONFIG")]
+    #[arg(long, short = 'o', env = "SKIFF_KUBECONFIG")]
     pub write_kubeconfig: Option<PathBuf>,
     /// URL that nodes use to reach the control plane, such as a load balancer's https://192.0.2.1:6443; defaults to
     /// this server

@@ -242,6 +242,7 @@ impl ServerConfig {
                 .clone()
                 .or_else(|| flags.serving.default_kubeconfig(&self.directory)),
             kubeconfig_mode: flags.serving.write_kubeconfig_mode,
+            kubeconfig_group: flags.serving.write_kubeconfig_group,
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
         })?;

@@ -113,3 +113,17 @@ async fn interrupted_first_starts_copied_keys_and_damaged_leaves_are_accepted() 
     start_and_stop(&first, "").await.expect("it starts");
     assert!(fs::read_to_string(admin).expect("a file").contains("BEGIN CERTIFICATE"));
 }
+
+#[tokio::test]
+async fn the_kubeconfig_gets_its_group() {
+    use std::os::unix::fs::MetadataExt as _;
+    let root = tempfile::tempdir().expect("a directory");
+    let own = fs::metadata(root.path()).expect("metadata");
+    // Only root may give a file to a group that it is not in.
+    let group = if own.uid() == 0 { 4242 } else { own.gid() };
+    let path = root.path().join("kubeconfig");
+    let flags = format!("-o {} --write-kubeconfig-mode 640 --write-kubeconfig-group {group}", path.display());
+    start_and_stop(&root.path().join("data"), &flags).await.expect("it starts");
+    let written = fs::metadata(path).expect("a kubeconfig");
+    assert_eq!((written.gid(), written.mode() & 0o777), (group, 0o640));
+}

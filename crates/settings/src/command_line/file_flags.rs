@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 
-use anyhow::{Result, anyhow, bail};
 use api_machinery::decode::yaml::{Setting, SettingValue};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
@@ -12,6 +11,8 @@ use crate::config_file::ConfigFile;
 
 /// The most values of one flag.
 const MAX_VALUES: usize = 1000;
+/// No further key is read once this many problems are known.
+const MAX_PROBLEMS: usize = 100;
 
 /// A flag's value, and its file, line and key.
 #[derive(Clone, Debug)]
@@ -29,40 +30,49 @@ pub(super) fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     })
 }
 
-/// The values of each flag by its long name, after all files. `skip` returns whether an unknown key is tolerated.
+/// The values of each flag by its long name, after all files. `skip` returns whether it has dealt with an
+/// unknown key. Invalid settings are left out, and added to `problems`.
 pub(super) fn merge(
     command: &Command,
     files: &[ConfigFile],
-    mut skip: impl FnMut(&str, &str) -> bool,
-) -> Result<BTreeMap<String, Vec<FileValue>>> {
+    problems: &mut Vec<String>,
+    mut skip: impl FnMut(&str, &Setting, String) -> bool,
+) -> BTreeMap<String, Vec<FileValue>> {
     let mut merged: BTreeMap<String, Vec<FileValue>> = BTreeMap::new();
     let mut parser = command.clone().no_binary_name(true);
     for (file, setting) in files.iter().flat_map(|file| file.settings.iter().map(move |one| (file, one))) {
+        if problems.len() >= MAX_PROBLEMS {
+            problems.truncate(MAX_PROBLEMS);
+            problems.push("too many problems; the remaining settings were not checked".to_owned());
+            break;
+        }
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
         let place = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
         let known = find(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
         let Some((flag, name)) = known.filter(|(_, name)| !["config", "help", "version"].contains(name))
         else {
-            if skip(key, &place(setting.line)) {
-                continue;
+            if !skip(key, setting, place(setting.line)) {
+                problems.push(format!("{}: {}", place(setting.line), unknown(&mut parser, key)));
             }
-            bail!("{}: {}", place(setting.line), unknown(&mut parser, key));
+            continue;
         };
         let values = merged.entry(name.to_owned()).or_default();
         if !setting.key.ends_with('+') {
             values.clear();
         }
         if let Some(problem) = too_many(flag, values.len(), setting) {
-            bail!("{}: {problem}", place(setting.line));
+            problems.push(format!("{}: {problem}", place(setting.line)));
+            continue;
         }
         // As in k3s, an empty string leaves a flag unset.
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
-            let text = validate(&mut parser, flag, name, value);
-            let text = text.map_err(|problem| anyhow!("{}: {problem}", place(value.line)))?;
-            values.push(FileValue { text, place: place(value.line) });
+            match validate(&mut parser, flag, name, value) {
+                Ok(text) => values.push(FileValue { text, place: place(value.line) }),
+                Err(problem) => problems.push(format!("{}: {problem}", place(value.line))),
+            }
         }
     }
-    Ok(merged)
+    merged
 }
 
 fn too_many(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
@@ -75,6 +85,9 @@ fn too_many(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
 
 fn unknown(parser: &mut Command, key: &str) -> String {
     let spelled = key.trim_start_matches('-').replace('_', "-");
+    if spelled != key && super::k3s::find(&spelled).is_some() {
+        return format!("unknown setting; did you mean {spelled}?");
+    }
     let similar = match parser.try_get_matches_from_mut([format!("--{spelled}")]) {
         Err(error) if error.kind() == ErrorKind::UnknownArgument => {
             error.get(ContextKind::SuggestedArg).map(ToString::to_string)

@@ -4,11 +4,12 @@
 //! The command line takes precedence over the environment, and that over the files.
 
 mod file_flags;
+mod k3s;
 mod paths;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -17,9 +18,12 @@ use anyhow::Result;
 use clap::{Arg, Command};
 use small_code::CollectBTree;
 
+use self::k3s::K3sSettings;
 use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
 use crate::supervised;
 
+/// The commands that k3s has too.
+const ROLES: [&str; 2] = ["server", "agent"];
 /// Commands that act on an installation, and the settings that they take from its files.
 const COMPANIONS: [&str; 8] =
     ["certificate", "etcd", "history", "secrets-encrypt", "store", "token", "uninstall", "why"];
@@ -63,6 +67,23 @@ impl Origin {
     }
 }
 
+/// Everything that is wrong with the settings of a command, so that one run is enough to correct them.
+#[derive(Debug)]
+pub struct InvalidSettings {
+    /// One message for each setting.
+    pub problems: Vec<String>,
+    /// The settings that would have had no effect.
+    pub warnings: Vec<String>,
+}
+
+impl std::fmt::Display for InvalidSettings {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.problems.join("; "))
+    }
+}
+
+impl std::error::Error for InvalidSettings {}
+
 /// A command line in three parts, all with absolute paths.
 #[derive(Debug, Default)]
 pub struct CommandLine {
@@ -82,6 +103,11 @@ pub struct CommandLine {
     file_values: BTreeMap<String, Vec<file_flags::FileValue>>,
     /// The index in `typed` after the subcommand.
     flags_start: usize,
+    /// The indices in `typed` of the words that only k3s understands, which the parser does not get.
+    k3s_words: BTreeSet<usize>,
+    /// The flags that take the place of k3s's.
+    from_k3s: Vec<OsString>,
+    problems: Vec<String>,
 }
 
 impl CommandLine {
@@ -103,10 +129,15 @@ impl CommandLine {
         }
         line.add_environment(&command, origin, &mut given);
         if is_node {
+            let mut k3s = line.take_typed_k3s_flags(&command);
             // A server has applied the files for its agent.
             if origin.variable(supervised::VARIABLE).is_none() {
                 let files = read_files(given.get("config").map(OsString::as_os_str), origin)?;
-                line.add_files(&program, &command, &files, &given, origin)?;
+                line.add_files(&program, &command, &files, &given, origin, &mut k3s);
+            }
+            line.add_k3s_flags(k3s, &command, &given, origin);
+            if !line.problems.is_empty() {
+                return Err(InvalidSettings { problems: line.problems, warnings: line.warnings }.into());
             }
         } else if !given.contains_key("root") {
             line.add_companion_settings(&command, &given, origin)?;
@@ -139,7 +170,80 @@ impl CommandLine {
     /// The whole command line.
     pub fn words(&self) -> Vec<OsString> {
         let (command, flags) = self.typed.split_at(self.flags_start);
-        [command, &self.from_files, &self.from_environment, flags].concat()
+        let own_flags = (self.flags_start..).zip(flags).filter(|(index, _)| !self.k3s_words.contains(index));
+        let mut words = [command, &self.from_k3s, &self.from_files, &self.from_environment].concat();
+        words.extend(own_flags.map(|(_, word)| word.clone()));
+        words
+    }
+
+    /// Finds the typed flags that only k3s has, and the switches with a value, which k3s allows.
+    fn take_typed_k3s_flags(&mut self, command: &Command) -> K3sSettings {
+        let mut settings = K3sSettings::default();
+        if !ROLES.contains(&command.get_name()) {
+            return settings;
+        }
+        let typed = self.typed.clone();
+        let mut words = typed.iter().enumerate().skip(self.flags_start).take_while(|(_, word)| *word != "--");
+        while let Some((index, word)) = words.next() {
+            let (name, inline) = split_at_equals(word);
+            let inline = inline.map(|value| value.to_string_lossy().into_owned());
+            if let Some((flag, value_start)) = flag_of(command, word) {
+                if !flag.get_action().takes_values() {
+                    match inline.as_deref().and_then(k3s::parse_switch) {
+                        Some(true) => self.typed[index] = name.to_owned(),
+                        // Without the word, the parser would take the switch from its variable.
+                        Some(false) if flag.get_env().is_none_or(|name| std::env::var_os(name).is_none()) => {
+                            self.k3s_words.insert(index);
+                        }
+                        _ => {}
+                    }
+                } else if value_start.is_none() && !flag.is_require_equals_set() {
+                    words.next();
+                }
+                continue;
+            }
+            let name = name.to_str().and_then(|name| name.strip_prefix('-'));
+            let Some(flag) = name.and_then(|name| k3s::find(name.trim_start_matches('-'))) else { continue };
+            self.k3s_words.insert(index);
+            let value = inline.or_else(|| flag.is_switch.then(|| "true".to_owned())).or_else(|| {
+                let (index, value) =
+                    words.next().filter(|(_, value)| !value.as_bytes().starts_with(b"--"))?;
+                self.k3s_words.insert(index);
+                Some(value.to_string_lossy().into_owned())
+            });
+            match value {
+                _ if flag.is_server_only && command.get_name() != "server" => {
+                    self.problems.push(format!("--{}: only a server has this flag", flag.name));
+                }
+                Some(value) => settings.add_typed(flag, value),
+                None => self.problems.push(format!("--{}: needs a value", flag.name)),
+            }
+        }
+        settings
+    }
+
+    fn add_k3s_flags(
+        &mut self,
+        settings: K3sSettings,
+        command: &Command,
+        given: &BTreeMap<String, OsString>,
+        origin: &Origin,
+    ) {
+        let evaluation = settings.evaluate();
+        self.warnings.extend(evaluation.warnings);
+        self.problems.extend(evaluation.problems);
+        for (name, value) in evaluation.flags {
+            let Some(flag) = file_flags::find(command, &name) else {
+                self.problems.push(format!("`skiff {}` has no flag --{name}", command.get_name()));
+                continue;
+            };
+            // A list gets the value in addition, so that no other entry turns a protection off.
+            let is_set = given.contains_key(&name) || self.file_values.contains_key(&name);
+            if !is_set || matches!(flag.get_action(), clap::ArgAction::Append) {
+                let value = paths::absolute(flag, value.as_ref(), &origin.directory);
+                self.from_k3s.push(argument(&name, Some(&value)));
+            }
+        }
     }
 
     /// Makes the typed paths absolute, and returns the last value of each typed flag by its long name.
@@ -195,19 +299,32 @@ impl CommandLine {
         files: &[ConfigFile],
         given: &BTreeMap<String, OsString>,
         origin: &Origin,
-    ) -> Result<()> {
+        k3s: &mut K3sSettings,
+    ) {
         // One file may serve all machines of a cluster.
-        let merged = file_flags::merge(command, files, |key, place| {
-            let mut roles = ["server", "agent"].into_iter().filter(|role| *role != command.get_name());
+        let merged = file_flags::merge(command, files, &mut self.problems, |key, setting, place| {
+            if let Some(flag) = k3s::find(key) {
+                match command.get_name() {
+                    "agent" if flag.is_server_only => {
+                        self.warnings.push(format!("{place}: skipped, since only a server has this flag"));
+                    }
+                    "server" | "agent" => k3s.add_from_file(flag, setting, place),
+                    // These say where `skiff snapshot` sends its files.
+                    _ if key.starts_with("etcd-s3-") => k3s.add_from_file(flag, setting, place),
+                    _ => {}
+                }
+                return true;
+            }
+            let mut roles = ROLES.into_iter().filter(|role| *role != command.get_name());
             let has_key = |role: &&str| {
                 program.find_subcommand(role).is_some_and(|other| file_flags::find(other, key).is_some())
             };
             let Some(role) = roles.find(has_key).filter(|_| key != "config") else { return false };
-            if ["server", "agent"].contains(&command.get_name()) {
+            if ROLES.contains(&command.get_name()) {
                 self.warnings.push(format!("{place}: skipped, since only `skiff {role}` has this flag"));
             }
             true
-        })?;
+        });
         let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find(command, name)).collect();
         for (name, values) in &merged {
             let Some(flag) = file_flags::find(command, name) else { continue };
@@ -222,7 +339,6 @@ impl CommandLine {
                 self.from_files.push(argument(&name, value.as_deref()));
             }
         }
-        Ok(())
     }
 
     fn add_companion_settings(

@@ -159,3 +159,64 @@ fn errors_name_the_file_the_line_and_the_key() {
         complete(&[], "server -c none.yaml").expect_err("missing").contains("cannot read /home/none.yaml")
     );
 }
+
+#[test]
+fn k3s_flags_are_classed_by_their_last_value() {
+    let files = [
+        (
+            "config.yaml",
+            "secrets-encryption: yes\nrootless: true\nprotect-kernel-defaults: true\ndebug: true\ndocker: true",
+        ),
+        (
+            "config.yaml.d/a.yaml",
+            "rootless: false\nkubelet-arg: [max-pods=9]\npause-image: a\nagent-token: ''",
+        ),
+    ];
+    let (words, warnings) =
+        complete(&files, "server --docker=false --snapshotter overlayfs --quiet=true -v 0").expect("valid");
+    assert_eq!(
+        words,
+        "server --log-level=debug --kubelet-arg=protect-kernel-defaults=true --kubelet-arg=max-pods=9 --quiet"
+    );
+    assert_eq!(
+        warnings,
+        [
+            "config.yaml.d/a.yaml: line 3: pause-image: has no effect: the sandbox image is built in, and never pulled"
+        ]
+    );
+    let (words, _) = complete(&[], "agent --debug --log-level warn --quiet=false").expect("valid");
+    assert_eq!(words, "agent --log-level warn");
+}
+
+#[test]
+fn all_problems_are_reported_at_once_and_quote_no_token() {
+    let files =
+        [("config.yaml", "agent-token: sesame\nport: x\nlabels: a\nselinux: maybe\nwith_node_id: true")];
+    let error =
+        complete(&files, "server --rootless --vpn-auth joinKey=sesame --etcd-arg").expect_err("refused");
+    for expected in [
+        "line 1: agent-token: not supported: agents join with bootstrap tokens",
+        "line 2: port: invalid digit",
+        "line 3: labels: unknown setting",
+        "line 4: selinux: must be true or false",
+        "line 5: with_node_id: unknown setting; did you mean with-node-id?",
+        "--rootless: not supported",
+        "--vpn-auth: not supported",
+        "--etcd-arg: needs a value",
+    ] {
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+    assert!(!error.contains("sesame"), "{error}");
+    let (_, warnings) = complete(&[("config.yaml", "agent-token: a")], "agent").expect("skipped");
+    assert_eq!(warnings, ["config.yaml: line 1: agent-token: skipped, since only a server has this flag"]);
+}
+
+#[test]
+fn the_manual_names_every_k3s_flag() {
+    let page = include_str!("../../../../docs/coming-from-k3s.md");
+    let names: Vec<&str> = k3s::flags().map(|flag| flag.name).collect();
+    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "a flag is listed twice");
+    for name in names {
+        assert!(page.contains(&format!("`{name}`")), "{name}");
+    }
+}

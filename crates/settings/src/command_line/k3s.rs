@@ -1,0 +1,146 @@
+//! The flags of k3s that Skiff does not have: which are honoured under another name, ask for what Skiff does anyway, have
+//! no effect, or are refused. `k3s.txt` has the table.
+
+use std::collections::BTreeMap;
+
+use api_machinery::decode::yaml::Setting;
+
+const TABLE: &str = include_str!("k3s.txt");
+
+/// What becomes of a value that asks for something other than Skiff's own behaviour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    Honoured,
+    Already,
+    Warned,
+    Refused,
+}
+
+/// One flag of the table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct K3sFlag {
+    pub name: &'static str,
+    pub is_switch: bool,
+    pub is_server_only: bool,
+    class: Class,
+    /// The value that asks for what Skiff does anyway.
+    own_behaviour: Option<&'static str>,
+    text: &'static str,
+}
+
+/// All flags of the table.
+pub(super) fn flags() -> impl Iterator<Item = K3sFlag> {
+    let rows = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    rows.flat_map(|row| {
+        let (head, text) = row.split_once(" | ").expect("each row has a text");
+        let mut words = head.split(' ');
+        let class = match words.next() {
+            Some("honoured") => Class::Honoured,
+            Some("already") => Class::Already,
+            Some("warned") => Class::Warned,
+            _ => Class::Refused,
+        };
+        let is_server_only = words.next() == Some("server");
+        words.map(move |word| {
+            let (name, own_behaviour) =
+                word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+            let is_switch = name.ends_with('?');
+            K3sFlag {
+                name: name.trim_end_matches('?'),
+                is_switch,
+                is_server_only,
+                class,
+                own_behaviour,
+                text,
+            }
+        })
+    })
+}
+
+pub(super) fn find(name: &str) -> Option<K3sFlag> {
+    flags().find(|flag| flag.name == name)
+}
+
+/// A switch's value as Go reads it.
+pub(super) fn parse_switch(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+struct GivenFlag {
+    flag: K3sFlag,
+    values: Vec<String>,
+    /// Its file, line and key, or its name on the command line.
+    place: String,
+    is_typed: bool,
+}
+
+/// The k3s flags of a command line and its files. They are evaluated last, because a later value replaces an earlier one.
+#[derive(Default)]
+pub(super) struct K3sSettings(BTreeMap<&'static str, GivenFlag>);
+
+/// What the k3s flags amount to. No message quotes a value, which may be a token.
+#[derive(Default)]
+pub(super) struct Evaluation {
+    /// Skiff's flags with their values.
+    pub flags: Vec<(String, String)>,
+    pub warnings: Vec<String>,
+    pub problems: Vec<String>,
+}
+
+impl K3sSettings {
+    pub fn add_typed(&mut self, flag: K3sFlag, value: String) {
+        let place = format!("--{}", flag.name);
+        let given =
+            self.0.entry(flag.name).or_insert(GivenFlag { flag, values: Vec::new(), place, is_typed: true });
+        if flag.is_switch {
+            given.values.clear();
+        }
+        given.values.push(value);
+    }
+
+    pub fn add_from_file(&mut self, flag: K3sFlag, setting: &Setting, place: String) {
+        if self.0.get(flag.name).is_some_and(|given| given.is_typed) {
+            return;
+        }
+        let earlier = self.0.remove(flag.name).filter(|_| setting.key.ends_with('+'));
+        let mut values = earlier.map(|given| given.values).unwrap_or_default();
+        for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
+            let switch = value.boolean.filter(|_| flag.is_switch);
+            values.push(switch.map_or_else(|| value.text.clone(), |switch| switch.to_string()));
+        }
+        self.0.insert(flag.name, GivenFlag { flag, values, place, is_typed: false });
+    }
+
+    pub fn evaluate(self) -> Evaluation {
+        let mut evaluation = Evaluation::default();
+        for GivenFlag { flag, mut values, place, .. } in self.0.into_values() {
+            if flag.is_switch && !values.is_empty() {
+                let Some(switch) = parse_switch(&values[0]).filter(|_| values.len() == 1) else {
+                    evaluation.problems.push(format!("{place}: must be true or false"));
+                    continue;
+                };
+                values = vec![switch.to_string()];
+            }
+            values.retain(|value| !value.is_empty() && Some(value.as_str()) != flag.own_behaviour);
+            if values.is_empty() {
+                continue;
+            }
+            match flag.class {
+                Class::Already => {}
+                Class::Warned => evaluation.warnings.push(format!("{place}: has no effect: {}", flag.text)),
+                Class::Refused => evaluation.problems.push(format!("{place}: not supported: {}", flag.text)),
+                Class::Honoured => {
+                    let (name, template) = flag.text.split_once('=').expect("the row has NAME=VALUE");
+                    let translated =
+                        values.iter().map(|value| (name.to_owned(), template.replace("{}", value)));
+                    evaluation.flags.extend(translated);
+                }
+            }
+        }
+        evaluation
+    }
+}

@@ -1,0 +1,72 @@
+//! The value of `--flannel-iface`: a network interface and its addresses.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+
+/// The scope of global addresses in `if_inet6`.
+const GLOBAL_SCOPE: &str = "00";
+/// The flags of addresses that do not last: temporary, duplicate and deprecated.
+const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20;
+
+/// A network interface of this host.
+#[derive(Clone, Debug)]
+pub(crate) struct Interface {
+    pub name: String,
+    /// Never empty; IPv4 first.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl Interface {
+    /// Looks up an interface, which must have an address.
+    pub fn find(name: &str) -> Result<Self> {
+        let links = list_links()?;
+        let link = links.iter().find(|link| link.name == name);
+        let link = link.with_context(|| format!("this host has no network interface {name:?}"))?;
+        let ipv6_table = match std::fs::read_to_string("/proc/thread-self/net/if_inet6") {
+            // IPv6 is turned off.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            table => table.context("cannot list the host's IPv6 addresses")?,
+        };
+        let mut addresses: Vec<IpAddr> = link.addresses.iter().copied().map(IpAddr::V4).collect();
+        addresses.extend(ipv6_table.lines().filter_map(|row| stable_ipv6_address(row, name)));
+        ensure!(!addresses.is_empty(), "the network interface {name:?} has no IP address");
+        Ok(Self { name: name.to_owned(), addresses })
+    }
+}
+
+/// On a thread of its own, because flags are parsed both outside and inside the async runtime.
+fn list_links() -> Result<Vec<host::links::Link>> {
+    let list = || -> Result<_> {
+        let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+        Ok(runtime.block_on(host::links::all())?)
+    };
+    let listed = std::thread::scope(|scope| scope.spawn(list).join());
+    listed.map_err(|_| anyhow!("cannot list the network interfaces"))?
+}
+
+fn stable_ipv6_address(row: &str, interface: &str) -> Option<IpAddr> {
+    let fields: Vec<&str> = row.split_whitespace().collect();
+    let [address, _index, _prefix, scope, flags, name] = fields[..] else { return None };
+    let is_stable = u32::from_str_radix(flags, 16).ok()? & UNSTABLE_FLAGS == 0;
+    let address = Ipv6Addr::from_bits(u128::from_str_radix(address, 16).ok()?);
+    (name == interface && scope == GLOBAL_SCOPE && is_stable).then_some(address.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_global_ipv6_addresses_count() {
+        let address = |rest: &str| stable_ipv6_address(&format!("20010db8{:024x} 02 40 {rest}", 1), "wg0");
+        assert_eq!(address("00 80 wg0"), "2001:db8::1".parse().ok());
+        assert_eq!(["20 80 wg0", "00 01 wg0", "00 80 eth0"].map(address), [None; 3]);
+    }
+
+    #[test]
+    fn a_missing_interface_is_named() {
+        let error = Interface::find("no-such-link").expect_err("missing");
+        assert_eq!(error.to_string(), "this host has no network interface \"no-such-link\"");
+    }
+}

@@ -1,5 +1,5 @@
-//! The node side of the local-path provisioner: publishes the storage directory in a node annotation, and removes the
-//! directories of deleted volumes. They are created on first mount, in `volumes::pvc`.
+//! The node side of the local-path provisioner: publishes the storage directory in a node annotation, creates a
+//! volume's directory at its first mount, and removes the directories of deleted volumes.
 //!
 //! The provisioner (`pod_rules::local_path`) decides where a volume is and when it is deleted.
 
@@ -9,9 +9,10 @@ use std::path::Path;
 
 use component::informer::{Change, Informer};
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
+use pod_rules::volumes;
 use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
@@ -64,8 +65,12 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
     // A volume that cannot be removed does not hold up the others.
     let mut outcome = Ok(());
     for volume in volumes {
-        let (directories, key) = (paths.all_storage_dirs(), removal_key(&volume));
-        let removal = move || directories.iter().try_for_each(|directory| remove(directory, &volume));
+        let key = removal_key(&volume);
+        let paths = paths.clone();
+        let removal = move || {
+            paths.all_storage_dirs().iter().try_for_each(|directory| remove(directory, &volume))?;
+            remove_from_node_path(&paths, &volume)
+        };
         match small_code::spawn_blocking(removal).await.map_err(io::Error::other)? {
             Ok(()) => drop(updates.insert(key, Removal::Done.as_str().to_owned())),
             Err(error) => outcome = Err(error.into()),
@@ -91,6 +96,44 @@ fn remember(paths: &Paths) -> io::Result<()> {
     std::fs::create_dir_all(&links)?;
     let number = std::fs::read_dir(&links)?.count();
     std::os::unix::fs::symlink(paths.storage_dir(), links.join(number.to_string()))
+}
+
+/// Creates the directory `path` of a hostPath PersistentVolume, if it is a local-path volume and has none yet.
+pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| !path.exists()) else {
+        return Ok(());
+    };
+    if !paths.all_storage_dirs().iter().any(|storage| storage == parent) {
+        let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
+        let provisioner = volumes::annotation(&volume.metadata, volumes::PROVISIONED_BY);
+        if provisioner != Some(local_path::PROVISIONER)
+            || !local_path::is_directory_of(&name.to_string_lossy(), volume_name)
+        {
+            return Ok(());
+        }
+        // A nodePath may hold other data, so only what is recorded here is ever removed from it.
+        if !paths.is_node_path_volume(path) {
+            std::fs::create_dir_all(paths.node_path_links())?;
+            std::os::unix::fs::symlink(path, paths.node_path_links().join(name))?;
+        }
+    }
+    // Any container user may write. The parent directory keeps other users of the host out.
+    host::files::make_dir_if_missing(parent, 0o700)?;
+    host::files::make_dir(path, 0o777)
+}
+
+/// Removes the directory that this node created for the volume in a `nodePath`, and then its record.
+fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
+    for link in crate::files::list(&paths.node_path_links())? {
+        let name = link.file_name().unwrap_or_default().to_string_lossy();
+        if local_path::is_directory_of(&name, volume) {
+            let directory = std::fs::read_link(&link)?;
+            host::remove::remove_tree(&directory)?;
+            std::fs::remove_file(&link)?;
+            tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
+        }
+    }
+    Ok(())
 }
 
 /// Removes the directory of this volume and nothing else.
@@ -123,6 +166,28 @@ mod tests {
                 .expect("recorded");
         }
         assert_eq!(usual.all_storage_dirs(), ["a", "b", "storage"].map(|name| data.path().join(name)));
+    }
+
+    #[test]
+    fn only_what_was_created_is_removed_from_a_node_path() {
+        let root = tempfile::tempdir().expect("a directory");
+        let paths = crate::Config::new("n", root.path().join("data")).paths();
+        let disk = root.path().join("disk");
+        for name in ["pvc-1_backup", "pvc-2_default_existing"] {
+            std::fs::create_dir_all(disk.join(name)).expect("created");
+        }
+        let created = disk.join("pvc-1_default_db");
+        for (name, path) in [("pvc-1", &created), ("pvc-2", &disk.join("pvc-2_default_existing"))] {
+            let annotations = json!({volumes::PROVISIONED_BY: local_path::PROVISIONER});
+            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
+            create_directory(&paths, &serde_json::from_value(volume).expect("a PV"), path).expect("created");
+        }
+        assert!(created.is_dir() && paths.is_node_path_volume(&created));
+        for volume in ["pvc-1", "pvc-2", "pvc-1"] {
+            remove_from_node_path(&paths, volume).expect("removed");
+        }
+        assert!(!created.exists() && !paths.is_node_path_volume(&created));
+        assert_eq!(std::fs::read_dir(&disk).expect("still there").count(), 2);
     }
 
     #[test]

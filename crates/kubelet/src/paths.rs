@@ -55,6 +55,18 @@ impl Paths {
         self.agent_dir().join("storage-directories")
     }
 
+    /// Has a symlink to each local-path volume that this node created in a StorageClass's `nodePath`, named as its
+    /// directory is.
+    pub fn node_path_links(&self) -> PathBuf {
+        self.agent_dir().join("node-path-volumes")
+    }
+
+    /// Whether a directory is that of a local-path volume in a `nodePath`.
+    pub fn is_node_path_volume(&self, path: &std::path::Path) -> bool {
+        let link = path.file_name().map(|name| self.node_path_links().join(name));
+        link.is_some_and(|link| std::fs::read_link(link).is_ok_and(|target| target == path))
+    }
+
     /// The current storage directory and all earlier ones, whose volumes stay where they are.
     pub fn all_storage_dirs(&self) -> Vec<PathBuf> {
         let links = std::fs::read_dir(self.storage_links()).into_iter().flatten().flatten();

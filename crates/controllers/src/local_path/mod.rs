@@ -161,6 +161,9 @@ impl Provisioner {
                     Err(error) if is_already_exists(&error) => return Ok(Next::Done),
                     created => drop(created?),
                 }
+                if let Some(note) = class.as_deref().and_then(plan::ignored_parameters) {
+                    report(EventType::Warning, "IgnoredParameters", note);
+                }
                 report(
                     EventType::Normal,
                     "ProvisioningSucceeded",

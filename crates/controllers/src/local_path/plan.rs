@@ -13,6 +13,10 @@ pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/fi
 /// The PV annotation with the node of its directory.
 const NODE: &str = "local.path.provisioner/selected-node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
+/// The StorageClass parameter with a base directory in place of the node's own.
+const NODE_PATH: &str = "nodePath";
+/// Leaves room for the volume's directory and its files within the kernel's limit on paths.
+const MAX_NODE_PATH_BYTES: usize = 1024;
 /// The most pending removals per node: annotations have a size limit.
 const MAX_PENDING_REMOVALS: usize = 100;
 
@@ -78,13 +82,41 @@ pub(super) fn claim(
             "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes",
         );
     }
+    let node_path = class.parameters.as_ref().and_then(|parameters| parameters.get(NODE_PATH));
+    let node_path = node_path.filter(|path| !path.is_empty()).map(|path| path.trim_end_matches('/'));
+    if node_path.is_some_and(|path| !is_valid_node_path(path)) {
+        return ClaimStep::Refuse(
+            "the parameter nodePath must be an absolute path of up to 1024 bytes, other than / and without ..",
+        );
+    }
     let Some(selected) = annotation(&claim.metadata, volumes::SELECTED_NODE) else {
         return ClaimStep::Refuse("configuration error, no node was specified");
     };
     let Some(node) = node else { return ClaimStep::Reselect(selected.to_owned()) };
     // A new node publishes its base directory a little later, which requeues the PVC.
     let Some(directory) = local_path::directory(node) else { return ClaimStep::Nothing };
-    ClaimStep::Provision(Box::new(new_volume(claim, class, node, directory)))
+    ClaimStep::Provision(Box::new(new_volume(claim, class, node, node_path.unwrap_or(directory))))
+}
+
+fn is_valid_node_path(path: &str) -> bool {
+    path.starts_with('/')
+        && path.len() <= MAX_NODE_PATH_BYTES
+        && !path.contains(char::is_control)
+        && !path.split('/').any(|part| part == "..")
+        && path.split('/').any(|part| !matches!(part, "" | "."))
+}
+
+/// The warning for a StorageClass with parameters that have no effect.
+pub(super) fn ignored_parameters(class: &StorageClass) -> Option<String> {
+    let names = class.parameters.iter().flat_map(|parameters| parameters.keys());
+    let ignored: Vec<&String> = names.filter(|name| *name != NODE_PATH).collect();
+    let class = class.metadata.name.as_deref().unwrap_or_default();
+    (!ignored.is_empty()).then(|| {
+        format!(
+            "only {NODE_PATH} is supported, and directories are always named VOLUME_NAMESPACE_PVC; these parameters of \
+             StorageClass {class:?} have no effect: {ignored:?}"
+        )
+    })
 }
 
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {

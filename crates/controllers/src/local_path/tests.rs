@@ -69,6 +69,31 @@ fn a_pvc_gets_a_directory_on_the_selected_node() {
 }
 
 #[test]
+fn node_path_chooses_the_base_directory_and_other_parameters_are_reported() {
+    let ready = node(json!({"local-path.skiff.dev/folder": "/d/storage"}));
+    let mut class = super::default_class();
+    for (node_path, expected) in [
+        ("/mnt/big/", Some("/mnt/big/pvc-7_default_data")),
+        ("", Some("/d/storage/pvc-7_default_data")),
+        ("/", None),
+        ("/.", None),
+        ("mnt", None),
+        ("/mnt/../etc", None),
+    ] {
+        class.parameters = Some(parsed(json!({"nodePath": node_path})));
+        let path = match plan::claim(&claim(&json!({}), &json!({})), Some(&class), None, Some(&ready)) {
+            ClaimStep::Provision(volume) => json!(volume)["spec"]["hostPath"]["path"].clone(),
+            ClaimStep::Refuse(_) => Value::Null,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(path.as_str(), expected, "{node_path}");
+        assert_eq!(plan::ignored_parameters(&class), None);
+    }
+    class.parameters = Some(parsed(json!({"nodePath": "/a", "pathPattern": "b"})));
+    assert!(plan::ignored_parameters(&class).is_some_and(|note| note.ends_with(r#"["pathPattern"]"#)));
+}
+
+#[test]
 fn a_resize_only_updates_the_objects() {
     let made = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
     let step = |wanted: &str, has: &str, reported: &str| {

@@ -187,7 +187,8 @@ impl VolumeManager {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
-            return Ok(path.parent() == Some(self.paths.storage_dir().as_path()));
+            let is_in_storage_dir = path.parent() == Some(self.paths.storage_dir().as_path());
+            return Ok(is_in_storage_dir || self.paths.is_node_path_volume(path));
         }
         let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
         let mount = table.into_iter().rfind(|mount| mount.at == path);

@@ -18,6 +18,7 @@ use super::claim_records::ClaimRecord;
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
 use crate::api::request;
 use crate::csi::{self, PublishError};
+use crate::local_path;
 use crate::paths::Paths;
 use crate::pod::{all_containers, name, namespace, uid};
 use crate::podspec::ConfigError;
@@ -205,7 +206,7 @@ impl VolumeManager {
             self.set_up_local_volume(pod, bound, source).await
         } else if let Some(source) = &spec.host_path {
             self.check_mount_options(pod, bound.name(), &options).map_err(failed)?;
-            self.host_directory(source).map_err(failed)
+            self.host_directory(&bound.persistent, source).map_err(failed)
         } else {
             Err(failed(
                 "this PersistentVolume type is not supported; use csi, hostPath, local or nfs".to_owned(),
@@ -263,17 +264,15 @@ impl VolumeManager {
     }
 
     /// The path of a hostPath PersistentVolume.
-    fn host_directory(&self, source: &HostPathVolumeSource) -> Result<PathBuf, String> {
+    fn host_directory(
+        &self,
+        volume: &PersistentVolume,
+        source: &HostPathVolumeSource,
+    ) -> Result<PathBuf, String> {
         let path = PathBuf::from(&source.path);
-        let mut directories = self.paths.all_storage_dirs().into_iter();
-        if let Some(storage) = directories.find(|storage| path.parent() == Some(storage.as_path()))
-            && !path.exists()
-        {
-            // Any container user may write. The parent directory keeps other users of the host out.
-            host::files::make_dir_if_missing(&storage, 0o700)
-                .and_then(|()| host::files::make_dir(&path, 0o777))
-                .map_err(|error| error.to_string())?;
-        }
+        local_path::create_directory(&self.paths, volume, &path).map_err(|error| {
+            format!("failed to create the volume's directory {}: {error}", path.display())
+        })?;
         host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())
             .map_err(|error| error.to_string())?;
         Ok(path)

@@ -57,7 +57,7 @@ pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation:
     }
 }
 
-fn refusal(query: &Query) -> Option<ResponseCode> {
+pub(crate) fn refusal(query: &Query) -> Option<ResponseCode> {
     if matches!(query.record_type, record_type::AXFR | record_type::IXFR) {
         return Some(ResponseCode::Refused);
     }

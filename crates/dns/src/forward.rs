@@ -88,7 +88,7 @@ type Upstream = (SocketAddr, Transport);
 /// Chooses the servers for a query, and tracks which are down.
 pub struct Forwarder {
     upstreams: Upstreams,
-    stub_domains: Mutex<StubDomains>,
+    stub_domains: Mutex<Arc<StubDomains>>,
     /// The servers that are down, and whether each is being checked.
     down: Mutex<BTreeMap<Upstream, bool>>,
     entropy: Entropy,
@@ -102,7 +102,11 @@ impl Forwarder {
 
     /// Replaces the stub domains.
     pub fn set_stub_domains(&self, domains: StubDomains) {
-        *lock(&self.stub_domains) = domains;
+        *lock(&self.stub_domains) = Arc::new(domains);
+    }
+
+    pub(crate) fn stub_domains(&self) -> Arc<StubDomains> {
+        lock(&self.stub_domains).clone()
     }
 
     /// The first response that is no server error, or else the last one. Servers that are down are checked on `tasks`.
@@ -112,9 +116,20 @@ impl Forwarder {
         transport: Transport,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
+        self.forward_as(query, query, transport, tasks).await
+    }
+
+    /// Forwards `query` to the servers for the name in `original`: a rewritten query stays in its server block.
+    pub(crate) async fn forward_as(
+        self: &Arc<Self>,
+        original: &[u8],
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
         let (id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
-        let stub = lock(&self.stub_domains).servers_for(&queried_name(query)?).map(<[_]>::to_vec);
+        let stub = lock(&self.stub_domains).servers_for(&queried_name(original)?).map(<[_]>::to_vec);
         let servers =
             stub.unwrap_or_else(|| self.upstreams.now()).into_iter().map(|server| (server, transport));
         let (down, up): (Vec<Upstream>, Vec<Upstream>) =

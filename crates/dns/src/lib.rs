@@ -6,11 +6,13 @@
 
 pub mod answer;
 mod config_maps;
+mod corefile;
 pub mod forward;
 mod message;
 mod namespaces_and_nodes;
 mod node;
 pub mod options;
+mod plugins;
 mod records;
 mod redirect;
 mod role;

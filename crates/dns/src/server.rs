@@ -13,8 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
 
-use crate::answer::{Transport, Verdict, followed, rotated_answer, server_failure};
+use crate::answer::{Transport, Verdict, fit_datagram, followed, rotated_answer, server_failure};
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
+use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
 const MAX_FORWARDS: usize = 256;
@@ -59,6 +60,13 @@ struct Shared {
     forwarder: Arc<Forwarder>,
     entropy: Entropy,
     forwards: Arc<Semaphore>,
+}
+
+/// How far a query can be resolved without an upstream server.
+struct Lookup {
+    verdict: Verdict,
+    /// The query that the verdict is for, if it is not the client's.
+    rewritten: Option<Vec<u8>>,
 }
 
 impl Server {
@@ -110,13 +118,15 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
         };
         let query = &buffer[..length];
         match shared.answer(query, Transport::Udp) {
-            Verdict::Answer(bytes) => send(&socket, &bytes, client).await,
-            Verdict::Ignore => {}
-            verdict @ (Verdict::Forward | Verdict::Follow(_)) => {
+            Lookup { verdict: Verdict::Answer(bytes), rewritten: None } => {
+                send(&socket, &bytes, client).await
+            }
+            Lookup { verdict: Verdict::Ignore, .. } => {}
+            lookup => {
                 let (socket, shared, query) = (socket.clone(), shared.clone(), query.to_vec());
                 let checks = tasks.clone();
                 tasks.spawn_boxed(async move {
-                    if let Some(bytes) = shared.respond(verdict, &query, Transport::Udp, &checks).await {
+                    if let Some(bytes) = shared.respond(lookup, &query, Transport::Udp, &checks).await {
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -152,8 +162,8 @@ async fn serve_connection(
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
-        let verdict = shared.answer(&query, Transport::Tcp);
-        if let Some(bytes) = shared.respond(verdict, &query, Transport::Tcp, tasks).await {
+        let lookup = shared.answer(&query, Transport::Tcp);
+        if let Some(bytes) = shared.respond(lookup, &query, Transport::Tcp, tasks).await {
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -166,41 +176,72 @@ impl Shared {
     }
 
     /// The rotation is random: with a counter, clients that send A and AAAA queries in pairs would never see a change.
-    fn answer(&self, query: &[u8], transport: Transport) -> Verdict {
-        rotated_answer(&self.zone(), query, transport, self.entropy.u64())
+    fn answer(&self, query: &[u8], transport: Transport) -> Lookup {
+        let rewritten = match self.forwarder.stub_domains().apply_plugins(query, transport) {
+            Outcome::Answer(bytes) => return Lookup { verdict: Verdict::Answer(bytes), rewritten: None },
+            Outcome::Rewritten(rewritten) => Some(rewritten),
+            Outcome::Unchanged => None,
+        };
+        let query = rewritten.as_deref().unwrap_or(query);
+        Lookup { verdict: rotated_answer(&self.zone(), query, transport, self.entropy.u64()), rewritten }
     }
 
-    /// The response for a verdict. SERVFAIL if an upstream is needed and none responds, or too many queries are in
-    /// flight.
+    /// The response to the client's query. SERVFAIL if an upstream is needed and none responds, or too many queries are
+    /// in flight.
     async fn respond(
         &self,
-        verdict: Verdict,
-        query: &[u8],
+        Lookup { verdict, rewritten }: Lookup,
+        original: &[u8],
         transport: Transport,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
-        let answer = match verdict {
-            Verdict::Answer(bytes) => return Some(bytes),
+        let query = rewritten.as_deref().unwrap_or(original);
+        let mut answer = match verdict {
+            Verdict::Answer(bytes) => Some(bytes),
             Verdict::Ignore => return None,
-            Verdict::Forward => self.query_upstream(query, transport, tasks).await,
+            Verdict::Forward => self.query_upstream(original, query, transport, tasks).await,
             Verdict::Follow(target_query) => {
-                let upstream = self.query_upstream(&target_query, transport, tasks).await.unwrap_or_default();
-                match followed(&self.zone(), query, &upstream, transport) {
+                let target = self.resolve_target(&target_query, transport, tasks).await.unwrap_or_default();
+                match followed(&self.zone(), query, &target, transport) {
                     Verdict::Answer(bytes) => Some(bytes),
                     Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
                 }
             }
         };
-        answer.or_else(|| server_failure(query))
+        if rewritten.is_some() {
+            answer = answer.and_then(|response| restore_name(original, &response));
+            // The client's name may be the longer one.
+            if transport == Transport::Udp {
+                answer = answer.and_then(|response| fit_datagram(original, response));
+            }
+        }
+        answer.or_else(|| server_failure(original))
     }
 
-    async fn query_upstream(
+    /// The response for the target of an ExternalName, which `hosts` may have.
+    async fn resolve_target(
         &self,
         query: &[u8],
         transport: Transport,
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
+        let outcome = self.forwarder.stub_domains().apply_plugins(query, transport);
+        match outcome {
+            Outcome::Answer(bytes) => Some(bytes),
+            Outcome::Unchanged | Outcome::Rewritten(_) => {
+                self.query_upstream(query, query, transport, tasks).await
+            }
+        }
+    }
+
+    async fn query_upstream(
+        &self,
+        original: &[u8],
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
         let _permit = self.forwards.try_acquire().ok()?;
-        self.forwarder.forward(query, transport, tasks).await
+        self.forwarder.forward_as(original, query, transport, tasks).await
     }
 }

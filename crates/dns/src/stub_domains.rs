@@ -1,14 +1,20 @@
 //! Which name servers get the queries for a domain, from two ConfigMaps in `kube-system`: kube-dns's `kube-dns`, and
-//! the `forward` blocks of k3s's `coredns-custom`. Pure.
+//! k3s's `coredns-custom`, which may also have plugins. Pure.
 //!
 //! An invalid entry is skipped and reported; the others apply.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use crate::answer::refusal;
+use crate::corefile::{self, Directive};
+use crate::message::{Query, Transport};
+use crate::plugins::{Outcome, PluginError, Plugins, is_in_zone};
 
 /// The ConfigMap with the keys `stubDomains` and `upstreamNameservers`.
 pub const KUBE_DNS: &str = "kube-dns";
-/// The ConfigMap with Corefile server blocks in keys that end in `.server`.
+/// The ConfigMap with Corefile server blocks in keys that end in `.server`, and plugins in those that end in `.override`.
 pub const COREDNS_CUSTOM: &str = "coredns-custom";
 
 const MAX_DOMAINS: usize = 256;
@@ -16,16 +22,47 @@ const MAX_SERVERS: usize = 15;
 /// Plugins that change no response.
 const IGNORED_PLUGINS: [&str; 5] = ["cache", "errors", "log", "loop", "reload"];
 
-/// Name servers by domain. The empty domain stands for all other names.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StubDomains(BTreeMap<String, Vec<SocketAddr>>);
+/// A domain with a server block of its own.
+#[derive(Clone, Debug, Default)]
+struct Domain {
+    /// Empty if nothing is forwarded.
+    servers: Vec<SocketAddr>,
+    plugins: Arc<Plugins>,
+}
+
+/// Name servers and plugins by domain.
+#[derive(Clone, Debug, Default)]
+pub struct StubDomains {
+    /// The empty domain has the servers for all other names.
+    domains: BTreeMap<String, Domain>,
+    /// The plugins for the cluster's names, and those outside all of the domains.
+    main: Plugins,
+    cluster_domain: String,
+}
 
 impl StubDomains {
     /// The servers of the longest domain that contains `name`, which is in lower case without the final dot.
     pub fn servers_for(&self, name: &str) -> Option<&[SocketAddr]> {
-        let parents =
+        self.longest_domain(name).or(self.domains.get("")).map(|domain| domain.servers.as_slice())
+    }
+
+    fn longest_domain(&self, name: &str) -> Option<&Domain> {
+        let mut parents =
             std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
-        parents.chain([""]).find_map(|domain| self.0.get(domain)).map(Vec::as_slice)
+        parents.find_map(|domain| self.domains.get(domain))
+    }
+
+    /// Applies the plugins of the one block that gets a query.
+    pub(crate) fn apply_plugins(&self, query: &[u8], transport: Transport) -> Outcome {
+        if self.main.is_empty() && self.domains.is_empty() {
+            return Outcome::Unchanged;
+        }
+        let Some(query) = Query::parse(query).ok().filter(|query| refusal(query).is_none()) else {
+            return Outcome::Unchanged;
+        };
+        let name = query.name.to_lowercase();
+        let domain = self.longest_domain(&name).filter(|_| !is_in_zone(&name, &self.cluster_domain));
+        domain.map_or(&self.main, |domain| &*domain.plugins).apply(&query, transport)
     }
 }
 
@@ -39,10 +76,11 @@ pub struct Parser<'a> {
 impl<'a> Parser<'a> {
     /// A parser for the server that has this domain and these addresses.
     pub fn new(cluster_domain: &'a str, own_addresses: &'a [IpAddr]) -> Self {
-        Self { cluster_domain, own_addresses, domains: StubDomains::default() }
+        let domains = StubDomains { cluster_domain: cluster_domain.to_owned(), ..StubDomains::default() };
+        Self { cluster_domain, own_addresses, domains }
     }
 
-    /// Adds the data of the ConfigMap `name`, and returns a message for each key that has a problem.
+    /// Adds the data of the ConfigMap `name`, and returns a message for each problem.
     pub fn add(&mut self, name: &str, data: &BTreeMap<String, String>) -> Vec<String> {
         let mut problems = Vec::new();
         for (key, text) in data.iter().filter(|(_, text)| !text.trim().is_empty()) {
@@ -52,8 +90,14 @@ impl<'a> Parser<'a> {
                     .map_err(|error| format!("must be a JSON list of addresses: {error}"))
                     .and_then(|servers| if servers.is_empty() { Ok(()) } else { self.insert(".", &servers) }),
                 (KUBE_DNS, _) => Err("only stubDomains and upstreamNameservers are supported".to_owned()),
-                _ if key.ends_with(".server") => self.add_server_blocks(text),
-                _ => Err("only keys that end in .server are supported".to_owned()),
+                _ if key.ends_with(".server") || key.ends_with(".override") => {
+                    let skipped = self.add_corefile(text, key.ends_with(".override"), data);
+                    problems.extend(skipped.into_iter().map(|problem| format!("{key}: {problem}")));
+                    continue;
+                }
+                // A file that a plugin names.
+                _ if data.values().any(|other| other.contains(&format!("/custom/{key}"))) => continue,
+                _ => Err("only keys that end in .server or .override are supported".to_owned()),
             };
             problems.extend(result.err().map(|problem| format!("{key}: {problem}")));
         }
@@ -75,24 +119,74 @@ impl<'a> Parser<'a> {
         outcome
     }
 
-    fn add_server_blocks(&mut self, text: &str) -> Result<(), String> {
-        let mut outcome = Ok(());
-        for block in server_blocks(text)? {
-            let at_line = |problem: String| format!("block at line {}: {problem}", block.line);
-            match block.forwarded_to() {
-                Ok(servers) => {
-                    for zone in &block.zones {
-                        let domain = zone.trim_start_matches("dns://").trim_end_matches(":53");
-                        outcome = outcome.and(self.insert(domain, servers).map_err(at_line));
-                    }
-                }
-                Err(problem) => outcome = outcome.and(Err(at_line(problem))),
+    /// Adds each server block or plugin of a key, and returns a message for those that are skipped.
+    fn add_corefile(
+        &mut self,
+        text: &str,
+        is_override: bool,
+        files: &BTreeMap<String, String>,
+    ) -> Vec<String> {
+        let entries = match corefile::parse(text) {
+            Ok(entries) => entries,
+            Err(error) => return vec![error.to_string()],
+        };
+        let mut problems = Vec::new();
+        for entry in &entries {
+            let problem = if is_override {
+                self.domains
+                    .main
+                    .add(entry, true, files)
+                    .err()
+                    .map(|error| format!("line {}: {error}", entry.line))
+            } else {
+                self.add_server_block(entry, files)
+                    .err()
+                    .map(|error| format!("block at line {}: {error}", entry.line))
+            };
+            problems.extend(problem);
+        }
+        problems
+    }
+
+    fn add_server_block(
+        &mut self,
+        block: &Directive<'_>,
+        files: &BTreeMap<String, String>,
+    ) -> Result<(), String> {
+        let mut plugins = Plugins::default();
+        for directive in &block.body {
+            if directive.words[0] != "forward" && !IGNORED_PLUGINS.contains(&directive.words[0]) {
+                plugins.add(directive, false, files).map_err(|error| error.to_string())?;
             }
+        }
+        let servers = forwarded_to(block).map_err(|error| error.to_string())?;
+        if plugins.is_empty() && servers.is_none() {
+            return Err("there is no `forward`, `hosts` or `rewrite`".to_owned());
+        }
+        if !plugins.is_empty() && zones(block).any(|zone| zone == ".") {
+            return Err(
+                "`hosts` and `rewrite` for all names belong in a key that ends in .override".to_owned()
+            );
+        }
+        let plugins = Arc::new(plugins);
+        let mut outcome = Ok(());
+        for zone in zones(block) {
+            outcome = outcome.and(self.insert_block(zone, servers, plugins.clone()));
         }
         outcome
     }
 
-    fn insert(&mut self, given: &str, servers: &[impl AsRef<str>]) -> Result<(), String> {
+    fn insert(&mut self, given: &str, servers: &[String]) -> Result<(), String> {
+        let servers: Vec<&str> = servers.iter().map(String::as_str).collect();
+        self.insert_block(given, Some(&servers), Arc::default())
+    }
+
+    fn insert_block(
+        &mut self,
+        given: &str,
+        servers: Option<&[&str]>,
+        plugins: Arc<Plugins>,
+    ) -> Result<(), String> {
         let domain = given.strip_suffix('.').unwrap_or(given).to_ascii_lowercase();
         let is_label = |label: &str| {
             (1..64).contains(&label.len())
@@ -104,17 +198,18 @@ impl<'a> Parser<'a> {
         if format!(".{domain}").ends_with(&format!(".{}", self.cluster_domain)) {
             return Err(format!("{given:?} is in the cluster's own domain"));
         }
-        if !(1..=MAX_SERVERS).contains(&servers.len()) {
+        if servers.is_some_and(|servers| !(1..=MAX_SERVERS).contains(&servers.len())) {
             return Err(format!("{given:?} must have between 1 and {MAX_SERVERS} name servers"));
         }
-        if self.domains.0.contains_key(&domain) {
+        if self.domains.domains.contains_key(&domain) {
             return Err(format!("{given:?} is configured more than once"));
         }
-        if self.domains.0.len() == MAX_DOMAINS {
+        if self.domains.domains.len() == MAX_DOMAINS {
             return Err(format!("there are more than {MAX_DOMAINS} domains"));
         }
-        let servers = servers.iter().map(|server| self.server(server.as_ref())).collect::<Result<_, _>>()?;
-        self.domains.0.insert(domain, servers);
+        let servers =
+            servers.unwrap_or_default().iter().map(|server| self.server(server)).collect::<Result<_, _>>()?;
+        self.domains.domains.insert(domain, Domain { servers, plugins });
         Ok(())
     }
 
@@ -131,66 +226,24 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// `ZONE... { DIRECTIVE... }` in a Corefile. A directive's own block is part of its words.
-#[derive(Default)]
-struct ServerBlock<'a> {
-    line: usize,
-    zones: Vec<&'a str>,
-    directives: Vec<Vec<&'a str>>,
-}
-
-impl<'a> ServerBlock<'a> {
-    fn forwarded_to(&self) -> Result<&[&'a str], String> {
-        let mut servers = None;
-        for directive in &self.directives {
-            match directive.as_slice() {
-                ["forward", from, to @ ..]
-                    if servers.is_none() && !to.contains(&"{") && self.is_whole_block(from) =>
-                {
-                    servers = Some(to);
-                }
-                ["forward", ..] => {
-                    return Err("only one `forward . ADDRESS...` without options is supported".to_owned());
-                }
-                [plugin, ..] if !IGNORED_PLUGINS.contains(plugin) => {
-                    return Err(format!("the plugin {plugin:?} is not supported; it needs CoreDNS"));
-                }
-                _ => {}
-            }
+/// The servers of a block's `forward`, which must be for all names of the block.
+fn forwarded_to<'a>(block: &'a Directive<'a>) -> Result<Option<&'a [&'a str]>, PluginError> {
+    let is_whole_block = |from: &str| from == "." || zones(block).all(|zone| zone == from);
+    let forwards: Vec<_> = block.body.iter().filter(|directive| directive.words[0] == "forward").collect();
+    match forwards[..] {
+        [] => Ok(None),
+        [only] if only.body.is_empty() && only.words.get(1).is_some_and(|from| is_whole_block(from)) => {
+            Ok(Some(&only.words[2..]))
         }
-        servers.ok_or_else(|| "there is no `forward`".to_owned())
-    }
-
-    fn is_whole_block(&self, from: &str) -> bool {
-        from == "." || self.zones.iter().all(|zone| zone.trim_end_matches(":53") == from)
+        _ => Err(PluginError::Invalid("only one `forward . ADDRESS...` without options is supported")),
     }
 }
 
-fn server_blocks(text: &str) -> Result<Vec<ServerBlock<'_>>, String> {
-    let (mut blocks, mut block, mut depth) = (Vec::new(), ServerBlock::default(), 0_usize);
-    for (number, line) in (1..).zip(text.lines()) {
-        let mut starts_directive = depth == 1;
-        for word in line.split('#').next().unwrap_or_default().split_whitespace() {
-            match (word, depth) {
-                ("{", 0) if !block.zones.is_empty() => (block.line, starts_directive) = (number, true),
-                ("{" | "}", 0) => return Err(format!("line {number}: unexpected `{word}`")),
-                (zone, 0) => block.zones.push(zone.trim_end_matches(',')),
-                ("}", 1) => blocks.push(std::mem::take(&mut block)),
-                _ => match block.directives.last_mut().filter(|_| !std::mem::take(&mut starts_directive)) {
-                    Some(directive) => directive.push(word),
-                    None => {
-                        block.directives.push(vec![word]);
-                        starts_directive = false;
-                    }
-                },
-            }
-            depth = depth + usize::from(word == "{") - usize::from(word == "}");
-        }
-    }
-    match block.zones.first() {
-        Some(zone) => Err(format!("{zone:?} has no complete block in braces")),
-        None => Ok(blocks),
-    }
+fn zones<'a>(block: &'a Directive<'a>) -> impl Iterator<Item = &'a str> {
+    block
+        .words
+        .iter()
+        .map(|zone| zone.trim_end_matches(',').trim_start_matches("dns://").trim_end_matches(":53"))
 }
 
 #[cfg(test)]
@@ -225,13 +278,13 @@ mod tests {
     #[test]
     fn forward_blocks_of_a_corefile_apply_and_others_are_reported() {
         let text = "a.example:53 b.example { # office\n errors\n cache 30 {\n prefetch 2\n }\n forward . 192.0.2.1\n}\n\
-                    c.example {\n hosts {\n 192.0.2.7 c.example\n }\n}\nd.example { forward . 192.0.2.2 }\n";
+                    c.example {\n template IN A {\n rcode NXDOMAIN\n }\n}\nd.example { forward . 192.0.2.2 }\n";
         let (domains, problems) = parse(COREDNS_CUSTOM, "x.server", text);
         let found = ["a.example", "b.example", "c.example", "d.example"].map(|name| servers(&domains, name));
         assert_eq!(found, ["192.0.2.1:53", "192.0.2.1:53", "", "192.0.2.2:53"]);
         assert_eq!(
             problems,
-            ["x.server: block at line 8: the plugin \"hosts\" is not supported; it needs CoreDNS"]
+            ["x.server: block at line 8: the plugin \"template\" is not supported; it needs CoreDNS"]
         );
     }
 
@@ -246,7 +299,14 @@ mod tests {
             (KUBE_DNS, "stubDomains", r#"{"a": ["ns.example"]}"#, "is not an IP address"),
             (KUBE_DNS, "upstreamNameservers", r#"["10.43.0.10"]"#, "the cluster DNS itself"),
             (KUBE_DNS, "federations", "{}", "only stubDomains and upstreamNameservers"),
-            (COREDNS_CUSTOM, "x.override", "log", "only keys that end in .server"),
+            (COREDNS_CUSTOM, "x.conf", "log", "only keys that end in .server or .override"),
+            (COREDNS_CUSTOM, "x.override", "\nlog", "line 2: the plugin \"log\" is not supported"),
+            (COREDNS_CUSTOM, "x.override", "rewrite type ANY HINFO", "only `rewrite"),
+            (COREDNS_CUSTOM, "x.override", "rewrite name regex ( a", "not a valid regular expression"),
+            (COREDNS_CUSTOM, "x.override", "rewrite name regex a{999}{999} a", "too large"),
+            (COREDNS_CUSTOM, "x.override", "hosts {\n 192.0.2.1 a\n}", "needs `fallthrough`"),
+            (COREDNS_CUSTOM, "x.server", "a {\n hosts {\n a 192.0.2.1\n }\n}", "hosts: line 3: expected"),
+            (COREDNS_CUSTOM, "x.server", "a {\n hosts /mnt/hosts\n}", "cannot read"),
             (COREDNS_CUSTOM, "x.server", "a {\n forward . 192.0.2.1", "no complete block"),
             (COREDNS_CUSTOM, "x.server", "}", "line 1: unexpected `}`"),
             (COREDNS_CUSTOM, "x.server", "a {\n forward . tls://192.0.2.1\n}", "is not an IP address"),
@@ -254,7 +314,7 @@ mod tests {
         ] {
             let (domains, problems) = parse(name, key, text);
             assert!(
-                domains == StubDomains::default() && problems[0].contains(expected),
+                domains.domains.is_empty() && domains.main.is_empty() && problems[0].contains(expected),
                 "{text}: {problems:?}"
             );
         }

@@ -1,6 +1,7 @@
 //! The server on loopback, with an upstream name server that the test plays: what clients see over UDP and TCP, of
 //! names within and outside.
 
+mod custom;
 mod names;
 mod upstreams;
 

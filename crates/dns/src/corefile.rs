@@ -1,0 +1,52 @@
+//! The syntax of CoreDNS's Corefile, as far as `coredns-custom` needs it. Pure.
+
+/// A plugin's line, and the lines of its block.
+#[derive(Default)]
+pub(crate) struct Directive<'a> {
+    pub line: usize,
+    pub words: Vec<&'a str>,
+    pub body: Vec<Directive<'a>>,
+}
+
+/// Server blocks, plugins, their options, and the options' own.
+const MAX_DEPTH: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SyntaxError {
+    #[error("line {0}: unexpected `{1}`")]
+    Unexpected(usize, char),
+    #[error("{0:?} has no complete block in braces")]
+    Incomplete(String),
+}
+
+/// The top-level entries of a text: server blocks, or the plugins of an `.override` key.
+pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
+    let mut enclosing: Vec<Vec<Directive<'_>>> = Vec::new();
+    let mut current: Vec<Directive<'_>> = Vec::new();
+    // A list of zones may go on after a comma.
+    let mut continues = false;
+    for (line, content) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        for word in content.split('#').next().unwrap_or_default().split_whitespace() {
+            match (word, current.last_mut()) {
+                ("{", Some(_)) if enclosing.len() < MAX_DEPTH => enclosing.push(std::mem::take(&mut current)),
+                ("{", _) => return Err(SyntaxError::Unexpected(line, '{')),
+                ("}", _) => {
+                    let outer = enclosing.pop().ok_or(SyntaxError::Unexpected(line, '}'))?;
+                    let body = std::mem::replace(&mut current, outer);
+                    if let Some(owner) = current.last_mut() {
+                        owner.body.extend(body);
+                    }
+                }
+                (_, Some(last)) if continues => last.words.push(word),
+                _ => current.push(Directive { line, words: vec![word], body: Vec::new() }),
+            }
+            continues = !matches!(word, "{" | "}");
+        }
+        continues &=
+            current.last().and_then(|last| last.words.last()).is_some_and(|word| word.ends_with(','));
+    }
+    match enclosing.first().and_then(|top| top.last()) {
+        Some(open) => Err(SyntaxError::Incomplete(open.words[0].to_owned())),
+        None => Ok(current),
+    }
+}

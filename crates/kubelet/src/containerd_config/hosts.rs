@@ -7,6 +7,7 @@ use std::path::Path;
 use small_code::CollectBTree;
 
 use super::registries::{Endpoint, Host, Registries, Tls, WILDCARD};
+use super::rewrites;
 use super::toml_text::{CRI, Document, quote};
 
 /// The text of each `hosts.toml`, by the name of its directory.
@@ -14,9 +15,14 @@ pub(super) fn render(registries: &Registries, mirrors_only: bool) -> BTreeMap<St
     let with_tls = registries.configs.iter().filter(|(_, config)| config.tls.is_some()).map(|(host, _)| host);
     let hosts: BTreeSet<&Host> = registries.mirrors.keys().chain(with_tls).collect_btree();
     let directory = |host: &Host| if host.0 == WILDCARD { "_default".to_owned() } else { host.0.clone() };
+    let with_rewrites = registries.mirrors.iter().filter(|(_, mirror)| !mirror.rewrite.is_empty());
+    // An alias leads only to the mirrors.
+    let aliases =
+        with_rewrites.map(|(host, _)| (rewrites::alias(&host.0), hosts_file(registries, host, true)));
     hosts
         .into_iter()
         .map(|host| (directory(host), hosts_file(registries, host, mirrors_only)))
+        .chain(aliases)
         .collect_btree()
 }
 

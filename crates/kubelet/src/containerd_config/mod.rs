@@ -4,6 +4,7 @@ mod drop_ins;
 mod hosts;
 mod input;
 mod registries;
+mod rewrites;
 #[cfg(test)]
 mod tests;
 mod toml_text;
@@ -18,6 +19,7 @@ use small_code::CollectBTree;
 
 use self::drop_ins::{DropInSetting, SYSTEMD_CGROUP};
 use self::registries::Registries;
+pub(crate) use self::rewrites::Rewrites;
 pub(crate) use self::toml_text::quote;
 use self::toml_text::{CRI, Document};
 
@@ -27,6 +29,7 @@ pub struct ContainerdAdditions {
     /// The text of each `hosts.toml`, by the name of its directory.
     hosts: BTreeMap<String, String>,
     credentials: Document,
+    pub(crate) rewrites: Rewrites,
     /// In the order in which they override each other.
     drop_ins: Vec<DropInSetting>,
 }
@@ -50,6 +53,8 @@ impl ContainerdAdditions {
             let registries = Registries::read(path).with_context(|| path.display().to_string())?;
             additions.hosts = hosts::render(&registries, mirrors_only);
             additions.credentials = hosts::credentials(&registries);
+            let rules = registries.mirrors.into_iter().map(|(host, mirror)| (host.0, mirror.rewrite));
+            additions.rewrites = Rewrites { rules: rules.collect_btree(), mirrors_only };
         }
         let conflict = additions.drop_ins.iter().find(|setting| setting.is_cri(&["registry", "config_path"]));
         if let Some(setting) = conflict.filter(|_| !additions.hosts.is_empty()) {

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::decode::yaml;
 use base64::Engine as _;
-use serde::de::{Error as _, IgnoredAny};
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::input::read_text;
+use super::rewrites::{self, Rule};
 
 /// The key for all registries that have no entry of their own.
 pub(super) const WILDCARD: &str = "*";
@@ -89,18 +90,8 @@ impl Host {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Mirror {
     pub endpoint: Vec<Endpoint>,
-    #[serde(rename = "rewrite", deserialize_with = "refuse_rewrite")]
-    _rewrite: (),
-}
-
-fn refuse_rewrite<'de, D: Deserializer<'de>>(input: D) -> Result<(), D::Error> {
-    if BTreeMap::<String, IgnoredAny>::deserialize(input)?.is_empty() {
-        return Ok(());
-    }
-    Err(D::Error::custom(
-        "not supported: only k3s's fork of containerd rewrites image names; to add a prefix, use an endpoint such as \
-         https://HOST/v2/PREFIX",
-    ))
+    #[serde(deserialize_with = "rewrites::valid_rules")]
+    pub rewrite: Vec<Rule>,
 }
 
 /// The URL of a mirror.
@@ -212,6 +203,15 @@ impl Registries {
             yaml::from_str(&text).map_err(|error| anyhow!(without_value(&error.to_string())))?;
         let path = std::path::absolute(path)?;
         let directory = path.parent().unwrap_or(&path);
+        for (host, mirror) in &registries.mirrors {
+            // As in k3s, the registry itself is asked for the original name.
+            ensure!(
+                mirror.rewrite.is_empty() || !mirror.endpoint.is_empty(),
+                "line {}: mirrors.{:?}.rewrite: applies only to the mirrors in `endpoint`, and there are none",
+                line_of(&text, &["mirrors", &host.0, "rewrite"]),
+                host.0
+            );
+        }
         for (host, config) in &mut registries.configs {
             if host.0 == WILDCARD && config.auth.is_some() {
                 bail!(

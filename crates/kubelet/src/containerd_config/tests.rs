@@ -74,7 +74,8 @@ fn invalid_registries_are_refused_with_line_and_field() {
     let cases = [
         ("mirror: {}", "line 1: unknown field `mirror`"),
         ("mirrors:\n  a:\n    endpoints: [b]", "line 3: a: unknown field `endpoints`"),
-        ("mirrors:\n  a:\n    rewrite: {b: c}", "line 3: rewrite: not supported"),
+        ("mirrors:\n  a:\n    rewrite: {b: c}", "line 3: mirrors.\"a\".rewrite: applies only to the mirrors"),
+        ("mirrors:\n  a:\n    rewrite: {'(': c}", "line 3: rewrite: \"(\" is not a valid regular expression"),
         ("mirrors:\n  ../a: {}", "line 2: mirrors: invalid registry \"../a\""),
         ("mirrors:\n  a:\n    endpoint: ['ftp://b']", "line 3: endpoint: invalid URL"),
         ("mirrors:\n  a:\n    endpoint: ['https://u:hunter2@b']", "must not contain credentials"),
@@ -133,4 +134,24 @@ fn invalid_drop_ins_are_refused_with_line_and_key() {
         let error = read("mirrors: {a: {endpoint: [b]}}", &[&text], false).expect_err(&text);
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn rewritten_names_are_below_an_alias_that_leads_only_to_the_mirrors() {
+    let file = "mirrors:\n  docker.io:\n    endpoint: ['http://m:5000']\n    \
+                rewrite: {'^library/(.*)': 'hub/$1', '^(?P<team>a)/': '${team}x/'}\n  \
+                plain.example: {endpoint: [m]}\n  '*': {endpoint: [m], rewrite: {'(.*)': 'all/$1'}}";
+    let rules = read(file, &[], false).expect("valid").rewrites;
+    let hub = rewrites::alias("docker.io");
+    for (repository, expected) in [
+        ("docker.io/library/nginx", Some(format!("{hub}/hub/nginx"))),
+        ("docker.io/a/b", Some(format!("{hub}/ax/b"))),
+        ("docker.io/c/d", None),
+        ("plain.example/a", None),
+        ("quay.io/a/b", Some(format!("{}/all/a/b", rewrites::alias("*")))),
+    ] {
+        assert!(expected.as_deref().is_none_or(Rewrites::is_alias) && !Rewrites::is_alias(repository));
+        assert_eq!(rules.repository_on_mirror(repository), expected, "{repository}");
+    }
+    assert_eq!(hosts(file, false, &hub), "server = \"http://m:5000\"; [host]");
 }

@@ -3,6 +3,7 @@
 pub(crate) mod gc;
 mod pull_records;
 mod pull_secrets;
+mod rewritten_pulls;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +20,9 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::pull_records::{Access, PullRecords};
+use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
+use crate::containerd_config::Rewrites;
 use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig, repository};
 use crate::events::EventRecorder;
 use crate::keyed_lock::KeyedLock;
@@ -65,6 +68,7 @@ pub(crate) struct ImageManager {
     pull_slots: Semaphore,
     pull_rate: RateLimiter,
     pulled: PullRecords,
+    rewritten: RewrittenPulls,
     failed: Mutex<BTreeMap<Key, PullBackoff>>,
     /// Held while an image is pulled.
     locks: KeyedLock<String>,
@@ -157,6 +161,7 @@ impl ImageManager {
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pull_rate: RateLimiter::new(config.timing.pull_rate),
             pulled: PullRecords::open(config.paths().pulled_images())?,
+            rewritten: RewrittenPulls::new(config),
             failed: Mutex::default(),
             locks: KeyedLock::default(),
         })
@@ -195,7 +200,8 @@ impl ImageManager {
     ) -> Result<Image, Waiting> {
         let name = wanted.name;
         let event = |kind, reason: &str, note: String| wanted.event(&self.events, pod, kind, reason, &note);
-        if !is_reference(name) {
+        // Under a mirror's alias, a pod could use an image that another pod's credentials are pulling.
+        if !is_reference(name) || Rewrites::is_alias(name) {
             let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: invalid reference format"
             );
@@ -344,7 +350,7 @@ impl ImageManager {
                 auth: with.as_ref().map(|with| with.auth.clone()),
                 sandbox_config: Some(sandbox.clone()),
             };
-            match self.follow(&name, request, report).await {
+            match self.pull_with_rewrites(&name, request, report).await {
                 Ok(()) => return Ok(with),
                 // Upstream omits this code, which says nothing.
                 Err(cri::Error::Failed { code: "Unknown", message }) => errors.push(message),

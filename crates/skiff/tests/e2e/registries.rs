@@ -88,7 +88,8 @@ fn scenario(cluster: &Cluster) {
     let file = start_registry(cluster, &[("team/app:1", "out/images/busybox.tar")]).join("registries.yaml");
     let plain = format!(
         "mirrors:\n  '{NODE}:5000': {{endpoint: ['http://{NODE}:5000']}}\n  \
-         prefixed.example: {{endpoint: ['http://{NODE}:5000/v2/team']}}\n"
+         prefixed.example: {{endpoint: ['http://{NODE}:5000/v2/team']}}\n  \
+         rewritten.example: {{endpoint: ['http://{NODE}:5000'], rewrite: {{'^old/(.*)': 'team/$1'}}}}\n"
     );
     std::fs::write(&file, &plain).expect("a file");
     let images = cluster.data().join("agent/images");
@@ -110,6 +111,7 @@ fn scenario(cluster: &Cluster) {
     pod(cluster, "secure", "", &[&secure]);
     pod(cluster, "late", "", &["skiff.local/nginx:1.22"]);
     wait_until_ready(cluster, "first");
+    pull_rewritten(cluster);
     let waiting = ".status.containerStatuses[0].state.waiting.message";
     cluster.wait_for(60, "pod secure", waiting, |message| message.contains("certificate"));
 
@@ -138,6 +140,22 @@ fn scenario(cluster: &Cluster) {
         std::fs::read_to_string(cluster.state().join("runtime.calls")).expect("the other runtime was used");
     assert!(calls.contains(id.trim_matches('"').trim_start_matches("containerd://")), "{id}: {calls}");
     assert_eq!(cluster.container_process("first"), before, "the restart touches no container");
+}
+
+/// Pulls an image that the mirror has under another name, by its tag and by its digest.
+fn pull_rewritten(cluster: &Cluster) {
+    let first = cluster.get("pod first");
+    let pulled = first["status"]["containerStatuses"][1]["imageID"].as_str().expect("an image ID");
+    let (_, digest) = pulled.split_once('@').expect("a digest");
+    pod(
+        cluster,
+        "rewritten",
+        "",
+        &["rewritten.example/old/app:1", &format!("rewritten.example/old/app@{digest}")],
+    );
+    wait_until_ready(cluster, "rewritten");
+    let status = cluster.get("pod rewritten")["status"].to_string();
+    assert!(!status.contains("rewrite.invalid"), "{status}");
 }
 
 /// Adds a drop-in for a runtime that records its calls, after checking that an invalid one stops the server.

@@ -1,0 +1,119 @@
+//! Pulls an image under the name that `rewrite` in `registries.yaml` gives it, and then gives it its own name back.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cri::messages::{Image, PullImageRequest};
+use host::process::{Command, LinuxRunner, Runner as _};
+use retry::Backoff;
+
+use super::ImageManager;
+use crate::config::Config;
+use crate::containerd::Layout;
+use crate::containerd_config::Rewrites;
+use crate::credentials::repository;
+use crate::keyed_lock::KeyedLock;
+use crate::runtime::Progress;
+
+/// containerd's CRI plugin learns of new names through events.
+const RENAME_TIMEOUT: Duration = Duration::from_secs(30);
+const RENAME_BACKOFF: Backoff = Backoff::from_millis(10, 500);
+
+pub(super) struct RewrittenPulls {
+    rewrites: Rewrites,
+    socket: PathBuf,
+    /// By the repository on the mirror: two tags of one image share the name with its digest.
+    locks: KeyedLock<String>,
+}
+
+impl RewrittenPulls {
+    pub fn new(config: &Config) -> Self {
+        Self {
+            rewrites: config.containerd_additions.rewrites.clone(),
+            socket: Layout::under(&config.data_dir).socket,
+            locks: KeyedLock::default(),
+        }
+    }
+
+    /// CRI has no calls for names.
+    async fn ctr_images(&self, arguments: &[&str]) -> Result<(), cri::Error> {
+        let command = Command::new("ctr").args(["--address".as_ref(), self.socket.as_os_str()]);
+        let command = command.args(["--namespace", "k8s.io", "images"]).args(arguments);
+        let output = LinuxRunner.run(&command).await;
+        output.map(drop).map_err(|error| failure(format!("failed to rename the pulled image: {error}")))
+    }
+}
+
+fn failure(message: String) -> cri::Error {
+    cri::Error::Failed { code: "Unknown", message }
+}
+
+/// `:TAG` or `@DIGEST` of a name that has one. A digest wins.
+fn version(name: &str) -> &str {
+    &name[name.find('@').or_else(|| name.rfind(':')).unwrap_or(name.len())..]
+}
+
+fn names_in<'a>(image: &'a Image, wanted: &'a str) -> impl Iterator<Item = &'a str> {
+    let names = image.repo_tags.iter().chain(&image.repo_digests).map(String::as_str);
+    names.filter(move |name| repository(name) == wanted)
+}
+
+impl ImageManager {
+    /// Pulls `name`, first under its rewritten name if it has one. As in k3s, the registry itself gets the original name.
+    pub(super) async fn pull_with_rewrites(
+        &self,
+        name: &str,
+        request: PullImageRequest,
+        report: impl Fn(Progress) + Copy,
+    ) -> Result<(), cri::Error> {
+        let rewrites = &self.rewritten.rewrites;
+        let Some(on_mirror) = rewrites.repository_on_mirror(&repository(name)) else {
+            return self.follow(name, request, report).await;
+        };
+        let Err(error) = self.pull_and_rename(name, &on_mirror, request.clone(), report).await else {
+            return Ok(());
+        };
+        if rewrites.mirrors_only {
+            return Err(error);
+        }
+        tracing::info!(%error, name, "failed to pull an image under its rewritten name; trying its own");
+        let outcome = self.follow(name, request, report).await;
+        outcome.map_err(|second| failure(format!("{second}; under its rewritten name: {error}")))
+    }
+
+    async fn pull_and_rename(
+        &self,
+        name: &str,
+        on_mirror: &str,
+        mut request: PullImageRequest,
+        report: impl Fn(Progress),
+    ) -> Result<(), cri::Error> {
+        let _lock = self.rewritten.locks.lock(on_mirror.to_owned()).await;
+        let rewritten = format!("{on_mirror}{}", version(name));
+        request.image.get_or_insert_default().image.clone_from(&rewritten);
+        self.follow(&rewritten, request, report).await?;
+        let pulled = self.runtime.image(&rewritten).await?;
+        let pulled = pulled.ok_or_else(|| failure(format!("the runtime does not list {rewritten}")))?;
+        let own = repository(name);
+        let mut removal = vec!["remove"];
+        for alias in names_in(&pulled, on_mirror) {
+            self.rewritten
+                .ctr_images(&["tag", "--force", alias, &format!("{own}{}", version(alias))])
+                .await?;
+            removal.push(alias);
+        }
+        self.rewritten.ctr_images(&removal).await?;
+        let renamed = async {
+            let mut backoff = RENAME_BACKOFF;
+            loop {
+                let image = self.runtime.image(name).await?.filter(|image| image.id == pulled.id);
+                if image.is_some_and(|image| names_in(&image, on_mirror).next().is_none()) {
+                    return Ok(());
+                }
+                backoff.wait().await;
+            }
+        };
+        let renamed = tokio::time::timeout(RENAME_TIMEOUT, renamed).await;
+        renamed.unwrap_or_else(|_| Err(failure(format!("the runtime does not list {rewritten} as {name}"))))
+    }
+}

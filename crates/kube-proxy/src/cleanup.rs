@@ -29,6 +29,7 @@ pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
 
 /// Removes the rules of every mode.
 pub async fn all() -> Result<(), ApplyError> {
+    crate::localhost::disable_or_warn(&NftProgram::new(TaskTracker::new())).await;
     others(ProxyMode::Nftables).await?;
     others(ProxyMode::Iptables).await?;
     unused_families(&[]).await

@@ -19,6 +19,7 @@ pub async fn run_without_services(
     nft: Arc<NftProgram>,
 ) -> Result<(), Error> {
     let families = ranges.per_family().map_err(Error::Ranges)?;
+    crate::localhost::disable_or_warn(&*nft).await;
     let mut tables: Vec<_> =
         families.iter().map(|one| Nftables::with(nft.clone(), Translator::None, one)).collect();
     let mut monitor = tables[0].monitor().map_err(Error::Monitor)?;

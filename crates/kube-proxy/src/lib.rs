@@ -11,6 +11,7 @@ pub mod health;
 mod http;
 pub mod iptables;
 pub mod ipvs;
+pub mod localhost;
 mod metrics;
 pub mod nftables;
 pub mod node_services;
@@ -115,7 +116,18 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
-pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
+pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
+    let has_ipv4 = served_ranges(&config.ranges, config.mode)?.iter().any(|one| one.family() == IpFamily::V4);
+    let mut localnet_monitor = None;
+    if config.ranges.serves_localhost && has_ipv4 {
+        match localhost::enable(&*nft).await {
+            Ok(monitor) => localnet_monitor = Some(monitor),
+            Err(error) => tracing::warn!(%error, "Services are not served on localhost"),
+        }
+    } else {
+        localhost::disable_or_warn(&*nft).await;
+    }
+    config.ranges.serves_localhost = localnet_monitor.is_some();
     let mut stacks = Vec::new();
     for ranges in served_ranges(&config.ranges, config.mode)? {
         let nft = nft.clone();
@@ -132,7 +144,17 @@ pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Resu
         };
         stacks.push(Stack::new(ranges, mode));
     }
-    run_stacks(context, config, stacks).await
+    let keep_localnet = async {
+        match localnet_monitor {
+            Some(monitor) => localhost::keep(&*nft, monitor).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = run_stacks(context, config, stacks) => outcome,
+        () = keep_localnet => Err(Error::MonitorEnded),
+    }
 }
 
 /// Like [`run`] for one IP family, with a given mode implementation.
@@ -367,10 +389,15 @@ impl Proxy {
             stack.triggers.extend(recent.map(|(_, time)| *time));
             stack.triggers.truncate(MAX_TRIGGERS);
             for changed in &services {
-                let part = match &changed.service {
+                let mut part = match &changed.service {
                     Some(service) => node_services::plan(service, &changed.slices, &self.node, &own),
                     None => ServicePlan::default(),
                 };
+                if stack.ranges.has_localhost()
+                    && let Some(service) = &changed.service
+                {
+                    node_services::add_localhost(service, &mut part);
+                }
                 plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, part));
             }
             // A dual-stack pod is an endpoint in each family, and counts once.

@@ -1,7 +1,7 @@
 //! Plans the Services that involve the node's own addresses: `servicelb` load balancers, and another DNS server at the
 //! cluster DNS address.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::ops::Deref;
 
 use host::ip_family::IpFamily;
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{self as core, LoadBalancerIngress, LoadBalancer
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::node_services::{has_serving_endpoint, is_granted, is_on_node_addresses};
 
-use crate::plan::{self, Frontend, FrontendType, Network, Node, ServicePlan};
+use crate::plan::{self, Access, Frontend, FrontendType, Network, Node, ServicePlan};
 use crate::proxier::ProxyMode;
 
 /// The addresses of this proxy's Node.
@@ -76,6 +76,29 @@ pub fn plan(
         });
     }
     admit_own_node(planned, node, own)
+}
+
+/// Serves the ports that a `servicelb` Service has on this node on 127.0.0.1 too, as the host ports of k3s's pods are.
+pub(crate) fn add_localhost(service: &Service, planned: &mut ServicePlan) {
+    if !is_on_node_addresses(service) {
+        return;
+    }
+    // The node's own loopback servers: etcd's metrics, Kubernetes' components, and containerd's streams on an ephemeral port.
+    let is_reserved = |port: u16| matches!(port, 2381 | 10248..=10259 | 32768..);
+    // Without endpoints, a program of the host keeps the port.
+    for port in planned.ports.values_mut().filter(|port| !port.cluster.is_empty()) {
+        let on_localhost = port.frontends.iter().find_map(|(frontend, access)| match *frontend {
+            Frontend::Address(_, protocol, number)
+                if access.reach == FrontendType::LoadBalancer && !is_reserved(number) =>
+            {
+                // Only the node itself can connect, and it may use the cluster IP as well.
+                let access = Access { sources: Vec::new(), ..access.clone() };
+                Some((Frontend::Address(Ipv4Addr::LOCALHOST.into(), protocol, number), access))
+            }
+            _ => None,
+        });
+        port.frontends.extend(on_localhost);
+    }
 }
 
 /// Whether [`plan`] needs the node's addresses for a Service.
@@ -149,6 +172,29 @@ mod tests {
             let mut found = frontends(on_nodes(listed), true, mode);
             found.retain(|frontend| !frontend.starts_with("10.43.0.9:"));
             assert_eq!(found, expected, "{listed:?} {mode:?}");
+        }
+    }
+
+    #[test]
+    fn localhost_gets_granted_ports_that_have_endpoints_and_are_not_the_nodes_own() {
+        let addresses = vec![IpAddr::from([203, 0, 113, 1])];
+        let own = OwnAddresses { all: addresses.clone(), served: addresses };
+        for (port, is_ready, expected) in [(80, true, 1), (80, false, 0), (10248, true, 0), (40000, true, 0)]
+        {
+            let mut service = on_nodes(&["203.0.113.1"]);
+            service["spec"]["ports"][0]["port"] = json!(port);
+            service["status"]["loadBalancer"]["ingress"][0]["ports"][0]["port"] = json!(port);
+            let service: Service = from_value(service).unwrap();
+            let slice: EndpointSlice = from_value(json!({
+                "addressType": "IPv4", "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 2}],
+                "endpoints": [{"addresses": ["10.42.0.7"], "conditions": {"ready": is_ready, "serving": is_ready}}],
+            }))
+            .unwrap();
+            let mut planned = plan(&service, &[&slice], &Node::default(), &own);
+            add_localhost(&service, &mut planned);
+            let frontends = planned.ports.values().flat_map(|port| port.frontends.keys());
+            let found = frontends.filter(|frontend| frontend.to_string().starts_with("127.0.0.1:")).count();
+            assert_eq!(found, expected, "{port} {is_ready}");
         }
     }
 

@@ -34,9 +34,16 @@ pub struct Ranges {
     pub node_port_addresses: Vec<IpNet>,
     /// `masqueradeAll`: traffic to cluster IPs is masqueraded even if it comes from a pod.
     pub masquerade_all: bool,
+    /// Node ports and `servicelb` load balancers are served on 127.0.0.1 too. Only for nftables mode.
+    pub serves_localhost: bool,
 }
 
 impl Ranges {
+    /// Whether this family is served on localhost. The kernel never routes packets from ::1.
+    pub(crate) fn has_localhost(&self) -> bool {
+        self.serves_localhost && self.family() == IpFamily::V4
+    }
+
     /// The networks of this family that node ports are restricted to; `None` if they are not restricted.
     pub(crate) fn node_port_networks(&self) -> Option<Vec<IpNet>> {
         let all = &self.node_port_addresses;

@@ -205,6 +205,10 @@ async fn network(cluster_cidr: &str) -> Result<()> {
         if let (Some(family), Some(name)) = (table["family"].as_str(), table["name"].as_str())
             && name.starts_with(PREFIX)
         {
+            // kube-proxy's sysctl would open loopback to the network without this table.
+            if name == "skiff-localnet" {
+                host::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
+            }
             host::process::run("nft", &["delete", "table", family, name])
                 .await
                 .with_context(|| format!("cannot remove the table {name}"))?;

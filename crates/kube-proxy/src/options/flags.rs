@@ -101,7 +101,13 @@ impl KubeProxyArgs {
                     bail!("{field}: only supported by a standalone kube-proxy: use {remedy}");
                 }
             }
-            flags.settings(&file)
+            let mut settings = flags.settings(&file)?;
+            // As in k3s. A file means what it does to the stock kube-proxy, whose nftables mode leaves loopback out.
+            if flags.iptables_localhost_nodeports.is_none() && flags.config.is_none() {
+                settings.serves_localhost =
+                    settings.mode == ProxyMode::Nftables && settings.node_port_addresses.is_empty();
+            }
+            Ok(settings)
         };
         read().context("--kube-proxy-arg")
     }
@@ -131,6 +137,10 @@ struct SharedFlags {
     /// CIDRs of the node's addresses that serve node ports, or `primary`; by default all but loopback
     #[arg(long, value_delimiter = ',', value_parser = |text: &str| NodePortAddress::try_from(text.to_owned()))]
     nodeport_addresses: Option<Vec<NodePortAddress>>,
+    /// Serve node ports and servicelb's ports on 127.0.0.1, in nftables mode only; the default of `skiff server` and
+    /// `skiff agent`, unless --nodeport-addresses or --config is set
+    #[arg(long)]
+    iptables_localhost_nodeports: Option<bool>,
     /// IPVS scheduler (rr, lc, sh, ...); defaults to rr
     #[arg(long)]
     ipvs_scheduler: Option<String>,
@@ -188,6 +198,12 @@ impl SharedFlags {
         if node_port_addresses.len() > 1 && node_port_addresses.contains(&NodePortAddress::Primary) {
             bail!("--nodeport-addresses, nodePortAddresses: \"primary\" cannot be combined with CIDRs");
         }
+        let serves_localhost = self.iptables_localhost_nodeports.unwrap_or_default();
+        if serves_localhost && mode != ProxyMode::Nftables {
+            bail!(
+                "--iptables-localhost-nodeports: only --proxy-mode nftables serves node ports on localhost"
+            );
+        }
         let listen = |name, flag, field: Option<SocketAddr>| {
             pick(name, flag, &field.map(Listen::On)).unwrap_or(Listen::Loopback)
         };
@@ -202,6 +218,7 @@ impl SharedFlags {
             )
             .unwrap_or_default(),
             masquerade_all: pick("masquerade-all", &self.masquerade_all, &masquerade_all).unwrap_or_default(),
+            serves_localhost,
             node_port_addresses,
             ipvs: self.ipvs(file),
             conntrack: self.conntrack(&file.conntrack),

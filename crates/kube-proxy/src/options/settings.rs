@@ -34,6 +34,7 @@ pub struct ProxySettings {
     pub(super) metrics: Listen,
     pub(super) hard_fail: bool,
     pub(super) masquerade_all: bool,
+    pub(super) serves_localhost: bool,
     pub(super) node_port_addresses: Vec<NodePortAddress>,
     pub(super) ipvs: ipvs::Settings,
     pub(super) conntrack: ConntrackSettings,
@@ -89,6 +90,7 @@ impl ProxySettings {
             }
         }
         config.ranges.node_port_addresses = IpNet::aggregate(&networks);
+        config.ranges.serves_localhost = self.serves_localhost;
         config.ranges.masquerade_all = self.masquerade_all;
         (config.mode, config.ipvs, config.conntrack) = (self.mode, self.ipvs, self.conntrack);
         Ok(())

@@ -96,3 +96,17 @@ fn an_agent_takes_the_same_flags() {
         assert!(error.starts_with("--kube-proxy-arg: ") && error.contains(expected), "{args}: {error}");
     }
 }
+
+#[test]
+fn an_agent_serves_localhost_unless_its_flags_say_otherwise() {
+    for (args, expected) in [
+        ("", Some(true)),
+        ("iptables-localhost-nodeports=false", Some(false)),
+        ("nodeport-addresses=192.0.2.0/24", Some(false)),
+        ("nodeport-addresses=primary iptables-localhost-nodeports", Some(true)),
+        ("proxy-mode=iptables", Some(false)),
+        ("proxy-mode=ipvs iptables-localhost-nodeports=true", None),
+    ] {
+        assert_eq!(in_agent(args).ok().map(|settings| settings.serves_localhost), expected, "{args}");
+    }
+}

@@ -344,6 +344,9 @@ pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Ve
         incoming
             .extend([find(Family::NodeLocal, &format!("{outside}{to_node}")), find(Family::Node, &to_node)]);
     }
+    if ranges.has_localhost() {
+        own.push(find(Family::Node, "ip daddr 127.0.0.1 "));
+    }
     (incoming, own)
 }
 

@@ -26,6 +26,7 @@ macro_rules! every_mode {
 
 mod health;
 mod ipvs;
+mod localhost;
 mod packets;
 mod pods;
 mod policies;

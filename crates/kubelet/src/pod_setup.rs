@@ -25,19 +25,21 @@ pub(crate) struct PodSetup {
 }
 
 impl PodSetup {
-    /// Creates the pod's directories, cgroup and volumes. Returns when the volumes must be refreshed.
+    /// Creates the pod's directories, its volumes and, if `limits` are given, its cgroup. Returns when the volumes must be refreshed.
     pub async fn prepare(
         &self,
         pod: &Pod,
         pod_ips: &[String],
-        limits: Limits,
+        limits: Option<Limits>,
     ) -> Result<Option<Timestamp>, String> {
         let text = |error: std::io::Error| error.to_string();
         let directory = self.paths.pod_dir(uid(pod));
         host::files::make_dir(&directory, 0o750).map_err(text)?;
         host::files::make_dir(&directory.join("volumes"), 0o750).map_err(text)?;
         host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(text)?;
-        self.cgroups.apply(pod, limits).await?;
+        if let Some(limits) = limits {
+            self.cgroups.apply(pod, limits).await?;
+        }
         self.volumes.prepare(pod, pod_ips).await.map_err(|error| error.to_string())
     }
 

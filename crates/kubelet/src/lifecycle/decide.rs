@@ -65,7 +65,7 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
         }
     }
     let limit = inputs.memory.ending_since.unwrap_or(inputs.now) + grace_period(inputs.pod);
-    kill_all(inputs, limit, |name| format!("Stopping container {name}"), decision);
+    kill_all(inputs, limit, StopCause::PodEnds, decision);
     let busy = |op: &Op| matches!(op, Op::Admit | Op::Start(_) | Op::Kill(_) | Op::Volumes | Op::Sandbox);
     if !living(inputs.runtime).is_empty() || inputs.memory.in_flight.keys().any(busy) {
         return;
@@ -114,9 +114,15 @@ fn unstopped(inputs: &Inputs<'_>) -> Vec<String> {
     inputs.runtime.sandboxes.iter().filter(held).map(|sandbox| sandbox.id.clone()).collect()
 }
 
+#[derive(Clone, Copy)]
+enum StopCause {
+    PodEnds,
+    SandboxDied,
+}
+
 /// Regular containers stop together; then sidecars, one at a time in reverse order. No sidecar waits for its turn beyond
 /// `limit`, so that each does not add its minimum grace period to the pod's.
-fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, message: fn(&str) -> String, decision: &mut Decision) {
+fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, cause: StopCause, decision: &mut Decision) {
     let living = living(inputs.runtime);
     let sidecars: Vec<_> =
         init_containers(inputs.pod).iter().filter(|container| is_sidecar(container)).collect();
@@ -124,7 +130,9 @@ fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, message: fn(&str) -> String, 
     let is_overdue = limit <= inputs.now;
     let mut now: Vec<_> =
         living.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
-    if now.is_empty() {
+    // As upstream, a sidecar does not wait for a debugging shell that ignores its signal, nor for an init container.
+    let has_regular = spec(inputs.pod).containers.iter().any(|container| living.contains(container.name.as_str()));
+    if !is_overdue && !has_regular {
         let last = sidecars.iter().rev().find(|sidecar| living.contains(sidecar.name.as_str()));
         now.extend(last.map(|sidecar| sidecar.name.as_str()));
     }
@@ -133,12 +141,23 @@ fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, message: fn(&str) -> String, 
     }
     for name in &now {
         for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
-            kill(inputs, container, limit, message(name), false, decision);
+            let (message, replace) = match cause {
+                StopCause::PodEnds => (format!("Stopping container {name}"), false),
+                StopCause::SandboxDied => (SANDBOX_CHANGED.to_owned(), resumes_in_new_sandbox(inputs.pod, name)),
+            };
+            kill(inputs, container, limit, message, replace, decision);
         }
     }
     for sidecar in sidecars.iter().filter(|sidecar| !now.contains(&sidecar.name.as_str())) {
         run_pre_stop_hook_early(inputs, sidecar, limit, decision);
     }
+}
+
+/// As upstream, a container that is stopped because its sandbox died runs again even if it exits with 0. It was
+/// interrupted, so a Job must not count it as complete.
+fn resumes_in_new_sandbox(pod: &Pod, name: &str) -> bool {
+    let mut containers = spec(pod).containers.iter();
+    containers.any(|container| container.name == name && replaces_failed(pod, container))
 }
 
 /// A sidecar's preStop hook runs when termination begins, and only its signal waits for its turn. A proxy drains its
@@ -226,7 +245,7 @@ fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     }
     if !living(inputs.runtime).is_empty() {
         let limit = inputs.now + grace_period(inputs.pod);
-        return kill_all(inputs, limit, |_| SANDBOX_CHANGED.to_owned(), decision);
+        return kill_all(inputs, limit, StopCause::SandboxDied, decision);
     }
     let busy = |op: &Op| matches!(op, Op::Start(_) | Op::Kill(_));
     if inputs.memory.in_flight.keys().any(busy) {
@@ -253,7 +272,9 @@ fn needs_sandbox(inputs: &Inputs<'_>) -> bool {
 fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     // A pod that may not restart has one sandbox in its life.
     match inputs.runtime.newest(&container.name) {
-        Some(newest) if newest.state == State::Exited => restarts(inputs.pod, container, newest.exit_code),
+        Some(newest) if newest.state == State::Exited => {
+            restarts(inputs.pod, container, newest.exit_code) || inputs.memory.is_replaced(newest)
+        }
         // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
         None => Restart::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
         Some(_) => true,

@@ -59,8 +59,9 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         // Controllers wait for a deleted pod's terminal phase, however far it got.
         phase = "Failed";
     } else if matches!(phase, "Succeeded" | "Failed") && inputs.may_have_running_containers() {
-        // Sidecars and ephemeral containers are still stopping.
-        phase = if statuses.has_regular_begun() { "Running" } else { "Pending" };
+        // Sidecars and ephemeral containers are still stopping, or a start that has failed has not returned yet.
+        let has_run = old.phase.as_deref() == Some("Running") || inputs.runtime.has_running_containers();
+        phase = if has_run && statuses.has_regular_begun() { "Running" } else { "Pending" };
     }
     let conditions = conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
@@ -296,11 +297,22 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
 /// Whether a container of a terminated pod never started because an earlier init container did not complete. It is not
 /// lost.
 fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
-    let conditions = inputs.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let mut initialized = conditions.filter(|condition| condition.type_ == "Initialized");
-    let first = init_containers(inputs.pod).first();
-    first.is_some_and(|first| first.name != container.name)
-        && !initialized.any(|condition| condition.status == "True")
+    let init = init_containers(inputs.pod);
+    let Some(last_init) = init.last() else { return false };
+    let has_run = |container: &ContainerSpec| {
+        inputs.runtime.named(&container.name).any(|found| found.state != State::Created)
+            || last_termination(inputs.pod, &container.name).is_some()
+    };
+    if let Some(position) = init.iter().position(|other| other.name == container.name) {
+        return position > 0 && !init[position..].iter().any(has_run);
+    }
+    let exit_code = match inputs.runtime.newest(&last_init.name) {
+        Some(found) => (found.state == State::Exited).then_some(found.exit_code),
+        None => last_termination(inputs.pod, &last_init.name).map(|ended| ended.exit_code),
+    };
+    // As upstream, a sidecar that has been stopped is no evidence that the pod had initialized.
+    let has_initialized = !is_sidecar(last_init) && exit_code == Some(0);
+    !has_initialized && !spec(inputs.pod).containers.iter().any(has_run)
 }
 
 /// The waiting state of an exited container that will be restarted.
@@ -426,9 +438,10 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
         {
             stopped += 1;
             succeeded += usize::from(terminated.exit_code == 0);
-            let newest = inputs.runtime.newest(&container.name);
+            // Its successor may have been created already.
+            let ended = inputs.runtime.named(&container.name).find(|found| found.state != State::Created);
             restartable |= restarts(pod, container, terminated.exit_code)
-                || newest.is_some_and(|newest| inputs.memory.is_replaced(newest));
+                || ended.is_some_and(|ended| inputs.memory.is_replaced(ended));
         } else {
             waiting += 1;
         }

@@ -102,7 +102,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
             "deleted" => memory.deleted = true,
             "narrow" => memory.limits = Some(Limits::default()),
             "replaced" => {
-                let id = seen.newest(rest[0]).expect("it is there").id.clone();
+                let id = seen.named(rest[0]).last().expect("it is there").id.clone();
                 memory.containers.entry(rest[0].to_owned()).or_default().replaced = Some(id);
             }
             "ending" => memory.ending_since = number(rest, "ago").map(|ago| at(-ago)),
@@ -525,6 +525,7 @@ fn a_deleted_pod_reaches_a_terminal_phase_however_far_it_got() {
     check(cases! {
         "created": {"initContainers": [{"name": "a"}]} "", "sandbox s0 ready ip=1; a created", "flight start a" => "", "Pending; a PodInitializing, main PodInitializing";
         "deleted then": {"initContainers": [{"name": "a"}]} "deleted", "sandbox s0 dead; a created", "stopped s0; torn" => "delete", "Failed; a ContainerStatusUnknown:137, main PodInitializing";
+        "only a sidecar ran": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "deleted phase=Pending initialized", "sandbox s0 dead; a exited code=0", "stopped s0; torn" => "delete", "Failed; a Completed:0, main PodInitializing";
         "init failed": {"initContainers": [{"name": "a"}]} "deleted", "sandbox s0 dead; a exited code=1", "stopped s0; torn" => "delete", "Failed; a Error:1, main PodInitializing";
     });
 }
@@ -583,6 +584,7 @@ fn finished_containers_are_removed_after_an_eviction_and_under_disk_pressure() {
 fn sidecars_stop_last_whenever_a_pod_stops_but_not_after_its_grace_period() {
     check(cases! {
         "the sandbox died": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "", "sandbox s0 dead; a running; main running", "" => "kill main0 30s; wake +30s", "Running Ready; a running+, main running+";
+        "beside an ephemeral container": {"initContainers": [{"name": "a", "restartPolicy": "Always"}], "ephemeralContainers": [{"name": "d"}]} "deleted", "sandbox s0 ready ip=1; a running; main exited; d running", "" => "kill d0 30s; kill a0 30s", "Running; a running+, main Completed:0, d running";
         "overdue": {"initContainers": [{"name": "a", "restartPolicy": "Always"}]} "deleted grace=5", "sandbox s0 ready ip=1; a running; main running", "ending ago=5; flight kill main until=1" => "kill a0 2s", "Running Ready; a running+, main running+";
     });
 }
@@ -600,7 +602,30 @@ fn a_container_that_is_replaced_is_never_reported_as_terminated_for_good() {
     check(cases! {
         "on failure": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=0", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
         "never": {"restartPolicy": "Never"} "", "sandbox s0 ready ip=1; main exited code=143", "replaced main" => "start main 1 then 10s", "Running; main ContainerCreating";
+        "its successor is created": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main created n=1; main exited code=0", "replaced main; flight start main" => "", "Running; main ContainerCreating";
+        "in a new sandbox": {"restartPolicy": "OnFailure"} "", "sandbox s0 dead; main exited code=0", "replaced main; stopped s0" => "sandbox 1", "Running; main ContainerCreating";
     });
+}
+
+#[test]
+fn a_pod_whose_container_fails_to_start_is_never_running() {
+    check(cases! {
+        "the start has not returned": {"restartPolicy": "Never"} "phase=Pending", "sandbox s0 ready ip=1; main exited code=128", "flight start main" => "cancel Start(\"main\")", "Pending; main Error:128";
+        "it had run": {"restartPolicy": "Never"} "phase=Running", "sandbox s0 ready ip=1; main exited code=1", "flight start main" => "cancel Start(\"main\")", "Running; main Error:1";
+    });
+}
+
+#[test]
+fn a_container_that_its_sandboxs_death_interrupts_is_replaced_unless_it_never_restarts() {
+    for (policy, is_replaced) in [("OnFailure", true), ("Never", false)] {
+        let pod = pod(&json!({"restartPolicy": policy}), "");
+        let seen = runtime("sandbox s0 dead; main running");
+        let memory = memory("", &seen);
+        let node = NodeFacts::default();
+        let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let actions = decide(&inputs).actions;
+        assert!(matches!(actions[..], [Action::Kill { replace, .. }] if replace == is_replaced), "{policy}: {actions:?}");
+    }
 }
 
 #[test]

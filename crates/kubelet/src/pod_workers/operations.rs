@@ -240,6 +240,9 @@ impl PodWorker {
         self.has_new_volumes = false;
         // Only a resize changes the limits of a running pod, in the right order.
         let limits = *self.memory.limits.get_or_insert_with(|| pod_limits(&pod));
+        // A refresh, which every resize causes, would race with it and could restore the old limits.
+        let sets_up_cgroup = !self.memory.volumes_ready && !self.memory.in_flight.contains_key(&Op::Resize);
+        let limits = sets_up_cgroup.then_some(limits);
         self.ops.start(
             Op::Volumes,
             async move { Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await) },

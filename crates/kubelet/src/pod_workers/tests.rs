@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use api_machinery::clock::Clock;
 use component::Context;
-use host::cgroup::Driver;
+use host::cgroup::{Driver, Groups, Hierarchy};
 use serde_json::{Value, json};
 
 use super::*;
@@ -21,6 +21,7 @@ use crate::runtime_manager::UserNamespaceCounts;
 use crate::worker_registry::WorkerRegistry;
 
 mod admission;
+mod cgroups;
 mod claims;
 mod cpus;
 mod evictions;
@@ -72,6 +73,8 @@ struct Node {
     ending: watch::Sender<bool>,
     begun: tokio::time::Instant,
     facts: NodeFacts,
+    /// A directory that stands for the cgroup v1 hierarchy of the CPU controller.
+    cpu_hierarchy: Option<PathBuf>,
     _data: tempfile::TempDir,
 }
 
@@ -103,6 +106,7 @@ impl Node {
             ending,
             begun,
             facts: NodeFacts { runtime_name: "fake".to_owned(), ..NodeFacts::default() },
+            cpu_hierarchy: None,
             _data: data,
         }
     }
@@ -139,7 +143,9 @@ impl Node {
             facts: NodeFacts { addresses: vec!["192.0.2.1".to_owned()], ..self.facts.clone() },
             resources: NodeResources { cpu_millis: 2000, memory: 1 << 30, ..NodeResources::default() },
         };
-        let deps = kubelet.worker_deps(node, None).expect("there are no pull records yet");
+        let hierarchy = self.cpu_hierarchy.clone().map(|root| Hierarchy::V1([("cpu".to_owned(), root)].into()));
+        let cgroups = hierarchy.map(|hierarchy| Groups::new(hierarchy, Driver::Cgroupfs));
+        let deps = kubelet.worker_deps(node, cgroups).expect("there are no pull records yet");
         let counts = deps.containers.user_namespaced.clone();
         let nodes = crate::node::informer(context, "node-1");
         let state = (self.pressure.subscribe(), self.ending.subscribe());

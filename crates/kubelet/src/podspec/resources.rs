@@ -123,7 +123,8 @@ pub fn container_resources(
     let pod_level = spec(pod).resources.as_ref().and_then(|whole| whole.limits.as_ref());
     let limit = |name: &str| limit(container, name).or_else(|| quantity(pod_level, name));
     let cpu = limit("cpu").map_or(0, Quantity::millis);
-    let requested = request(container, "cpu").map_or(0, Quantity::millis);
+    // As upstream, a container without a request is weighted by its limit, even if that is the pod's.
+    let requested = request(container, "cpu").map_or(cpu, Quantity::millis);
     let mut unified = BTreeMap::new();
     if scope == OomScope::Container {
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());

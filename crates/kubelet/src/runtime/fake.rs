@@ -55,6 +55,7 @@ struct State {
     layers: bool,
     made: u32,
     last_created: Option<CreateContainerRequest>,
+    last_pull: Option<PullImageRequest>,
 }
 
 pub(crate) struct FakeRuntime {
@@ -151,6 +152,10 @@ impl FakeRuntime {
 
     pub fn last_created(&self) -> CreateContainerRequest {
         self.lock().last_created.clone().expect("a container was created")
+    }
+
+    pub fn last_pull(&self) -> PullImageRequest {
+        self.lock().last_pull.clone().expect("an image was pulled")
     }
 
     /// Calls with this prefix, as `SECONDS TEXT`, in seconds since the test began.
@@ -393,6 +398,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error> {
+        self.lock().last_pull = Some(request.clone());
         drop(self.call(format!("pull {}", request.image.unwrap_or_default().image))?);
         let delay = self.lock().pull_delay;
         if !delay.is_zero() {

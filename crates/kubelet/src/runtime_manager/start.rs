@@ -54,17 +54,17 @@ impl RuntimeManager {
         }
         let log_dir = self.paths.log_dir(pod);
         let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);
+        let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
+        self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;
         let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
         if !by_runtime.is_empty() && self.node.facts.runtime_name == "docker" {
             let message = "ImageVolumeMountFailed: Docker does not support image volumes";
             return Err(Waiting::new("CreateContainerError", message));
         }
         let image = self.images.ensure(pod, &ImageRequest::of(container), &sandbox).await?;
-        let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         let isolation = self.isolation.resolve(pod, Some(container)).await;
         let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
         isolation.apply_to_sandbox(&mut sandbox);
-        self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;
         stop_signal::validate(container).map_err(config_error)?;
         check_user(pod, container, &image).map_err(config_error)?;
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;

@@ -123,3 +123,15 @@ async fn the_expansion_of_a_volume_in_use_is_completed() {
     let is_grown = |claim: Option<&Value>| (claim?["status"]["capacity"]["storage"] == "2Gi").then_some(());
     node.api.until(CLAIM, "expanded", is_grown).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pull_names_the_sandbox_with_the_groups_of_its_volumes() {
+    let node = Node::new();
+    node.local_claim(json!({}));
+    let mut container = mounting(&["data"]);
+    container["imagePullPolicy"] = json!("Always");
+    node.pod(container, json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let context = node.runtime.last_pull().sandbox_config.and_then(|config| config.linux?.security_context);
+    assert_eq!(context.expect("a context").supplemental_groups, [4321]);
+}

@@ -31,7 +31,8 @@ class KnownDifferences:
 
     def match(self, signature: str) -> str | None:
         if signature not in self._matches:
-            texts = (signature, signature.rpartition(": ")[2])
+            situations, _, subject = signature.rpartition(": ")
+            texts = [subject, *(f"{situation}: {subject}" for situation in situations.split(", "))]
             matching = (line for line in self._patterns if any(fnmatchcase(text, line.replace("[", "[[]")) for text in texts))
             self._matches[signature] = next(matching, None)
         return self._matches[signature]
@@ -57,7 +58,7 @@ def _compare_calls(skiff: list[CallView], stock: list[CallView]) -> Iterator[Dif
             yield from compare_fields(f"{call.operation} ", call.fields, counterpart.fields)
 
 
-def compare_views(situation: str, skiff: View, stock: View) -> list[Difference]:
+def compare_views(situations: list[str], skiff: View, stock: View) -> list[Difference]:
     shared_reasons = skiff.waiting_messages.keys() & stock.waiting_messages.keys()
     messages = ({reason: view.waiting_messages[reason] for reason in shared_reasons} for view in (skiff, stock))
     differences = [
@@ -65,5 +66,7 @@ def compare_views(situation: str, skiff: View, stock: View) -> list[Difference]:
         *compare_fields("", skiff.state, stock.state),
         *compare_fields("message ", *messages),
     ]
-    prefix = f"{situation}: " if situation else ""
+    for probe in sorted(skiff.probes.keys() & stock.probes.keys()):
+        differences += compare_fields(f"probe {ITEM_KEY.sub('', probe)} ", skiff.probes[probe], stock.probes[probe])
+    prefix = f"{', '.join(situations)}: " if situations else ""
     return [Difference(prefix + difference.signature, difference.skiff, difference.stock) for difference in differences]

@@ -4,6 +4,7 @@ Calls that only read, and those of the runtime's other services, pass through as
 """
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -31,6 +32,8 @@ CHANNEL_OPTIONS = [
 ]
 #: The time for a started container's shell to reach its FIFO.
 LISTEN_SECONDS = 20
+#: More than any scenario waits for.
+REMEMBERED_RELISTS = 200
 
 
 class CriProxy:
@@ -39,6 +42,7 @@ class CriProxy:
         self._records = records
         #: The pod of each sandbox and container ID.
         self._owners: dict[str, PodRecord] = {}
+        self._relist_times: deque[float] = deque(maxlen=REMEMBERED_RELISTS)
         self._channel = grpc.insecure_channel(f"unix://{runtime_socket}", CHANNEL_OPTIONS)
         self._handlers: dict[str, Callable[[str, Message, Context], bytes]] = {
             "RunPodSandbox": self._run_sandbox,
@@ -65,6 +69,11 @@ class CriProxy:
         response = self._channel.unary_unary(path)(self._protos.encode(f"runtime.v1.{method}Request", **fields), timeout=60)
         return self._protos.decode(f"runtime.v1.{method}Response", response)
 
+    def relists_within(self, seconds: float) -> int:
+        """How often the kubelet has recently listed all sandboxes. The stock one does so every second, unless it is behind."""
+        since = time.monotonic() - seconds
+        return sum(moment > since for moment in list(self._relist_times))
+
     def service(self, details: Any) -> Any:
         """grpc's generic handler interface."""
         path: str = details.method
@@ -74,6 +83,9 @@ class CriProxy:
             return grpc.unary_stream_rpc_method_handler(lambda data, context: self._forward_stream(path, data, context))
 
         def handle(data: bytes, context: Context) -> bytes:
+            # An empty filter takes at most two bytes.
+            if method == "ListPodSandbox" and len(data) <= 2:
+                self._relist_times.append(time.monotonic())
             try:
                 if handler := self._handlers.get(method):
                     return handler(path, self._protos.decode(f"runtime.v1.{method}Request", data), context)

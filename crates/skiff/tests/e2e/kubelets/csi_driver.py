@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-
 from control_loops.kinds import Json
 
 from .cri_proxy import Context

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
-
 from control_loops.api import Api, wait_until
 from control_loops.kinds import Json
 
@@ -102,7 +101,8 @@ class Node:
             "containerRuntimeEndpoint": f"unix://{self.directory}/proxy.sock",
             "crashLoopBackOff": {"maxContainerRestartPeriod": "1s"},
             "enableServer": False,
-            "evictionHard": {"nodefs.available": "1Mi"},
+            # No disk thresholds: after a restart, the stock kubelet may report pressure on these tmpfs mounts.
+            "evictionHard": {"memory.available": "1Mi"},
             "failSwapOn": False,
             "healthzPort": 0,
             "makeIPTablesUtilChains": False,
@@ -129,10 +129,13 @@ class Node:
 
     def _start(self, program: str, command: list[str]) -> None:
         with (self.settings.logs / f"{self.name}-{program}.log").open("ab") as log:
-            self._processes[program] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            # The kernel may share CPU time by session. A starved stock kubelet does little but its housekeeping.
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        self._processes[program] = process
 
     def start_runtime(self) -> None:
-        self._start("runtime", ["sh", "-c", f"exec {self.settings.runtime_command} {self.directory}/runtime"])
+        # On a busy machine, work then queues in the runtime, where the proxy sees that a call is under way.
+        self._start("runtime", ["sh", "-c", f"exec nice -n 5 {self.settings.runtime_command} {self.directory}/runtime"])
         wait_until(f"the runtime of {self.name} has its images and its network", self._is_runtime_ready)
 
     def _is_runtime_ready(self) -> bool:

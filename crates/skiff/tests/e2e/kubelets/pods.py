@@ -132,6 +132,9 @@ class PodGenerator:
         for name in ["main", "extra"][: 2 if self._chance(0.22) else 1]:
             self._spec["containers"].append(self._container(name, "regular"))
         containers = [*self._spec["initContainers"], *self._spec["containers"]]
+        if len(self._spec["containers"]) > 1:
+            # That failure would race with the start of the other container.
+            self._pod.faults = [fault for fault in self._pod.faults if fault != Fault("startup", "main", attempt=0)]
         self._add_resources(containers)
         self._add_pod_security_context()
         self._add_volumes(containers)
@@ -232,7 +235,8 @@ class PodGenerator:
                 continue
             container[f"{probe}Probe"] = {**self._handler(name, probe), "periodSeconds": 1, "timeoutSeconds": 60}
             container[f"{probe}Probe"]["failureThreshold"] = 1
-            if probe != "readiness":
+            # When the last container fails for good, the stock kubelet stops the whole pod, with the pod's grace period.
+            if probe != "readiness" and container.get("restartPolicy", self._spec["restartPolicy"]) != "Never":
                 container[f"{probe}Probe"].update(self._some_fields(0.3, {"terminationGracePeriodSeconds": [1]}))
             if probe == "startup" and self._chance(0.3):
                 self._pod.faults.append(Fault(probe, name, attempt=0))
@@ -250,12 +254,18 @@ class PodGenerator:
     def _add_resources(self, containers: list[Json]) -> None:
         """CPU requests are small, so that the pods that run at once fit a node of two cores."""
         qos_class = self._random.choices(["BestEffort", "Burstable", "Guaranteed"], [50, 43, 7])[0]
+        sidecar_limits: Json = {}
         for container in containers:
             if qos_class == "Guaranteed":
                 container["resources"] = {"limits": {"cpu": "50m", "memory": self._random.choice(["64Mi", "100M"])}}
             elif qos_class == "Burstable":
                 requests = self._some_fields(0.6, {"cpu": ["0", "1m", "7m", "0.0155"], "memory": ["0", "1Mi", "60Mi"]})
                 limits = self._some_fields(0.6, {"cpu": ["333m", "1", "1500m"], "memory": ["64Mi", "123456789"]})
+                # The stock kubelet takes an earlier sidecar's limit for that of an init container without one.
+                if container in self._spec["initContainers"]:
+                    limits = {**sidecar_limits, **limits}
+                if container["name"].startswith("sidecar"):
+                    sidecar_limits = limits
                 if "cpu" in limits:
                     requests.setdefault("cpu", "5m")
                 container["resources"] = {"requests": requests, "limits": limits}
@@ -347,8 +357,11 @@ class PodGenerator:
             },
         }
         claim_spec = {"accessModes": access_modes, "volumeName": name, "resources": {"requests": {"storage": "1Gi"}}}
-        self._pod.storage = (volume, {"metadata": {"name": self._name}, "spec": claim_spec})
-        return {"persistentVolumeClaim": {"claimName": self._name, "readOnly": self._chance(0.2)}}
+        claim_metadata = {"name": self._name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}}
+        self._pod.storage = (volume, {"metadata": claim_metadata, "spec": claim_spec})
+        # The stock kubelet ignores the PersistentVolume's own readOnly, and Skiff does not.
+        is_read_only = self._chance(0.2) or "readOnly" in source
+        return {"persistentVolumeClaim": {"claimName": self._name, "readOnly": is_read_only}}
 
     def _add_obstacle(self, container: Json) -> None:
         """At most one fault or mistake keeps a pod from starting."""

@@ -8,9 +8,8 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory, timestamp_pb2, wrappers_pb2
-
 from control_loops.kinds import Json
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory, timestamp_pb2, wrappers_pb2
 
 #: An instance of a message class that is built at run time.
 Message = Any

@@ -13,7 +13,7 @@ from control_loops.kinds import Json
 
 PROBES = ("startup", "liveness", "readiness")
 #: A held call goes on by itself after this time, so that a scenario that has failed leaves no thread behind.
-MAX_HOLD_SECONDS = 100
+MAX_HOLD_SECONDS = 200
 
 
 @dataclass(frozen=True)
@@ -108,6 +108,18 @@ class PodRecord:
         self.probes[target.name, probe] = request
         return self._fault_for(probe, target) is None
 
+    def _is_retry(self, call: Call) -> bool:
+        """How often a failure is retried depends on timing. Each attempt to create a container may pull its image again."""
+        earlier_calls = [earlier for earlier in self.calls if earlier.target.name == call.target.name]
+        if call.failed:
+            return any((earlier.operation, earlier.target, earlier.failed) == (call.operation, call.target, True) for earlier in earlier_calls)
+        if call.operation in ("NodeStageVolume", "NodePublishVolume"):
+            # After a restart, only the stock kubelet repeats these for volumes that are mounted.
+            return any(earlier.operation == call.operation and not earlier.failed for earlier in earlier_calls)
+        if call.operation != "PullImage" or not earlier_calls:
+            return False
+        return (earlier_calls[-1].operation, earlier_calls[-1].failed) in (("PullImage", False), ("CreateContainer", True))
+
     @contextmanager
     def call(self, operation: str, target: Instance, request: Json) -> Iterator[Call]:
         """Records a call and applies its fault. The caller must fail the call if it is marked as failed."""
@@ -115,10 +127,7 @@ class PodRecord:
             call = Call(operation, target, request, overlaps=list(self.in_flight))
             fault = self._fault_for(operation, target)
             call.failed = fault is not None and not fault.holds
-            # How often a failure is retried depends on timing.
-            is_retry = call.failed and any(
-                (earlier.operation, earlier.target, earlier.failed) == (operation, target, True) for earlier in self.calls
-            )
+            is_retry = self._is_retry(call)
             if not is_retry:
                 self.calls.append(call)
                 self.touch()

@@ -10,6 +10,7 @@ from control_loops.api import ApiError
 from .compare import Difference, KnownDifferences, compare_views
 from .node import Node
 from .pods import PodGenerator
+from .record import Instance
 from .side import Side
 from .steps import Step, StepGenerator
 from .view import Viewer
@@ -21,7 +22,8 @@ DIFFERENCE_QUIET_SECONDS = 6
 #: If a side does not look settled. It covers a retry by either kubelet.
 LONG_QUIET_SECONDS = 25
 BACKOFF_QUIET_SECONDS = 100
-STEP_TIMEOUT_SECONDS = 180
+MIN_QUIET_RELISTS = 15
+STEP_TIMEOUT_SECONDS = 300
 POLL_SECONDS = 0.4
 
 #: Waits until the kubelets or runtimes are down, calls its argument, and waits until they are back.
@@ -89,8 +91,30 @@ class Scenario:
         return bool(kinds & {"order", "running", "phases", "unsettled"})
 
     def _compare(self, step: Step) -> list[Difference]:
-        situation = "during a call" if any(side.is_held() for side in self._sides) else step.situation
-        return compare_views(situation, *(Viewer(side).view() for side in self._sides))
+        return compare_views(self._situations(step), *(Viewer(side).view() for side in self._sides))
+
+    def _situations(self, step: Step) -> list[str]:
+        """What a known difference can be confined to."""
+        stock = self._sides[-1]
+        situations = [step.situation] if step.situation else []
+        held = sorted({operation for side in self._sides for operation in side.held_operations()})
+        if held:
+            situations.append("during a call")
+        if stock.is_deleted:
+            situations += ["deleted", *(f"deleted during {operation}" for operation in held)]
+            if "Running" not in stock.record.phases:
+                situations.append("deleted while pending")
+        if any(fault.operation == "NodeUnpublishVolume" for fault in list(stock.record.faults_hit)):
+            situations.append("volume is stuck")
+        if stock.record.pod["spec"]["terminationGracePeriodSeconds"] == 0:
+            situations.append("no grace period")
+        if "initContainers" in stock.record.pod["spec"] and Instance("", 1) in list(stock.record.instances.values()):
+            situations.append("initialized twice")
+        if step.during_restart and stock.was_deleted_at_once:
+            situations.append("orphaned")
+        if "resources" in stock.record.pod["spec"]:
+            situations.append("pod-level resources")
+        return situations
 
     def _settle(self, step: Step) -> list[Difference]:
         deadline = time.monotonic() + STEP_TIMEOUT_SECONDS
@@ -103,10 +127,7 @@ class Scenario:
             if quiet < SHORT_QUIET_SECONDS * self._patience or any(side.record.pod is None for side in self._sides):
                 continue
             looks_settled = all(side.looks_settled() and step.has_effect(side) for side in self._sides)
-            if looks_settled:
-                is_final = quiet > DIFFERENCE_QUIET_SECONDS * self._patience
-            else:
-                is_final = quiet > (BACKOFF_QUIET_SECONDS if step.ends_backoff else LONG_QUIET_SECONDS)
+            is_final = self._has_waited_enough(step, quiet, looks_settled)
             if not is_final and (not looks_settled or time.monotonic() < compare_at):
                 continue
             call_counts = [len(side.record.calls) for side in self._sides]
@@ -118,6 +139,13 @@ class Scenario:
             compare_at = time.monotonic() + 3
         last_calls = (", ".join(call.operation for call in side.record.calls[-8:]) for side in self._sides)
         return [Difference("unsettled", *last_calls)]
+
+    def _has_waited_enough(self, step: Step, quiet: float, looks_settled: bool) -> bool:
+        """On a busy machine time passes without progress, so the stock kubelet's rounds are counted too."""
+        relists = self._sides[-1].node.proxy.relists_within(quiet)
+        if looks_settled:
+            return min(quiet, relists) > DIFFERENCE_QUIET_SECONDS * self._patience
+        return relists > MIN_QUIET_RELISTS and quiet > (BACKOFF_QUIET_SECONDS if step.ends_backoff else LONG_QUIET_SECONDS)
 
     def _clean_up(self) -> None:
         for side in self._sides:

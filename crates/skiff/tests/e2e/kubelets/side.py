@@ -10,7 +10,7 @@ from control_loops.kinds import Json
 
 from . import cgroups
 from .node import Node
-from .pods import GeneratedPod
+from .pods import LONG_GRACE_SECONDS, GeneratedPod
 from .record import Fault, container_statuses
 
 #: The waiting reasons that follow from `CONTAINER_MISTAKES`.
@@ -25,6 +25,8 @@ class Side:
         self._path = f"{node.namespace_path}/pods/{name}"
         self.record = node.add_record(name, generated.faults, generated.listening)
         self.is_deleted = False
+        #: Without a grace period, so that the API server has not waited for the kubelet.
+        self.was_deleted_at_once = False
         #: The number of calls that earlier steps have compared.
         self.compared_calls = 0
 
@@ -45,6 +47,7 @@ class Side:
 
     def delete(self, grace_seconds: int | None) -> None:
         self.is_deleted = True
+        self.was_deleted_at_once = 0 in (grace_seconds, self._generated.manifest["spec"]["terminationGracePeriodSeconds"])
         response = self.node.api.send("DELETE", self._path, {"gracePeriodSeconds": grace_seconds})
         if not response.ok and response.code != 404:
             raise ApiError(f"failed to delete {self._path}: {response.body}")
@@ -69,8 +72,15 @@ class Side:
     def blocking_fault(self) -> Fault | None:
         return next((fault for fault in list(self.record.faults_hit) if fault.blocks_start), None)
 
+    def held_operations(self) -> list[str]:
+        return [call.operation for call in self.record.in_flight if call.held and call.operation != "preStop"]
+
     def is_held(self) -> bool:
-        return any(call.held for call in self.record.in_flight if call.operation != "preStop")
+        return bool(self.held_operations())
+
+    def has_short_grace_period(self) -> bool:
+        spec_seconds = self.record.pod["spec"]["terminationGracePeriodSeconds"]
+        return bool(min(spec_seconds, self.record.pod["metadata"].get("deletionGracePeriodSeconds", spec_seconds)) < LONG_GRACE_SECONDS)
 
     def has_mistake(self) -> bool:
         reasons = (status["state"].get("waiting", {}).get("reason") for status in container_statuses(self.record.pod))
@@ -100,7 +110,11 @@ class Side:
         if not all(self._is_status_current(spec) for spec in self.specs()):
             return False
         running = [spec["name"] for spec in self.running_containers()]
-        if self.blocking_fault() or self.has_mistake() or any(name.startswith("init") for name in running):
+        fault = self.blocking_fault()
+        if fault and fault.operation in ("PullImage", "CreateContainer"):
+            # The stock kubelet reports the failure only in its next sync.
+            return "message" in self.status_of(fault.container)["state"].get("waiting", {})
+        if fault or self.has_mistake() or any(name.startswith("init") for name in running):
             return True
         has_regular = any(spec["name"] in running for spec in record.pod["spec"]["containers"])
         return has_regular and not any(self._awaits_start(spec) for spec in self.specs())

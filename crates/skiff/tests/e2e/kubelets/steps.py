@@ -50,7 +50,7 @@ class StepGenerator:
             yield self._delete()
         for fault in sorted(self._side.record.faults_hit, key=str):
             if fault.holds and self._side.is_held() or fault.operation == "NodeUnpublishVolume":
-                yield self._lift(fault, "deleted during a call" if fault.blocks_start else "")
+                yield self._lift(fault, "call has returned" if fault.blocks_start else "")
 
     def _next_step(self) -> Step | None:
         side = self._side
@@ -80,10 +80,11 @@ class StepGenerator:
         spec = self._side.record.pod["spec"]
         choices = [
             (6, self._exit(container, self._random.choice([0, 1, 3]))),
-            (1.5, self._kill_sandbox()),
             (1, self._change_image(container)),
             (0.7, self._exceed_deadline()),
         ]
+        if _survives_sandbox_predictably(spec):
+            choices.append((1.5, self._kill_sandbox()))
         if "livenessProbe" in container:
             choices.append((15, self._fail_liveness(name)))
         if "readinessProbe" in container:
@@ -141,7 +142,7 @@ class StepGenerator:
 
     def _kill_sandbox(self) -> Step:
         checks = [self._has_ended(spec["name"]) for spec in self._side.running_containers()]
-        return Step("the sandbox dies", Side.kill_sandbox, lambda side: all(check(side) for check in checks), "sandbox died")
+        return Step("the sandbox dies", Side.kill_sandbox, lambda side: all(check(side) for check in checks))
 
     def _change_image(self, container: Json) -> Step:
         name = container["name"]
@@ -172,7 +173,8 @@ class StepGenerator:
     def _resize(self, container: Json) -> Step:
         name = container["name"]
         resource = self._random.choice(sorted(container["resources"]["limits"]))
-        value = {"cpu": self._random.choice(["250m", "1750m"]), "memory": self._random.choice(["62Mi", "150Mi"])}[resource]
+        # The stock kubelet lowers no memory limit before it has statistics of the container, which takes a minute here.
+        value = self._random.choice(["250m", "1750m"]) if resource == "cpu" else "150Mi"
         patch = {"spec": {_list_of(name): [{"name": name, "resources": {"limits": {resource: value}}}]}}
 
         def is_resized(side: Side) -> bool:
@@ -184,6 +186,18 @@ class StepGenerator:
         is_long = self._side.record.pod["spec"]["terminationGracePeriodSeconds"] >= LONG_GRACE_SECONDS
         grace_seconds = self._random.choice([None, None, None, 0, 1, 90 if is_long else None])
         return Step(f"delete the pod with the grace period {grace_seconds}", lambda side: side.delete(grace_seconds))
+
+
+def _survives_sandbox_predictably(spec: Json) -> bool:
+    """The stock kubelet restarts every container in the new sandbox, whatever its own restartPolicy. After init containers,
+    however, it decides again by the exit code that the sandbox's death caused. It also counts the restarts of every init
+    container but the first from zero again.
+    """
+    init_containers = spec.get("initContainers", [])
+    containers = [container for container in [*init_containers, *spec["containers"]] if not container["name"].startswith("sidecar")]
+    if len(init_containers) > 1 or any("restartPolicy" in container for container in containers):
+        return False
+    return not init_containers or spec["restartPolicy"] != "OnFailure"
 
 
 def _list_of(container: str) -> str:

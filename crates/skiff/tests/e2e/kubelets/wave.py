@@ -1,6 +1,7 @@
 """Runs scenarios side by side. Those that include a restart share one, at a moment when no other is under way."""
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -16,6 +17,8 @@ from .scenario import Outcome, Scenario, includes_restart
 #: The seeds of one block run in one wave, and share what is restarted.
 BLOCK_SIZE = 100
 RESTARTED_PROGRAMS = [("kubelet", "runtime"), ("kubelet",), ("runtime",)]
+#: A kubelet may still count a pod that has just ended, so the QoS cgroups are read again while they differ.
+QOS_ATTEMPTS = 6
 
 _marker_numbers = count()
 
@@ -96,11 +99,16 @@ class Wave:
             arrive()
 
     def _compare_qos_cgroups(self) -> list[Difference]:
-        wait_for_kubelets(self._nodes)
         differences: list[Difference] = []
-        for group in cgroups.QOS_GROUPS:
-            files = (cgroups.read_files(f"{node.settings.cgroup_root}/{group}") for node in self._nodes)
-            differences += compare_fields(f"cgroup {group} ", *files)
+        for attempt in range(QOS_ATTEMPTS):
+            time.sleep(attempt)
+            wait_for_kubelets(self._nodes)
+            differences = []
+            for group in cgroups.QOS_GROUPS:
+                files = (cgroups.read_files(f"{node.settings.cgroup_root}/{group}") for node in self._nodes)
+                differences += compare_fields(f"cgroup {group} ", *files)
+            if all(self._known.match(difference.signature) for difference in differences):
+                break
         return differences
 
     def _restart(self) -> None:

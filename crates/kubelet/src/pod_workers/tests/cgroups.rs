@@ -1,0 +1,24 @@
+//! When a worker writes the limits of its pod's cgroup.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_refresh_of_volumes_does_not_undo_a_resize_in_progress() {
+    let mut node = Node::idle();
+    let root = tempfile::tempdir().expect("a directory");
+    node.cpu_hierarchy = Some(root.path().to_owned());
+    node.start(&Config::new("node-1", node._data.path()));
+    let limited = |cpu: &str| json!({"resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": cpu}}});
+    let path = node.pod(limited("250m"), json!({}));
+    node.status(&path, "ready", is_ready).await;
+    let quota = root.path().join("k/kubepods/burstable/podu/cpu.cfs_quota_us");
+    assert_eq!(std::fs::read_to_string(&quota).expect("a file"), "25000");
+
+    // What a resize writes before it updates the container. A change of labels refreshes the volumes.
+    std::fs::write(&quota, "175000").expect("written");
+    let mut pod = node.api.get(&path).expect("it is there");
+    pod["metadata"]["labels"] = json!({"tier": "web"});
+    node.api.put(&path, pod);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(std::fs::read_to_string(&quota).expect("a file"), "175000");
+}

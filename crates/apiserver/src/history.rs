@@ -28,11 +28,22 @@ pub struct ObjectChange {
     pub after: Option<Bytes>,
 }
 
-/// An authorized request for the history of one object.
+/// The changes that a query selects.
+#[derive(Clone, Debug)]
+pub enum HistoryScope {
+    /// All changes of the object with this key in the store.
+    Object(String),
+    /// The deletions of the objects whose keys have this prefix.
+    DeletionsBelow(String),
+}
+
+/// An authorized request for the history of an object or a collection.
 #[derive(Clone, Debug)]
 pub struct HistoryQuery {
-    /// The object's key in the store.
-    pub key: String,
+    /// The changes to read.
+    pub scope: HistoryScope,
+    /// Leaves out the changes up to this revision.
+    pub above_revision: u64,
     /// The user may not see changes before this time.
     pub not_before: Timestamp,
     /// Continues an earlier response with the changes below this revision.

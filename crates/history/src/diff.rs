@@ -102,7 +102,7 @@ impl Differ {
 
     /// Items are matched by name if they have unique ones and kept their order, and else by position.
     fn items(&mut self, path: &str, old: &[Value], new: &[Value]) {
-        let named = names(old).zip(names(new)).filter(|(old, new)| {
+        let named = names(old, "name").zip(names(new, "name")).filter(|(old, new)| {
             let kept = old.iter().filter(|name| new.contains(name));
             !self.hide && kept.eq(new.iter().filter(|name| old.contains(name)))
         });
@@ -131,8 +131,9 @@ impl Differ {
     }
 }
 
-fn names(items: &[Value]) -> Option<Vec<&str>> {
-    let names: Vec<&str> = items.iter().map(|item| item["name"].as_str()).collect::<Option<_>>()?;
+/// The values of a field in a list's items, if each has one of its own.
+pub fn names<'a>(items: &'a [Value], field: &str) -> Option<Vec<&'a str>> {
+    let names: Vec<&str> = items.iter().map(|item| item[field].as_str()).collect::<Option<_>>()?;
     (names.iter().collect_btree::<BTreeSet<_>>().len() == names.len()).then_some(names)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
-use apiserver::history::{History, HistoryQuery, ObjectChange};
+use apiserver::history::{History, HistoryQuery, HistoryScope, ObjectChange};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::json;
@@ -213,7 +213,7 @@ impl State {
         if close { outcome.and(writer.close()) } else { outcome }
     }
 
-    /// One page of an object's changes, newest first. Damaged records are skipped, and the response reports that.
+    /// One page of changes, newest first. Damaged records are skipped, and the response reports that.
     fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
         let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
         let oldest = oldest.max(query.not_before.as_second());
@@ -229,9 +229,18 @@ impl State {
             }
             let mut content = record::parse(&file);
             is_complete &= !content.is_damaged;
+            let newest = content.records.iter().map(|record| record.revision).max();
+            if newest.is_some_and(|newest| newest <= query.above_revision) {
+                break;
+            }
             content.records.retain(|record| {
-                record.key == query.key.as_bytes()
+                let is_selected = match &query.scope {
+                    HistoryScope::Object(key) => record.key == key.as_bytes(),
+                    HistoryScope::DeletionsBelow(prefix) => record.key.starts_with(prefix.as_bytes()),
+                };
+                is_selected
                     && record.time >= oldest
+                    && record.revision > query.above_revision
                     && record.revision < query.below_revision
             });
             content.records.stable_sort_by_key(|record| std::cmp::Reverse(record.revision));
@@ -244,6 +253,9 @@ impl State {
                     is_complete = false;
                     continue;
                 };
+                if matches!(query.scope, HistoryScope::DeletionsBelow(_)) && change.after.is_some() {
+                    continue;
+                }
                 out.extend((count > 0).then_some(b','));
                 write_item(&change, &mut out);
                 (count, last) = (count + 1, change.revision);
@@ -311,8 +323,13 @@ mod tests {
         assert!(!file.windows(7).any(|window| window == b"hunter2"));
         let recorder = start();
         let page = async |below_revision, not_before| {
-            let query =
-                HistoryQuery { key: "/a".to_owned(), not_before, below_revision, is_confidential: false };
+            let query = HistoryQuery {
+                scope: HistoryScope::Object("/a".to_owned()),
+                above_revision: 0,
+                not_before,
+                below_revision,
+                is_confidential: false,
+            };
             let page: Value =
                 serde_json::from_slice(&recorder.read(query).await.expect("read")).expect("JSON");
             json!([

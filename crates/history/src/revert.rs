@@ -1,14 +1,209 @@
-//! The object that a revert writes.
+//! `skiff history --revert`: undoes a change, puts back a revision, or recreates a deleted object.
 
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::terminal::escape;
+use http::Method;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
+use why::command::print;
+
+use crate::intent::{self, NoIntent};
+use crate::target::{Target, status_code};
+use crate::timeline::{self, Entry};
+use crate::{bindings, diff, text, undo};
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
 /// The fields that an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
 const KEPT_METADATA: [&str; 4] = ["uid", "resourceVersion", "finalizers", "ownerReferences"];
-/// The fields that the server derives from a Job's UID, and rejects on another Job.
-const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
+/// Counters of rollouts, which advance whatever the user writes.
+const ROLLOUT_COUNTERS: [&str; 2] =
+    ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
+/// Attempts at a write that conflicts with controllers' writes, or at a Service whose addresses are taken.
+const MAX_ATTEMPTS: usize = 10;
+
+/// The flags that apply to every revert.
+#[derive(Clone, Copy)]
+pub struct Options {
+    pub is_dry_run: bool,
+    pub show_secrets: bool,
+}
+
+impl Options {
+    /// The end of a line that reports a write.
+    pub fn suffix(self) -> &'static str {
+        if self.is_dry_run { " (dry run)" } else { "" }
+    }
+}
+
+/// What a revert does to an existing object.
+enum Edit<'a> {
+    /// Replaces all that users own.
+    Restore(&'a Value),
+    /// Takes back one change, and keeps later ones.
+    Undo { before: &'a Value, after: &'a Value },
+}
+
+impl Edit<'_> {
+    fn apply(&self, current: &Value) -> Result<Value> {
+        let version = match *self {
+            Edit::Restore(version) => version.clone(),
+            Edit::Undo { before, after } => {
+                ensure!(
+                    before["apiVersion"] == after["apiVersion"],
+                    "the change also converted it to another API version; give --revert a revision"
+                );
+                undo::undo(&user_fields(before), &user_fields(after), &desired(current, None))?
+            }
+        };
+        Ok(desired(&version, Some(current)))
+    }
+}
+
+/// Reverts to a revision, or else undoes the last change that was not a controller's.
+pub async fn run(target: &Target, revision: Option<u64>, options: Options) -> Result<()> {
+    let current = target.current(&target.path()).await?;
+    let Some(revision) = revision else { return undo_last_change(target, current.as_ref(), options).await };
+    let (version, is_confidential) = target.version(revision).await?;
+    if current.is_none() {
+        return recreate_revision(target, &version, revision, options).await;
+    }
+    let label = target.label();
+    let heading = format!("Reverting {label} to revision {revision}");
+    print(&match update(target, &Edit::Restore(&version), &heading, is_confidential, options).await? {
+        Outcome::Written => format!("{label} reverted to revision {revision}{}.\n", options.suffix()),
+        Outcome::Unchanged => format!("{label} already is as at revision {revision}.\n"),
+    })
+}
+
+async fn undo_last_change(target: &Target, current: Option<&Value>, options: Options) -> Result<()> {
+    let label = target.label();
+    ensure_not_deleting(target, current)?;
+    let changes = target.changes(&|entries| entries.iter().any(intent::ends_search)).await?;
+    let entry = intent::last_change(&changes.entries, current).map_err(|reason| match reason {
+        NoIntent::NotRecorded => anyhow::anyhow!("no change of {label} by a user is recorded"),
+        NoIntent::Gap => {
+            anyhow::anyhow!(
+                "the last change of {label} was not recorded by this server; give --revert a revision"
+            )
+        }
+    })?;
+    let Entry { before: Some(before), before_revision: Some(before_revision), .. } = entry else {
+        bail!(
+            "the last change of {label}, apart from controllers', is its creation; give --revert a revision"
+        );
+    };
+    let Some(after) = &entry.after else {
+        return recreate_revision(target, before, *before_revision, options).await;
+    };
+    let revision = entry.revision;
+    ensure!(
+        user_fields(before) != user_fields(after),
+        "revision {revision} of {label} changed only metadata that a revert keeps, such as finalizers or owners"
+    );
+    let heading =
+        escape(&format!("Undoing revision {revision}, written at {} by {}", entry.time, entry.user));
+    print(&match update(target, &Edit::Undo { before, after }, &heading, changes.is_confidential, options)
+        .await?
+    {
+        Outcome::Written => format!("{label} reverted: revision {revision} is undone{}.\n", options.suffix()),
+        Outcome::Unchanged => format!("{label} is unchanged: revision {revision} is already undone.\n"),
+    })
+}
+
+enum Outcome {
+    Written,
+    Unchanged,
+}
+
+/// Prints the fields that the edit changes, and then writes it.
+async fn update(
+    target: &Target,
+    edit: &Edit<'_>,
+    heading: &str,
+    is_confidential: bool,
+    options: Options,
+) -> Result<Outcome> {
+    let (Edit::Restore(version) | Edit::Undo { before: version, .. }) = edit;
+    let path = target.path_for(version);
+    let failed = || format!("cannot revert {}", target.label());
+    let mut announced = None;
+    for _ in 0..MAX_ATTEMPTS {
+        let current = target.current(&path).await?;
+        let current =
+            current.context("it is gone, or that API version is no longer served").with_context(failed)?;
+        ensure_not_deleting(target, Some(&current))?;
+        let wanted = edit.apply(&current).with_context(failed)?;
+        // The object that is written lacks what the server maintains, which is no change.
+        let comparable = desired(&current, Some(&current));
+        let fields = diff::changes(&comparable, &wanted, false);
+        match &announced {
+            None if fields.is_empty() => return Ok(Outcome::Unchanged),
+            None => {
+                let shown = diff::changes(&comparable, &wanted, is_confidential && !options.show_secrets);
+                print(&format!("{heading}:\n{}", text::fields(&shown)))?;
+                announced = Some(fields);
+            }
+            // A retry may only do what was printed.
+            Some(announced) if *announced != fields => break,
+            Some(_) => {}
+        }
+        match target.write(Method::PUT, &path, &wanted, options.is_dry_run).await {
+            Err(error) if status_code(&error) == Some(409) => {}
+            written => return written.map(|()| Outcome::Written).with_context(failed),
+        }
+    }
+    bail!("{}: it was changed in the meantime; try again", failed())
+}
+
+pub fn ensure_not_deleting(target: &Target, current: Option<&Value>) -> Result<()> {
+    ensure!(
+        !current.is_some_and(timeline::is_deleting),
+        "{} is being deleted, which cannot be undone; revert it once it is gone",
+        target.label()
+    );
+    Ok(())
+}
+
+async fn recreate_revision(target: &Target, version: &Value, revision: u64, options: Options) -> Result<()> {
+    recreate(target, version, options).await?;
+    print(&format!("{} recreated from revision {revision}{}.\n", target.label(), options.suffix()))?;
+    if target.is_namespace() {
+        eprintln!(
+            "Note: it is empty. --contents lists the objects that it held, and --contents --revert recreates them."
+        );
+    }
+    Ok(())
+}
+
+/// Creates a deleted object again, and warns of what does not come back with it.
+pub async fn recreate(target: &Target, version: &Value, options: Options) -> Result<()> {
+    let label = target.label();
+    let failed = || format!("cannot recreate {label}");
+    let mut object = desired(version, None);
+    let mut warnings = bindings::release(&target.client, version, &mut object).await.with_context(failed)?;
+    let path = target.path_for(version);
+    let collection = path.rsplit_once('/').map_or("", |(collection, _)| collection);
+    let mut attempts = 1;
+    while let Err(error) = target.write(Method::POST, collection, &object, options.is_dry_run).await {
+        match bindings::release_taken_address(&mut object, &error.to_string()) {
+            Some(warning) if attempts < MAX_ATTEMPTS => warnings.push(warning),
+            _ => return Err(anyhow::Error::new(error).context(failed())),
+        }
+        attempts += 1;
+    }
+    for warning in warnings {
+        eprintln!("Warning: {label}: {}", escape(&warning));
+    }
+    Ok(())
+}
+
+/// The part of a state that an undo compares.
+fn user_fields(state: &Value) -> Value {
+    let mut object = desired(state, None);
+    bindings::remove_keys(&mut object, "/metadata/annotations", &ROLLOUT_COUNTERS);
+    object
+}
 
 /// An old version as it is written over `current`, or as it is created again. A new object has no owners: if they are
 /// gone, the garbage collector would delete it at once.
@@ -27,16 +222,7 @@ pub fn desired(version: &Value, current: Option<&Value>) -> Value {
         object.extend(current.get("status").map(|status| ("status".to_owned(), status.clone())));
     }
     object.insert("metadata".to_owned(), metadata.into());
-    let mut object = Value::Object(object);
-    let is_job = object["apiVersion"] == "batch/v1" && object["kind"] == "Job";
-    if is_job && current.is_none() && object["spec"]["manualSelector"] != true {
-        for labels in ["/metadata/labels", "/spec/template/metadata/labels", "/spec/selector/matchLabels"] {
-            if let Some(labels) = object.pointer_mut(labels).and_then(Value::as_object_mut) {
-                labels.retain(|key, _| !JOB_LABELS.contains(&key.as_str()));
-            }
-        }
-    }
-    object
+    Value::Object(object)
 }
 
 #[cfg(test)]

@@ -68,13 +68,17 @@ impl Row<'_> {
     }
 }
 
+/// Whether an object is marked for deletion.
+pub fn is_deleting(object: &Value) -> bool {
+    object["metadata"]["deletionTimestamp"].is_string()
+}
+
 /// What happened between two states; `None` if they are the same.
 pub fn transition(
     before: Option<&Value>,
     after: Option<&Value>,
     hide: bool,
 ) -> Option<(&'static str, Vec<FieldChange>)> {
-    let is_deleting = |object: &Value| object["metadata"]["deletionTimestamp"].is_string();
     Some(match (before, after) {
         (None, None) => return None,
         (None, Some(_)) => ("created", Vec::new()),
@@ -108,7 +112,7 @@ pub fn rows<'a>(entries: &'a [Entry], current: Option<&Value>, hide: bool) -> Ve
 }
 
 /// Whether `current` may be newer than the result of an entry. Objects in different versions cannot be compared.
-pub fn may_have_changed(last: &Entry, current: Option<&Value>) -> bool {
+fn may_have_changed(last: &Entry, current: Option<&Value>) -> bool {
     current.is_none_or(|current| {
         let revision =
             current["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok());

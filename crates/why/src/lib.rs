@@ -30,6 +30,6 @@ mod workloads;
 pub use explanation::{Cause, Explanation};
 pub use kubeconfig::{KubeconfigFlags, Session};
 pub use query::{ObjectQuery, explain_object, troubled};
-pub use reader::{Error, ResourcePath, discover, read};
+pub use reader::{Error, ResourcePath, discover, discover_namespaced, read};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

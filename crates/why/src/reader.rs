@@ -186,6 +186,41 @@ pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Err
     Err(Error::NoSuchKind(wanted))
 }
 
+/// The namespaced resources that can be listed and created, each in its preferred version.
+pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, Error> {
+    let core = client.list_core_api_versions_aggregated().await?;
+    let others = client.list_api_groups_aggregated().await?;
+    let mut found = Vec::new();
+    for group in core.items.iter().chain(&others.items) {
+        let root = match group.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()) {
+            None | Some("") => "/api".to_owned(),
+            Some(name) => format!("/apis/{name}"),
+        };
+        let mut plurals = Vec::new();
+        for version in &group.versions {
+            let version_name = version.version.as_deref().unwrap_or_default();
+            for resource in &version.resources {
+                let plural = resource.resource.as_deref().unwrap_or_default();
+                let supports = |wanted: &str| resource.verbs.iter().any(|verb| verb == wanted);
+                let is_namespaced = resource.scope.as_deref() == Some("Namespaced");
+                if is_namespaced && supports("list") && supports("create") && !plurals.contains(&plural) {
+                    plurals.push(plural);
+                    found.push(ResourcePath {
+                        path: format!("{root}/{version_name}/{{}}{plural}"),
+                        kind: resource
+                            .response_kind
+                            .as_ref()
+                            .and_then(|kind| kind.kind.clone())
+                            .unwrap_or_default(),
+                        is_namespaced,
+                    });
+                }
+            }
+        }
+    }
+    Ok(found)
+}
+
 /// Lists objects. On failure, returns none and records the error in `unseen`.
 async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
     match api.list(&ListParams::default()).await {

@@ -1,6 +1,7 @@
 //! Which writes go into the history, and who may read it.
 //!
-//! `GET …/NAME?history=true` is authorized as a `get` of the object, whether or not that still exists.
+//! `GET …/NAME?history=true` is authorized as a `get` of the object, whether or not that still exists. On a collection,
+//! the parameter selects the deletions of its objects, and is authorized as a `list`.
 
 use api_machinery::status::ApiError;
 use api_machinery::{clock, meta};
@@ -13,7 +14,7 @@ use super::context::Registry;
 use super::reply::Reply;
 use crate::authz::node::NODES;
 use crate::call::ResourceCall;
-use crate::history::{HistoryQuery, ObjectChange};
+use crate::history::{HistoryQuery, HistoryScope, ObjectChange};
 use crate::limits;
 use crate::types::{Decision, Lookup, RequestInfo};
 use crate::watch::Cached;
@@ -75,7 +76,7 @@ pub fn record(
     });
 }
 
-/// Serves the history of an object.
+/// Serves the history of an object, or the deletions in a collection.
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let (group, plural) = call.names();
     let history =
@@ -91,14 +92,31 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         Some(token) => token.parse().map_err(|_| ApiError::bad_request("invalid continue token"))?,
         None => u64::MAX,
     };
+    let above_revision = match call.query.get("sinceRevision") {
+        Some(text) => text.parse().map_err(|_| ApiError::bad_request("sinceRevision must be a revision"))?,
+        None => 0,
+    };
     let query = HistoryQuery {
-        key: call.store_key(),
+        scope: scope(call)?,
+        above_revision,
         not_before: visible_since(registry, call).await?,
         below_revision,
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
     history.read(query).await.map(Reply::json)
+}
+
+fn scope(call: &ResourceCall) -> Result<HistoryScope, ApiError> {
+    if call.info.verb != "list" {
+        return Ok(HistoryScope::Object(call.store_key()));
+    }
+    // A list may have been authorized for the selected objects only, and the history is not filtered.
+    if !call.info.label_selector.is_empty() || !call.info.field_selector.is_empty() {
+        return Err(ApiError::bad_request("the history of a collection does not support selectors"));
+    }
+    // Without a name, the key ends with the slash after the resource or the namespace.
+    Ok(HistoryScope::DeletionsBelow(call.store_key()))
 }
 
 /// A permission in a namespace does not extend to an earlier namespace of the same name, which may have been another

@@ -1,0 +1,218 @@
+//! Releases a deleted object from what controllers and the server had bound it to, so that it works when it is recreated.
+
+use anyhow::{Result, ensure};
+use api_machinery::names;
+use kube::Client;
+use serde_json::Value;
+
+use crate::target::read_optional;
+
+/// The labels that the server derives from a Job's UID, and rejects on another Job.
+const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
+const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// With these, the volume controller takes a new PVC for one that has lost its volume, or provisions on the old node.
+const PVC_BINDING_ANNOTATIONS: [&str; 5] = [
+    BOUND_BY_CONTROLLER,
+    "pv.kubernetes.io/bind-completed",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "volume.kubernetes.io/selected-node",
+    "volume.kubernetes.io/storage-provisioner",
+];
+const ANNOTATIONS: &str = "/metadata/annotations";
+
+/// Removes fields of the map at a JSON pointer.
+pub fn remove_keys(object: &mut Value, pointer: &str, keys: &[&str]) {
+    if let Some(fields) = object.pointer_mut(pointer).and_then(Value::as_object_mut) {
+        fields.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}
+
+/// Edits `object`, which recreates `version`. Returns warnings about what does not come back.
+pub async fn release(client: &Client, version: &Value, object: &mut Value) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    let namespace = &version["metadata"]["namespace"];
+    match (text(&version["apiVersion"]), text(&version["kind"])) {
+        ("v1", "PersistentVolumeClaim") => {
+            let volume = read_named(client, "persistentvolumes", None, &version["spec"]["volumeName"]).await;
+            warnings.extend(match volume {
+                Ok(volume) => release_pvc(object, volume.as_ref()),
+                Err(error) => {
+                    release_pvc(object, None);
+                    Some(format!("it may not get its old volume, which cannot be read: {error}"))
+                }
+            });
+        }
+        ("v1", "PersistentVolume") => {
+            let reference = &version["spec"]["claimRef"];
+            let pvc = read_named(
+                client,
+                "persistentvolumeclaims",
+                Some(&reference["namespace"]),
+                &reference["name"],
+            );
+            warnings.extend(release_volume(object, pvc.await?.as_ref()));
+        }
+        ("v1", "Secret") if version["type"] == "kubernetes.io/service-account-token" => {
+            let name = &version["metadata"]["annotations"]["kubernetes.io/service-account.name"];
+            // The token controller deletes a Secret whose account is missing or has another UID.
+            let account = read_named(client, "serviceaccounts", Some(namespace), name).await?;
+            ensure!(account.is_some(), "its ServiceAccount {name} does not exist; recreate that first");
+            remove_keys(object, ANNOTATIONS, &["kubernetes.io/service-account.uid"]);
+            remove_keys(object, "/data", &["ca.crt", "namespace", "token"]);
+            let labels = ["kubernetes.io/legacy-token-invalid-since", "kubernetes.io/legacy-token-last-used"];
+            remove_keys(object, "/metadata/labels", &labels);
+            warnings.push("it gets a new token; copies of the old one may not work".to_owned());
+        }
+        ("v1", "Pod") => release_pod(version, object),
+        ("batch/v1", "Job") if version["spec"]["manualSelector"] != true => {
+            for labels in ["/metadata/labels", "/spec/template/metadata/labels", "/spec/selector/matchLabels"]
+            {
+                remove_keys(object, labels, &JOB_LABELS);
+            }
+        }
+        _ => {}
+    }
+    for owner in version["metadata"]["ownerReferences"].as_array().into_iter().flatten() {
+        warnings.push(format!(
+            "it no longer has the owner {} {}",
+            text(&owner["kind"]),
+            text(&owner["name"])
+        ));
+    }
+    Ok(warnings)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Reads the core object that a reference names. An absent or invalid name refers to nothing.
+async fn read_named(
+    client: &Client,
+    plural: &str,
+    namespace: Option<&Value>,
+    name: &Value,
+) -> Result<Option<Value>, why::Error> {
+    if !namespace.into_iter().chain([name]).all(|part| names::is_dns1123_subdomain(text(part)).is_empty()) {
+        return Ok(None);
+    }
+    let scope = namespace.map(|namespace| format!("namespaces/{}/", text(namespace))).unwrap_or_default();
+    read_optional(client, &format!("/api/v1/{scope}{plural}/{}", text(name))).await
+}
+
+/// A PVC returns to its volume if that still has its data, and otherwise gets a new one.
+fn release_pvc(pvc: &mut Value, volume: Option<&Value>) -> Option<String> {
+    let was_bound_by_controller = pvc["metadata"]["annotations"].get(BOUND_BY_CONTROLLER).is_some();
+    remove_keys(pvc, ANNOTATIONS, &PVC_BINDING_ANNOTATIONS);
+    let name = pvc["spec"]["volumeName"].as_str()?.to_owned();
+    if let Some(volume) = volume.filter(|volume| !crate::timeline::is_deleting(volume)) {
+        let reference = &volume["spec"]["claimRef"];
+        let is_ours = ["namespace", "name"].iter().all(|field| reference[field] == pvc["metadata"][field]);
+        if reference.is_null() || (is_ours && text(&reference["uid"]).is_empty()) {
+            return None;
+        }
+        // A released volume is never bound again while it names the UID of the deleted PVC.
+        if is_ours && volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain" {
+            return Some(format!(
+                "it stays Pending until its retained volume is made available: \
+                 kubectl patch pv {name} -p '{{\"spec\":{{\"claimRef\":{{\"uid\":null}}}}}}'"
+            ));
+        }
+    }
+    if !was_bound_by_controller {
+        return Some(format!(
+            "it stays Pending until the PersistentVolume {name}, which it names, is available"
+        ));
+    }
+    remove_keys(pvc, "/spec", &["volumeName"]);
+    Some(format!("it gets a new volume, without the data of {name}"))
+}
+
+/// A volume whose `claimRef` has the UID of a deleted PVC would be reclaimed at once. The name stays, so that no other
+/// PVC gets the data.
+fn release_volume(volume: &mut Value, pvc: Option<&Value>) -> Option<String> {
+    let uid = volume["spec"]["claimRef"].get("uid")?;
+    if pvc.is_some_and(|pvc| pvc["metadata"]["uid"] == *uid) {
+        return None;
+    }
+    remove_keys(volume, "/spec/claimRef", &["resourceVersion", "uid"]);
+    remove_keys(volume, ANNOTATIONS, &[BOUND_BY_CONTROLLER]);
+    (volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete").then(|| {
+        "its reclaim policy is Delete, so its storage may be gone, and then pods cannot use it".to_owned()
+    })
+}
+
+/// A pod is scheduled again, unless its author chose the node.
+fn release_pod(version: &Value, pod: &mut Value) {
+    // The scheduler's binding has no field manager.
+    let mut managers = version["metadata"]["managedFields"].as_array().into_iter().flatten();
+    if !managers.any(|manager| manager["fieldsV1"]["f:spec"].get("f:nodeName").is_some()) {
+        remove_keys(pod, "/spec", &["nodeName"]);
+    }
+    // A new pod may not have any.
+    remove_keys(pod, "/spec", &["ephemeralContainers"]);
+}
+
+/// Clears the cluster IPs or node ports of a Service that the server's `refusal` names as taken, and returns a warning.
+/// Free ones are kept, since clients may know them.
+pub fn release_taken_address(service: &mut Value, refusal: &str) -> Option<String> {
+    let is_unavailable = ["already allocated", "failed to allocate", "valid range"]
+        .iter()
+        .any(|reason| refusal.contains(reason));
+    if service["apiVersion"] != "v1" || service["kind"] != "Service" || !is_unavailable {
+        return None;
+    }
+    let spec = service.get_mut("spec")?.as_object_mut()?;
+    let (what, old) = if refusal.contains("spec.clusterIP") {
+        spec.remove("clusterIPs");
+        ("cluster IP", spec.remove("clusterIP")?)
+    } else if refusal.contains("HealthCheck NodePort") {
+        ("health check node port", spec.remove("healthCheckNodePort")?)
+    } else {
+        let index: usize = refusal.split_once("spec.ports[")?.1.split_once("].nodePort")?.0.parse().ok()?;
+        ("node port", spec.get_mut("ports")?.get_mut(index)?.as_object_mut()?.remove("nodePort")?)
+    };
+    Some(format!("it gets a new {what}, since {old} is not available"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pvc_keeps_only_a_volume_that_it_can_get_back() {
+        let volume = |policy: &str, name: &str, uid: &str| {
+            let reference = json!({"namespace": "shop", "name": name, "uid": uid});
+            Some(json!({"spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": reference}}))
+        };
+        for (volume, annotation, keeps_volume, expected) in [
+            (None, BOUND_BY_CONTROLLER, false, Some("a new volume")),
+            (None, "pv.kubernetes.io/bind-completed", true, Some("which it names")),
+            (volume("Delete", "data", "old"), BOUND_BY_CONTROLLER, false, Some("a new volume")),
+            (volume("Retain", "other", "old"), BOUND_BY_CONTROLLER, false, Some("a new volume")),
+            (volume("Retain", "data", "old"), BOUND_BY_CONTROLLER, true, Some("kubectl patch pv v ")),
+            (volume("Retain", "data", ""), BOUND_BY_CONTROLLER, true, None),
+        ] {
+            let metadata = json!({"namespace": "shop", "name": "data", "annotations": {annotation: "yes"}});
+            let mut pvc = json!({"metadata": metadata, "spec": {"volumeName": "v"}});
+            let warning = release_pvc(&mut pvc, volume.as_ref());
+            assert_eq!(warning.is_some(), expected.is_some(), "{volume:?}");
+            assert!(warning.unwrap_or_default().contains(expected.unwrap_or_default()), "{volume:?}");
+            assert_eq!(pvc["spec"]["volumeName"] == "v", keeps_volume, "{volume:?}");
+            assert_eq!(pvc["metadata"]["annotations"], json!({}));
+        }
+    }
+
+    #[test]
+    fn a_volume_stays_bound_only_to_a_pvc_that_still_exists() {
+        for (uid, expected) in
+            [("old", json!({"name": "data", "uid": "old"})), ("new", json!({"name": "data"}))]
+        {
+            let mut volume = json!({"spec": {"claimRef": {"name": "data", "uid": "old"}}});
+            release_volume(&mut volume, Some(&json!({"metadata": {"uid": uid}})));
+            assert_eq!(volume["spec"]["claimRef"], expected);
+        }
+    }
+}

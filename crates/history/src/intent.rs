@@ -1,0 +1,111 @@
+//! Finds the last change that somebody meant, among those with which controllers and nodes react to it.
+
+use serde_json::Value;
+
+use crate::timeline::{self, Entry};
+
+/// Users of the control plane's components and of nodes.
+const COMPONENT_USERS: [&str; 3] = ["system:apiserver", "system:cloud-controller-manager", "skiff:servicelb"];
+const COMPONENT_PREFIXES: [&str; 2] = ["system:kube-", "system:node:"];
+/// The service accounts of built-in controllers whose names do not end with `-controller`. Others in `kube-system` may be
+/// an administrator's.
+const CONTROLLER_ACCOUNTS: [&str; 8] = [
+    "bootstrap-signer",
+    "generic-garbage-collector",
+    "horizontal-pod-autoscaler",
+    "legacy-service-account-token-cleaner",
+    "persistent-volume-binder",
+    "pod-garbage-collector",
+    "root-ca-cert-publisher",
+    "token-cleaner",
+];
+/// What the Deployment controller writes after each rollout, possibly through another server.
+const REVISION_ANNOTATION: &str = r#"metadata.annotations["deployment.kubernetes.io/revision"]"#;
+
+/// Why there is no change to undo.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NoIntent {
+    /// The history has none.
+    NotRecorded,
+    /// A later change is known only by its result, so it may be the one that the user means.
+    Gap,
+}
+
+fn is_component(user: &str) -> bool {
+    let account = user.strip_prefix("system:serviceaccount:kube-system:");
+    COMPONENT_USERS.contains(&user)
+        || COMPONENT_PREFIXES.iter().any(|prefix| user.starts_with(prefix))
+        || account.is_some_and(|name| name.ends_with("-controller") || CONTROLLER_ACCOUNTS.contains(&name))
+}
+
+/// Whether the entry is a user's change. A creation or deletion counts whoever made it, since earlier entries are about
+/// another object.
+pub fn ends_search(entry: &Entry) -> bool {
+    let (before, after) = (entry.before.as_ref(), entry.after.as_ref());
+    before.is_none()
+        || after.is_none()
+        || (!is_component(&entry.user) && timeline::transition(before, after, false).is_some())
+}
+
+/// The change that `--revert` undoes. `entries` are sorted by revision.
+pub fn last_change<'a>(entries: &'a [Entry], current: Option<&Value>) -> Result<&'a Entry, NoIntent> {
+    for row in timeline::rows(entries, current, false).iter().rev() {
+        let is_echo = matches!(row.fields.as_slice(), [field] if field.path == REVISION_ANNOTATION);
+        match row.entry {
+            Some(entry) if ends_search(entry) => return Ok(entry),
+            None if !is_echo => return Err(NoIntent::Gap),
+            _ => {}
+        }
+    }
+    Err(NoIntent::NotRecorded)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn state(value: u64) -> Value {
+        json!({"metadata": {"resourceVersion": "99"}, "value": value})
+    }
+
+    fn update(revision: u64, user: &str) -> Entry {
+        let before = Some(state(revision - 1));
+        Entry { revision, user: user.to_owned(), before, after: Some(state(revision)), ..Entry::default() }
+    }
+
+    #[test]
+    fn changes_by_components_are_skipped() {
+        for (user, expected) in [
+            ("system:kube-controller-manager", 1),
+            ("system:serviceaccount:kube-system:deployment-controller", 1),
+            ("system:serviceaccount:kube-system:horizontal-pod-autoscaler", 1),
+            ("system:node:a", 1),
+            ("system:serviceaccount:kube-system:admin-user", 2),
+            ("system:serviceaccount:ci:release-controller", 2),
+            ("system:skiff:addons", 2),
+        ] {
+            let entries = [update(1, "ann"), update(2, user)];
+            assert_eq!(
+                last_change(&entries, Some(&state(2))).map(|entry| entry.revision),
+                Ok(expected),
+                "{user}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_search_stops_at_a_creation_and_at_unrecorded_changes() {
+        let found = |entries: &[Entry], current: Value| {
+            last_change(entries, Some(&current)).map(|entry| entry.revision)
+        };
+        let creation = Entry { before: None, ..update(2, "system:apiserver") };
+        assert_eq!(found(&[update(1, "ann"), creation], state(2)), Ok(2));
+        assert_eq!(found(&[update(1, "system:apiserver")], state(1)), Err(NoIntent::NotRecorded));
+        assert_eq!(found(&[update(1, "ann"), update(3, "system:apiserver")], state(3)), Err(NoIntent::Gap));
+        let mut echoed = state(1);
+        echoed["metadata"]["annotations"] = json!({"deployment.kubernetes.io/revision": "2"});
+        assert_eq!(found(&[update(1, "ann")], echoed), Ok(1));
+    }
+}

@@ -1,0 +1,172 @@
+//! The requests that read an object's history and write the object.
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::{names, terminal};
+use http::header::CONTENT_TYPE;
+use kube::Client;
+use serde_json::Value;
+use small_code::StableSort;
+use why::{Error, ResourcePath};
+
+use crate::timeline::Entry;
+
+const FIELD_MANAGER: &str = "skiff-history";
+
+/// An object, which need not exist.
+pub struct Target {
+    pub client: Client,
+    pub resource: ResourcePath,
+    pub namespace: String,
+    pub name: String,
+}
+
+/// Entries as far as they were read.
+#[derive(Default)]
+pub struct Changes {
+    /// Oldest first.
+    pub entries: Vec<Entry>,
+    pub has_more: bool,
+    pub is_confidential: bool,
+    pub is_shared: bool,
+}
+
+/// One response of the server.
+pub struct Page {
+    /// Newest first.
+    pub entries: Vec<Entry>,
+    /// The revision below which the next page starts.
+    pub next: Option<u64>,
+    pub is_complete: bool,
+    is_confidential: bool,
+    is_shared: bool,
+}
+
+/// Reads the changes of an object or the deletions in a collection between two revisions, which are both excluded.
+/// `None` if the path has no history.
+pub async fn read_page(client: &Client, path: &str, above: u64, below: u64) -> Result<Option<Page>> {
+    let page =
+        read_optional(client, &format!("{path}?history=true&sinceRevision={above}&continue={below}")).await?;
+    // Another kind of server ignores the parameter, and responds with the object or the list.
+    let Some(mut page) = page.filter(|page| page["kind"] == "History" && page["metadata"].is_null()) else {
+        return Ok(None);
+    };
+    let Value::Array(items) = page["items"].take() else { bail!("the server sent an invalid history") };
+    let entries: Option<Vec<Entry>> = items.into_iter().map(Entry::parse).collect();
+    let next = page["continue"].as_str().and_then(|token| token.parse::<u64>().ok());
+    Ok(Some(Page {
+        entries: entries.context("the server sent an invalid history")?,
+        next: next.filter(|next| *next < below),
+        is_complete: page["complete"] == true,
+        is_confidential: page["confidential"] != false,
+        is_shared: page["shared"] == true,
+    }))
+}
+
+pub fn warn_of_damage() {
+    eprintln!(
+        "Warning: a part of the server's history is damaged or could not be written, so changes may be missing."
+    );
+}
+
+/// Reads an object; `None` if there is none.
+pub async fn read_optional(client: &Client, path: &str) -> Result<Option<Value>, Error> {
+    match why::read(client, path).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// The HTTP status with which the server refused a request.
+pub fn status_code(error: &Error) -> Option<u16> {
+    match error {
+        Error::Api(kube::Error::Api(status)) => Some(status.code),
+        _ => None,
+    }
+}
+
+impl Target {
+    /// `Deployment shop/web`.
+    pub fn label(&self) -> String {
+        let namespace =
+            if self.resource.is_namespaced { format!("{}/", self.namespace) } else { String::new() };
+        terminal::escape(&format!("{} {namespace}{}", self.resource.kind, self.name))
+    }
+
+    pub fn is_namespace(&self) -> bool {
+        self.resource.collection("") == "/api/v1/namespaces"
+    }
+
+    pub fn path(&self) -> String {
+        self.resource.object(&self.namespace, &self.name)
+    }
+
+    /// The path of the object in the API version of `state`, which is the one that it was stored in.
+    pub fn path_for(&self, state: &Value) -> String {
+        let path = self.path();
+        let version = state["apiVersion"].as_str().unwrap_or_default();
+        let number = version.rsplit('/').next().filter(|number| names::is_dns1123_label(number).is_empty());
+        let mut segments: Vec<&str> = path.split('/').collect();
+        let at = if path.starts_with("/apis/") { 3 } else { 2 };
+        segments[at] = number.unwrap_or(segments[at]);
+        segments.join("/")
+    }
+
+    pub async fn current(&self, path: &str) -> Result<Option<Value>> {
+        Ok(read_optional(&self.client, path).await?)
+    }
+
+    /// Reads pages, from the newest change on, until `is_enough` or the end.
+    pub async fn changes(&self, is_enough: &dyn Fn(&[Entry]) -> bool) -> Result<Changes> {
+        let mut changes = Changes::default();
+        let mut below = u64::MAX;
+        let mut is_complete = true;
+        loop {
+            let page = read_page(&self.client, &self.path(), 0, below).await?.with_context(|| {
+                format!(
+                    "the server has no history of {}: only `skiff server` keeps one, of the objects that it stores",
+                    self.label()
+                )
+            })?;
+            changes.entries.extend(page.entries);
+            changes.is_confidential = page.is_confidential;
+            changes.is_shared = page.is_shared;
+            changes.has_more = page.next.is_some();
+            is_complete &= page.is_complete;
+            match page.next {
+                Some(next) if !is_enough(&changes.entries) => below = next,
+                _ => break,
+            }
+        }
+        if !is_complete {
+            warn_of_damage();
+        }
+        changes.entries.stable_sort_by_key(|entry| entry.revision);
+        Ok(changes)
+    }
+
+    /// The object at a revision, and whether its values are confidential.
+    pub async fn version(&self, revision: u64) -> Result<(Value, bool)> {
+        let find = |entries: &[Entry]| entries.iter().find_map(|entry| entry.state_at(revision)).cloned();
+        let changes = self.changes(&|entries| find(entries).is_some()).await?;
+        let missing = || format!("the history of {} has no revision {revision}", self.label());
+        Ok((find(&changes.entries).with_context(missing)?, changes.is_confidential))
+    }
+
+    /// Creates or updates an object.
+    pub async fn write(
+        &self,
+        method: http::Method,
+        path: &str,
+        object: &Value,
+        is_dry_run: bool,
+    ) -> Result<(), Error> {
+        let dry_run = if is_dry_run { "&dryRun=All" } else { "" };
+        let request = http::Request::builder()
+            .method(method)
+            .uri(format!("{path}?fieldManager={FIELD_MANAGER}{dry_run}"))
+            .header(CONTENT_TYPE, "application/json")
+            .body(object.to_string().into_bytes());
+        self.client.request_text(request.map_err(kube::Error::HttpError)?).await?;
+        Ok(())
+    }
+}

@@ -16,6 +16,11 @@ pub(crate) const DATA_DIR: &str = "/var/lib/skiff";
 /// Whether it is a Skiff process of this data directory, in this role if one is named.
 pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let arguments = process.arguments();
+    // The lock identifies a server or agent whatever its file is called, and wherever its settings come from.
+    let own_role = arguments.iter().skip(1).find(|word| ["server", "agent"].contains(&word.as_str()));
+    if own_role.is_some_and(|own| own == role) && holds_role_lock(process, data_dir, role) {
+        return true;
+    }
     let [program, command, rest @ ..] = arguments.as_slice() else { return false };
     if Path::new(program).file_name().is_none_or(|name| name != "skiff") {
         return false;
@@ -27,6 +32,25 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
     let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
     in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
+}
+
+/// Whether the process has locked the role's directory, or has the lock that a server passes to its agent at the start.
+fn holds_role_lock(process: &Identity, data_dir: &Path, role: &str) -> bool {
+    let directory = data_dir.join(role);
+    let locks = [file_id(&directory), file_id(&directory.join("agent.lock"))];
+    let proc_dir = PathBuf::from(format!("/proc/{}", process.pid));
+    // What cannot be read belongs to a process that has exited, or to another user.
+    let mut descriptors = std::fs::read_dir(proc_dir.join("fdinfo")).into_iter().flatten().flatten();
+    descriptors.any(|descriptor| {
+        let is_locked = std::fs::read_to_string(descriptor.path()).is_ok_and(|info| info.contains("\nlock:"));
+        is_locked
+            && file_id(&proc_dir.join("fd").join(descriptor.file_name()))
+                .is_some_and(|id| locks.contains(&Some(id)))
+    })
+}
+
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|file| (file.dev(), file.ino()))
 }
 
 /// The data directory that a server or agent has from its environment or its configuration file.
@@ -64,7 +88,6 @@ fn path_of(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
 /// Stops the agent that has `lock` as its standard input, unless it was started with this fingerprint. Its containers keep
 /// running.
 pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
-    let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
     let Some(lock) = file_id(lock) else { return Ok(()) };
     terminate_all(|process| {
         let is_current =

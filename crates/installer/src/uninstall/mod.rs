@@ -68,6 +68,11 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     for role in ["server", "agent", ""] {
         terminate_all(|process| is_skiff(process, &data_dir, role)).await?;
     }
+    // What still holds a lock could not be identified, such as a server in another PID namespace.
+    for role in ["server", "agent"] {
+        ::data_dir::lock::RoleLock::acquire(&data_dir, role)
+            .context("cannot uninstall; nothing was deleted")?;
+    }
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     containers(&data_dir).await?;
     terminate_all(|process| mentions(process, &data_dir)).await?;

@@ -256,3 +256,31 @@ fn uninstall_keeps_files_that_are_not_skiffs() {
         assert_eq!(shell("cat user/table; ls disk"), "rows\nphoto", "{data}");
     }
 }
+
+#[test]
+fn uninstall_stops_a_renamed_server_and_refuses_an_unknown_lock_holder() {
+    let Some(mut cluster) = Cluster::machine("uninstall-renamed", Form::Server) else { return };
+    use_private_directories(&cluster);
+    let renamed = cluster.state().join("download-1.2");
+    cluster.inside(&format!("ln -s {} {}", binary().display(), renamed.display()));
+    cluster.set_program(&renamed);
+    cluster.start_skiff(
+        "server.log",
+        &format!("--log-level info {} --disable-agent", cluster.server_arguments()),
+    );
+    cluster.wait_for_server();
+    let data = cluster.data();
+    let uninstall = format!(
+        "{} uninstall --data-dir {} --cgroup-root /skiff-{}",
+        binary().display(),
+        data.display(),
+        cluster.name()
+    );
+    cluster.inside(&format!("{uninstall} --keep-data"));
+    cluster.try_kubectl("get --raw /livez").expect_err("the server is stopped");
+
+    let locked = format!("flock {}/server {uninstall}", data.display());
+    let refusal = cluster.try_inside(&locked).expect_err("the directory is in use");
+    assert!(refusal.contains("nothing was deleted"), "{refusal}");
+    assert!(data.join("server/tls/ca.pem").exists());
+}

@@ -20,6 +20,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
+/// Variables of a login session. They name directories and sockets that end with it, or that a node does not have: runc,
+/// for one, fails every exec once `XDG_RUNTIME_DIR` is gone. `TMPDIR` is not among them: a read-only root needs it.
+const SESSION_VARIABLES: [&str; 4] = ["DBUS_SESSION_BUS_ADDRESS", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"];
+const SESSION_PREFIXES: [&str; 3] = ["SSH_", "SUDO_", "XDG_"];
 
 /// A failure to run a program.
 #[derive(Debug, thiserror::Error)]
@@ -234,7 +238,18 @@ pub fn exec(program: &Path, args: &[OsString], env: &[(&str, OsString)]) -> Proc
     ProcessError::Io { program: program.display().to_string(), source }
 }
 
-/// A program that outlives this process: it has its own session, no terminal, and appends its output to a file.
+/// The names of this process's variables that belong to a login session. Others are passed on, since credential plugins
+/// and runtimes may be configured by any.
+pub fn session_variables() -> impl Iterator<Item = String> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter(|name| {
+        SESSION_VARIABLES.contains(&name.as_str())
+            || SESSION_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    })
+}
+
+/// A program that outlives this process: it has its own session, no terminal and no [`session_variables`], and appends its
+/// output to a file.
 #[derive(Debug, Clone)]
 pub struct Daemon {
     program: PathBuf,
@@ -287,6 +302,9 @@ impl Daemon {
             Some(file) => Stdio::from(file.try_clone()?),
             None => Stdio::null(),
         };
+        for name in session_variables() {
+            command.env_remove(name);
+        }
         command.args(&self.args).env_remove(JOIN_TOKEN_VARIABLE).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?).stderr(log.try_clone()?).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.

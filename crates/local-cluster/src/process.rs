@@ -11,7 +11,11 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn run_daemon(first: Identity, log: &str, words: Vec<String>) -> Result<()> {
     let line = format!("exec setsid --fork \"$0\" \"$@\" >>{log} 2>&1 </dev/null");
     let shell = ["sh", "-c", &line].map(str::to_owned);
-    let command = host::machines::inside(first, shell.into_iter().chain(words));
+    // A node has its own /run and /tmp, so the directories of the user's session do not exist there.
+    let unset =
+        host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
+    let environment = std::iter::once("env".to_owned()).chain(unset);
+    let command = host::machines::inside(first, environment.chain(shell).chain(words));
     LinuxRunner.run(&command.limit(Duration::from_secs(60))).await?;
     Ok(())
 }

@@ -142,3 +142,22 @@ fn a_restart_applies_changes(cluster: &Cluster) {
     assert!(cluster.inside("nft list ruleset").contains("masquerade"), "pods still reach other networks");
     assert_eq!(cluster.container_process("web"), container);
 }
+
+#[test]
+fn daemons_get_proxy_and_plugin_variables_but_not_those_of_a_login_session() {
+    let Some(cluster) = Cluster::machine("login-environment", Form::Server) else { return };
+    let session = "XDG_RUNTIME_DIR=/run/user/gone SSH_AUTH_SOCK=/gone";
+    let kept = "NO_PROXY=example.test AWS_PROFILE=pull TMPDIR=/tmp";
+    cluster.start_skiff_with(&format!("{session} {kept}"), "server.log", &cluster.server_arguments());
+    for daemon in ["^[^ ]*skiff agent", "^[^ ]*containerd --config"] {
+        until(60, daemon, || cluster.process(daemon).is_ok());
+        let pid = cluster.process(daemon).expect("it runs");
+        let environment = cluster.inside(&format!("xargs -0 -n1 </proc/{pid}/environ"));
+        let has = |variable: &str| environment.lines().any(|line| line.starts_with(variable));
+        assert!(!session.split(' ').any(has), "{daemon} has a variable of the session");
+        assert!(
+            ["NO_PROXY=", "AWS_PROFILE=pull", "TMPDIR=/tmp"].into_iter().all(has),
+            "{daemon} lacks a setting"
+        );
+    }
+}

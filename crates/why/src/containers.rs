@@ -83,6 +83,10 @@ fn image(
         "Import the image on the node, or set imagePullPolicy to IfNotPresent."
     } else if reason == "InvalidImageName" {
         "Write it as REGISTRY/NAME:TAG, in lower case."
+    } else if container.image_pull_policy.as_deref() == Some("Always") && node_has_image(snapshot, pod, image)
+    {
+        "The node has this image, but imagePullPolicy is Always, the default with the tag latest or no tag. Set it to \
+         IfNotPresent, or make the registry serve the image."
     } else if mentions(&["unauthorized", "denied", "forbidden"]) {
         "Give the pod an imagePullSecret. Some registries also deny access to images that do not exist."
     } else if mentions(&["not found", "manifest unknown"]) {
@@ -90,10 +94,30 @@ fn image(
     } else if mentions(&["failed to extract layer", "unexpected commit", "failed size validation", "diff id"])
     {
         "The image in the registry is corrupt: build it and push it again."
+    } else if container.image_pull_policy.as_deref() == Some("Always") {
+        // A Node lists only its largest images, and only after a while.
+        "Check that the node can reach the registry: a local cluster needs `skiff cluster create --internet`. To use an \
+         image that was loaded into the node, set imagePullPolicy to IfNotPresent."
     } else {
-        "Check that the node can reach the registry."
+        "Check that the node can reach the registry: a local cluster needs `skiff cluster create --internet`."
     };
     Cause::new(format!("its image {image} is not available: {message}")).fix(fix).because(secrets.collect())
+}
+
+/// Whether the status of the pod's node lists the image.
+fn node_has_image(snapshot: &ClusterSnapshot, pod: &Pod, image: &str) -> bool {
+    let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+    let node = snapshot.nodes.iter().find(|node| node.metadata.name.as_ref() == node_name);
+    let images = node.and_then(|node| node.status.as_ref()?.images.as_ref());
+    let mut names = images.into_iter().flatten().flat_map(|listed| listed.names.iter().flatten());
+    names.any(|name| without_defaults(name) == without_defaults(image))
+}
+
+/// An image reference without the registry, repository and tag that the runtime adds to a short name.
+fn without_defaults(image: &str) -> &str {
+    let image = image.strip_prefix("docker.io/").unwrap_or(image);
+    let image = image.strip_prefix("library/").unwrap_or(image);
+    image.strip_suffix(":latest").unwrap_or(image)
 }
 
 /// A part of the message about a volume, and what helps. The first match applies.

@@ -415,6 +415,33 @@ says: |
     its deletionTimestamp is 2026-01-01T00:00:30Z
       its containers have a grace period of 30 seconds
 ---
+# Without a registry: an image that the node has, one that it may have, and one that it needs to pull.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: offline, namespace: default}
+  spec:
+    nodeName: n1
+    containers:
+    - {name: a, image: myapp, imagePullPolicy: Always}
+    - {name: b, image: other, imagePullPolicy: Always}
+    - {name: c, image: "myapp:1", imagePullPolicy: IfNotPresent}
+  status:
+    phase: Pending
+    containerStatuses:
+    - {name: a, image: myapp, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull, message: pull access denied}}}
+    - {name: b, image: other, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull, message: network is unreachable}}}
+    - {name: c, image: "myapp:1", imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull, message: network is unreachable}}}
+- {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {images: [{names: ["docker.io/library/myapp:latest"]}]}}
+says: |
+  Pod default/offline is starting.
+    Container a: its image myapp is not available: pull access denied
+    -> The node has this image, but imagePullPolicy is Always, the default with the tag latest or no tag. Set it to IfNotPresent, or make the registry serve the image.
+    Container b: its image other is not available: network is unreachable
+    -> Check that the node can reach the registry: a local cluster needs `skiff cluster create --internet`. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
+    Container c: its image myapp:1 is not available: network is unreachable
+    -> Check that the node can reach the registry: a local cluster needs `skiff cluster create --internet`.
+---
 # A large image that is being pulled, and a corrupt one.
 objects:
 - apiVersion: v1

@@ -28,6 +28,8 @@ const ROTATION_INTERVAL: Duration = Duration::from_secs(3);
 /// The backoff while certificates are being replaced.
 const RENEWAL_BACKOFF: Backoff = Backoff::from_millis(250, 10_000);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How rustls reports a certificate of another CA, with another name or with the same.
+const UNTRUSTED_SERVER_ERRORS: [&str; 2] = ["UnknownIssuer", "BadSignature"];
 
 /// The SHA-256 of the first certificate in a PEM text.
 pub fn fingerprint(pem: &str) -> String {
@@ -64,6 +66,20 @@ pub(crate) struct AuthorityFollower {
 }
 
 impl AuthorityFollower {
+    /// Every client of the node fails when the server has another CA. This is the one that names the remedy.
+    fn report_untrusted_server(&self, error: &str) {
+        if !UNTRUSTED_SERVER_ERRORS.iter().any(|cause| error.contains(cause)) {
+            return;
+        }
+        let directory = self.path.parent().unwrap_or(&self.path).display();
+        tracing::error!(
+            error,
+            "the server's certificate is not signed by the CA that this node joined with: the server was reinstalled or \
+             belongs to another cluster, or the connection is being intercepted. To join it, stop the agent, delete \
+             {directory}, and start the agent with a token of that server"
+        );
+    }
+
     /// Never returns.
     pub async fn run(mut self) {
         let (mut backoff, mut confirmed) = (RENEWAL_BACKOFF, String::new());
@@ -95,6 +111,9 @@ impl AuthorityFollower {
     async fn follow(&mut self, confirmed: &mut String) -> Result<()> {
         let response =
             self.send(http::Request::post(format!("{JOIN_PATH}{AUTHORITIES}")), String::new()).await;
+        if let Err(error) = &response {
+            self.report_untrusted_server(&format!("{error:#}"));
+        }
         // The kubelet reports a server that is down, and other API servers do not have this operation.
         let Ok(response) = response else { return Ok(()) };
         let bundle = response["bundle"].as_str().unwrap_or_default();

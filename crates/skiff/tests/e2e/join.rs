@@ -217,3 +217,34 @@ fn an_agent_joins_on_its_servers_machine_under_the_host_name() {
         cluster.try_kubectl("get --raw /api/v1/nodes/skiff-node/proxy/healthz").is_ok()
     });
 }
+
+#[test]
+fn an_agent_of_a_reinstalled_server_names_the_way_to_join_again() {
+    let Some(cluster) = Cluster::machine("join-reinstalled", Form::Server) else { return };
+    cluster.prepare();
+    let machine = Neighbour::connect(&cluster, NAME, SECOND);
+    let install_server = || {
+        cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
+        cluster.wait_for_server();
+    };
+    let start_agent =
+        || start(&machine, &format!("--token-file {}/server/node-token", cluster.data().display()));
+    let wait_for_node = || cluster.kubectl(&format!("wait --for=create node/{NAME} --timeout=60s"));
+    install_server();
+    start_agent();
+    wait_for_node();
+    machine.switch_off();
+    cluster.kill_control_plane();
+    cluster.inside(&format!("rm -r {}", cluster.data().display()));
+
+    install_server();
+    start_agent();
+    let credentials = machine.data().join("agent/pki");
+    let remedy = format!("stop the agent, delete {},", credentials.display());
+    let log = cluster.state().join(format!("{NAME}-agent.log"));
+    until(60, "the remedy is logged", || std::fs::read_to_string(&log).expect("a log").contains(&remedy));
+    machine.switch_off();
+    cluster.inside(&format!("rm -r {}", credentials.display()));
+    start_agent();
+    wait_for_node();
+}

@@ -112,7 +112,7 @@ pub struct NodeFlags {
     /// Directory for all of Skiff's state
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     pub data_dir: PathBuf,
-    /// Node name; defaults to the hostname
+    /// Node name; defaults to the hostname, which a server reads only at its first start
     #[arg(long)]
     pub node_name: Option<String>,
     #[command(flatten)]
@@ -153,9 +153,10 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// `--node-name`, or the hostname in lower case.
+    /// `--node-name`, or the name that a server's node already has, or the hostname in lower case.
     pub fn name(&self) -> Result<String> {
-        self.node_name.clone().map_or_else(|| kubelet::options::node_name(None), Ok)
+        let name = self.node_name.clone().or_else(|| crate::node_name::registered(&self.data_dir));
+        name.map_or_else(|| kubelet::options::node_name(None), Ok)
     }
 
     /// The node's primary address.

@@ -11,6 +11,7 @@ mod flags;
 mod high_availability;
 mod load_balancers;
 mod local_storage;
+mod node_name;
 mod node_process;
 mod policy_enforcement;
 mod server;

@@ -44,6 +44,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
+    if flags.node.node_name.is_none() {
+        crate::node_name::warn_if_not_hostname(&flags.node.data_dir)?;
+    }
     let base = BaseContext::new(&shutdown);
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };

@@ -105,3 +105,22 @@ fn api_reports_settings_without_effect(cluster: &Cluster) {
         assert!(error.contains(expected), "{command}: {error}");
     }
 }
+
+#[test]
+fn a_servers_node_keeps_its_name_when_the_hostname_changes() {
+    let Some(cluster) = Cluster::start("hostname", Form::Server) else { return };
+    let restart = |flags: &str| {
+        cluster.kill_control_plane();
+        cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
+        cluster.wait_for_server();
+    };
+    cluster.inside("hostname shop");
+    restart("--node-label restarted=yes");
+    until(60, "a node has the label", || !cluster.kubectl("get nodes -l restarted -o name").is_empty());
+    assert_eq!(cluster.kubectl("get nodes -o name"), "node/skiff-node");
+    let log = std::fs::read_to_string(cluster.state().join("server.log")).expect("a log");
+    assert!(log.contains("--node-name sets another"), "{log}");
+
+    restart("--node-name shop");
+    cluster.kubectl("wait --for=create node/shop --timeout=60s");
+}

@@ -131,7 +131,8 @@ fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, cause: StopCause, decision: &
     let mut now: Vec<_> =
         living.iter().copied().filter(|name| is_overdue || !is_sidecar_name(name)).collect();
     // As upstream, a sidecar does not wait for a debugging shell that ignores its signal, nor for an init container.
-    let has_regular = spec(inputs.pod).containers.iter().any(|container| living.contains(container.name.as_str()));
+    let has_regular =
+        spec(inputs.pod).containers.iter().any(|container| living.contains(container.name.as_str()));
     if !is_overdue && !has_regular {
         let last = sidecars.iter().rev().find(|sidecar| living.contains(sidecar.name.as_str()));
         now.extend(last.map(|sidecar| sidecar.name.as_str()));
@@ -143,7 +144,9 @@ fn kill_all(inputs: &Inputs<'_>, limit: Timestamp, cause: StopCause, decision: &
         for container in inputs.runtime.named(name).filter(|container| container.state == State::Running) {
             let (message, replace) = match cause {
                 StopCause::PodEnds => (format!("Stopping container {name}"), false),
-                StopCause::SandboxDied => (SANDBOX_CHANGED.to_owned(), resumes_in_new_sandbox(inputs.pod, name)),
+                StopCause::SandboxDied => {
+                    (SANDBOX_CHANGED.to_owned(), resumes_in_new_sandbox(inputs.pod, name))
+                }
             };
             kill(inputs, container, limit, message, replace, decision);
         }

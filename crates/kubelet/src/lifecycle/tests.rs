@@ -622,9 +622,13 @@ fn a_container_that_its_sandboxs_death_interrupts_is_replaced_unless_it_never_re
         let seen = runtime("sandbox s0 dead; main running");
         let memory = memory("", &seen);
         let node = NodeFacts::default();
-        let inputs = Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let inputs =
+            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
         let actions = decide(&inputs).actions;
-        assert!(matches!(actions[..], [Action::Kill { replace, .. }] if replace == is_replaced), "{policy}: {actions:?}");
+        assert!(
+            matches!(actions[..], [Action::Kill { replace, .. }] if replace == is_replaced),
+            "{policy}: {actions:?}"
+        );
     }
 }
 

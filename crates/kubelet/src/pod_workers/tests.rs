@@ -143,7 +143,8 @@ impl Node {
             facts: NodeFacts { addresses: vec!["192.0.2.1".to_owned()], ..self.facts.clone() },
             resources: NodeResources { cpu_millis: 2000, memory: 1 << 30, ..NodeResources::default() },
         };
-        let hierarchy = self.cpu_hierarchy.clone().map(|root| Hierarchy::V1([("cpu".to_owned(), root)].into()));
+        let hierarchy =
+            self.cpu_hierarchy.clone().map(|root| Hierarchy::V1([("cpu".to_owned(), root)].into()));
         let cgroups = hierarchy.map(|hierarchy| Groups::new(hierarchy, Driver::Cgroupfs));
         let deps = kubelet.worker_deps(node, cgroups).expect("there are no pull records yet");
         let counts = deps.containers.user_namespaced.clone();

@@ -139,7 +139,9 @@ fn a_sandbox_has_the_summed_resources_and_the_overhead_apart() {
 fn a_container_without_a_cpu_request_is_weighted_by_the_pods_limit() {
     let requesting = json!({"name": "b", "resources": {"requests": {"cpu": "0"}}});
     let pod = pod(&json!({"resources": {"limits": {"cpu": "2"}}, "containers": [{"name": "a"}, requesting]}));
-    let shares = |index: usize| container_resources(&pod, &spec(&pod).containers[index], &NODE, OomScope::Process).cpu_shares;
+    let shares = |index: usize| {
+        container_resources(&pod, &spec(&pod).containers[index], &NODE, OomScope::Process).cpu_shares
+    };
     assert_eq!([shares(0), shares(1)], [2048, 2]);
 }
 

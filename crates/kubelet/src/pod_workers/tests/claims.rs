@@ -130,7 +130,10 @@ async fn a_pull_names_the_sandbox_with_the_groups_of_its_volumes() {
     node.local_claim(json!({}));
     let mut container = mounting(&["data"]);
     container["imagePullPolicy"] = json!("Always");
-    node.pod(container, json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}));
+    node.pod(
+        container,
+        json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}),
+    );
     tokio::time::sleep(Duration::from_secs(5)).await;
     let context = node.runtime.last_pull().sandbox_config.and_then(|config| config.linux?.security_context);
     assert_eq!(context.expect("a context").supplemental_groups, [4321]);

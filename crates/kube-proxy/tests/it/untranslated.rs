@@ -102,7 +102,7 @@ fn health_check_node_ports_pass_a_firewall_that_drops_by_default() {
 #[test]
 fn the_rules_of_ipvs_mode_load_with_both_policies_and_an_added_cidr() {
     isolated_in(ProxyMode::Nftables, async |mut world| {
-        let ranges = Ranges { added_services: vec!["10.44.0.0/24".parse().unwrap()], ..ranges() };
+        let ranges = Ranges { added_services: vec!["10.45.0.0/24".parse().unwrap()], ..ranges() };
         let translator = Translator::VirtualServer([NODE].into());
         world.mode = Box::new(Nftables::with(world.nft.clone(), translator, &ranges));
         let ports = [(30080, false), (30081, true)].map(|(number, local_only)| {
@@ -113,7 +113,7 @@ fn the_rules_of_ipvs_mode_load_with_both_policies_and_an_added_cidr() {
         world.apply(&plan(ports)).await;
         let rules = crate::output_of("nft", &["list", "ruleset"]).await;
         for expected in
-            ["30080 : goto serve-marked", "30081 : goto serve-own-marked", "10.44.0.0/24", "fully-random"]
+            ["30080 : goto serve-marked", "30081 : goto serve-own-marked", "10.45.0.0/24", "fully-random"]
         {
             assert!(rules.contains(expected), "{expected}: {rules}");
         }

@@ -33,7 +33,7 @@ def find_pod(root: str, uid: str) -> str | None:
 def find_container(pod_group: str, container_id: str) -> str | None:
     """Runtimes decorate the ID in their own ways."""
     found = next(_directory("cpu", pod_group).glob(f"*{container_id}*"), None)
-    return found and f"{pod_group}/{found.name}"
+    return f"{pod_group}/{found.name}" if found else None
 
 
 def processes(pod_group: str, container_id: str) -> list[int]:

@@ -36,14 +36,15 @@ LISTEN_SECONDS = 20
 REMEMBERED_RELISTS = 200
 
 
-class CriProxy:
+class CriProxy(grpc.GenericRpcHandler):
     def __init__(self, protos: Protos, records: Mapping[str, PodRecord], socket: Path, runtime_socket: Path) -> None:
         self._protos = protos
         self._records = records
         #: The pod of each sandbox and container ID.
         self._owners: dict[str, PodRecord] = {}
         self._relist_times: deque[float] = deque(maxlen=REMEMBERED_RELISTS)
-        self._channel = grpc.insecure_channel(f"unix://{runtime_socket}", CHANNEL_OPTIONS)
+        # Without serializers, messages are bytes, which the type stubs cannot express.
+        self._channel: Any = grpc.insecure_channel(f"unix://{runtime_socket}", CHANNEL_OPTIONS)
         self._handlers: dict[str, Callable[[str, Message, Context], bytes]] = {
             "RunPodSandbox": self._run_sandbox,
             "CreateContainer": self._create_container,

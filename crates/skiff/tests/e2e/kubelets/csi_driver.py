@@ -47,7 +47,9 @@ class CsiDriver:
         }
         self._server = grpc.server(ThreadPoolExecutor(50))
         for service, methods in services.items():
-            handlers = {method: grpc.unary_unary_rpc_method_handler(handler) for method, handler in methods.items()}
+            handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+                method: grpc.unary_unary_rpc_method_handler(handler) for method, handler in methods.items()
+            }
             self._server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, handlers)])
         self._server.add_insecure_port(f"unix://{socket}")
         self._server.start()

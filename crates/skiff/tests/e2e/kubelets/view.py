@@ -150,7 +150,7 @@ class Viewer:
     def _request(self, call: Call) -> Json:
         request = dict(call.request)
         if call.operation == "StopContainer":
-            spec = next((spec for spec in self._side.specs() if spec["name"] == call.target.name), {})
+            spec: Json = next((spec for spec in self._side.specs() if spec["name"] == call.target.name), {})
             # The time that hooks and other containers have taken is subtracted from the grace period.
             if _is_sidecar(call) or "preStop" in spec.get("lifecycle", {}):
                 timeout = int(request.get("timeout", 0))

@@ -8,7 +8,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from control_loops.api import Api
+from control_loops.cluster import connect
 
 from .dns.comparison import DnsComparison
 from .proxy.comparison import ProxyComparison
@@ -30,7 +30,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def main(options: argparse.Namespace) -> bool:
-    api = Api(options.kubeconfig)
+    api = connect(options.kubeconfig)
     report = Report()
     with ExitStack() as cleanup:
         programs = Programs(options.skiff_binary, options.stock_binary, options.node_kubeconfig, options.logs, cleanup)

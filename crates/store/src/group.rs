@@ -83,7 +83,7 @@ impl<'a> Group<'a> {
             return Ok(Outcome::Committed { revision: self.revision });
         }
         if let Some(mut admission) = self.admission.take() {
-            let admitted = admission.admit(&ops, &|key| self.get(key));
+            let admitted = admission.admit(&ops, &|key| self.get(key), &|key| self.index.shares_base(key));
             self.admission = Some(admission);
             admitted?;
         }

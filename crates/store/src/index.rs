@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::api::{Batch, Event, Item, Op};
 use crate::error::StoreError;
-use crate::packed::{Packed, Packer};
+use crate::packed::{BaseId, BaseLedger, Packed, Packer};
 use crate::retention::Retention;
 use crate::revision::Revision;
 use crate::versions::Versions;
@@ -38,6 +38,8 @@ pub(crate) struct Usage {
     /// How many of the keys have a delta in memory, and their part of `bytes`.
     pub(crate) shared_keys: u64,
     pub(crate) shared_bytes: u64,
+    /// The bytes of the bases of those deltas.
+    pub(crate) base_bytes: u64,
 }
 
 impl Usage {
@@ -48,7 +50,7 @@ impl Usage {
 
     pub(crate) fn of_size(bytes: u64, is_shared: bool) -> Usage {
         let shared_keys = u64::from(is_shared);
-        Usage { keys: 1, bytes, shared_keys, shared_bytes: shared_keys * bytes }
+        Usage { keys: 1, bytes, shared_keys, shared_bytes: shared_keys * bytes, base_bytes: 0 }
     }
 
     /// Accounts for the change of one key.
@@ -65,6 +67,7 @@ impl Usage {
 pub(crate) struct Restored {
     keys: Vec<(Arc<str>, Versions)>,
     usage: Usage,
+    bases: BaseLedger,
     packer: Packer,
 }
 
@@ -72,14 +75,15 @@ impl Restored {
     pub(crate) fn add(&mut self, item: Item) {
         let (value, mut versions) = (self.packer.pack(&item.key, item.value, None), Versions::default());
         self.usage.replace(Usage::default(), Usage::of(&item.key, &value));
+        self.bases.add(&value);
         versions.push(item.mod_revision, Some(value));
         self.keys.push((item.key, versions));
     }
 
     /// Keys in order make a densely packed tree.
     pub(crate) fn into_index(self, revision: Revision) -> Index {
-        let Restored { keys, usage, packer } = self;
-        Index { keys: keys.into_iter().collect(), usage, packer, ..Index::new(revision) }
+        let Restored { keys, usage, bases, packer } = self;
+        Index { keys: keys.into_iter().collect(), usage, bases, packer, ..Index::new(revision) }
     }
 }
 
@@ -91,6 +95,7 @@ pub(crate) struct Index {
     history: VecDeque<Change>,
     history_bytes: u64,
     usage: Usage,
+    bases: BaseLedger,
     packer: Packer,
     revision: Revision,
     compacted: Revision,
@@ -113,6 +118,7 @@ impl Index {
             history: VecDeque::new(),
             history_bytes: 0,
             usage: Usage::default(),
+            bases: BaseLedger::default(),
             packer: Packer::default(),
             revision,
             compacted: revision,
@@ -124,7 +130,13 @@ impl Index {
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        self.usage
+        Usage { base_bytes: self.bases.bytes(), ..self.usage }
+    }
+
+    /// Whether a key's value is a delta against a base that other keys use too.
+    pub(crate) fn shares_base(&self, key: &str) -> bool {
+        let base = self.keys.get(key).and_then(Versions::current).and_then(BaseId::of);
+        base.is_some_and(|base| self.bases.has_several_users(&base))
     }
 
     pub(crate) fn compacted(&self) -> Revision {
@@ -174,6 +186,8 @@ impl Index {
         let value = value.map(|value| self.packer.pack(&key, value, versions.current()));
         let usage = |value: Option<&Packed>| value.map(|value| Usage::of(&key, value)).unwrap_or_default();
         self.usage.replace(usage(versions.current()), usage(value.as_ref()));
+        value.iter().for_each(|value| self.bases.add(value));
+        versions.current().and_then(BaseId::of).iter().for_each(|base| self.bases.remove(base));
         let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Packed::footprint)) as u64;
         versions.push(self.revision, value.clone());
         self.history.push_back(Change { revision: self.revision, key, value, weight });
@@ -438,7 +452,16 @@ mod tests {
             index.apply(vec![Op::Put(key(number), value(number))]);
         }
         let each = (key(1).len() + value(1).len()) as u64;
-        assert_eq!(index.usage(), Usage { keys: 3, bytes: 3 * each, shared_keys: 2, shared_bytes: 2 * each });
+        assert_eq!(
+            index.usage(),
+            Usage {
+                keys: 3,
+                bytes: 3 * each,
+                shared_keys: 2,
+                shared_bytes: 2 * each,
+                base_bytes: value(1).len() as u64
+            }
+        );
         index.apply(vec![Op::Delete(key(1)), Op::Delete(key(2))]);
         index.trim(&Retention { max_events: 0, ..Retention::manual() }, 0);
         assert_eq!(index.get(&key(3)).map(|item| item.value), Some(value(3)), "its base has been deleted");

@@ -1,6 +1,6 @@
 //! The quota and the disk budget of a store, and which transactions they refuse.
 //!
-//! A store that is at a limit must be able to shrink, so deletions and updates that add nothing always pass the quota.
+//! A store that is at a limit must be able to shrink, so deletions and updates that take no more memory always pass the quota.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use instrumentation::{API_SERVER, Gauge};
 use crate::api::{Item, Op, Space};
 use crate::error::StoreError;
 use crate::index::Usage;
+use crate::packed;
 
 /// What a key costs in memory besides its name and value, in the store and in its readers' caches.
 const KEY_OVERHEAD: u64 = 1024;
@@ -16,6 +17,8 @@ const KEY_OVERHEAD: u64 = 1024;
 const SHARED_DIVISOR: u64 = 6;
 /// The most that an update may add and still count as small, such as a status or a deletion timestamp.
 const SMALL_GROWTH: u64 = 4096;
+/// Nodes and leaders must be able to renew these in a store that is full.
+const LEASES: &str = "/registry/leases/";
 
 static USED_BYTES: Gauge<0> = Gauge::new(
     &API_SERVER,
@@ -31,7 +34,8 @@ static QUOTA_BYTES: Gauge<0> =
 pub enum Counting {
     /// Its name and its value, and 1 KiB.
     Stored,
-    /// The same, but only a sixth of it if the value is kept as a delta against a similar one.
+    /// The same, but only a sixth of it if the value is kept as a delta against a similar one. Each base of such deltas
+    /// counts the other five sixths once.
     Resident,
 }
 
@@ -59,6 +63,11 @@ pub(crate) fn charge(keys: u64, bytes: u64) -> u64 {
 
 fn charge_of(key: &str, value: &[u8]) -> u64 {
     charge(1, (key.len() + value.len()) as u64)
+}
+
+/// The part of a charge that is not counted for a delta.
+fn saved_by_sharing(charge: u64) -> u64 {
+    charge - charge / SHARED_DIVISOR
 }
 
 /// Whether a transaction deletes a key or only writes values that are marked for deletion.
@@ -104,7 +113,9 @@ impl Quota {
         let (all, shared) = (charge(usage.keys, usage.bytes), charge(usage.shared_keys, usage.shared_bytes));
         match self.counting {
             Counting::Stored => all,
-            Counting::Resident => all - shared + shared / SHARED_DIVISOR,
+            Counting::Resident => {
+                (all - saved_by_sharing(shared) + saved_by_sharing(usage.base_bytes)).min(all)
+            }
         }
     }
 
@@ -116,6 +127,7 @@ impl Quota {
     pub(crate) fn admission(&mut self, used: u64, is_terminating: fn(&[u8]) -> bool) -> Admission {
         Admission {
             used,
+            counting: self.counting,
             quota: self.bytes,
             ceiling: *self.ceiling.get_or_insert(self.bytes.max(used).saturating_add(self.bytes / 16)),
             disk_budget: u64::MAX,
@@ -148,6 +160,7 @@ impl Quota {
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     pub(crate) used: u64,
+    pub(crate) counting: Counting,
     pub(crate) quota: u64,
     /// Small updates may exceed the quota up to here, so that the cluster keeps running.
     pub(crate) ceiling: u64,
@@ -165,17 +178,29 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Admits a transaction and charges it. `current` returns a key's value before it.
+    /// Admits a transaction and charges it. `current` returns a key's value before it, and `shares_base` whether
+    /// that shares its memory with other keys.
     pub(crate) fn admit(
         &mut self,
         ops: &[Op],
         current: &dyn Fn(&str) -> Option<Item>,
+        shares_base: &dyn Fn(&str) -> bool,
     ) -> Result<(), StoreError> {
         let (mut added, mut removed, mut creates, mut marks) = (0, 0, false, false);
+        // The part of `removed` that was never counted. Whether a new value shares memory too is known only after the commit.
+        let (mut uncounted, mut rewrites) = (0, false);
         for op in ops {
             let old = current(op.key());
-            removed += old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
+            let old_charge = old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
+            removed += old_charge;
+            let is_shared = self.counting == Counting::Resident && shares_base(op.key());
+            if is_shared && !op.key().starts_with(LEASES) {
+                uncounted += saved_by_sharing(old_charge);
+            }
             if let Op::Put(key, value) = op {
+                rewrites |= is_shared
+                    && value.len() as u64 > SMALL_GROWTH
+                    && old.as_ref().is_some_and(|old| !packed::is_similar(&old.value, value));
                 added += charge_of(key, value);
                 creates |= old.is_none();
                 marks |=
@@ -192,12 +217,15 @@ impl Admission {
             self.refused_by_disk = Some(growth);
             return Err(StoreError::DiskFull(self.disk_message.clone()));
         }
-        let limit = if is_small { self.ceiling } else { self.quota };
-        if growth > 0 && self.used + growth > limit && !(is_small && marks) {
-            self.refused_by_quota = Some(growth);
+        let resident_growth = added.saturating_sub(removed - uncounted);
+        let limit = if is_small && !rewrites { self.ceiling } else { self.quota };
+        let continues_deletion =
+            || (is_small && marks) || (growth == 0 && is_deletion(ops, self.is_terminating));
+        if resident_growth > 0 && self.used + resident_growth > limit && !continues_deletion() {
+            self.refused_by_quota = Some(resident_growth);
             return Err(StoreError::QuotaExceeded(quota_message(self.used, self.quota)));
         }
-        self.used = (self.used + added).saturating_sub(removed);
+        self.used = (self.used + added).saturating_sub(removed - uncounted);
         self.disk_budget = self.disk_budget.saturating_sub(growth);
         Ok(())
     }

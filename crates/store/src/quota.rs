@@ -16,7 +16,7 @@ use crate::error::StoreError;
 use crate::group;
 use crate::index::Usage;
 use crate::limits::{self, Admission, Counting, Quota};
-use crate::packed::{Packed, Packer};
+use crate::packed::{BaseId, BaseLedger, Packed, Packer};
 use crate::revision::Revision;
 use crate::scan::{Scan, is_cluster_key};
 use crate::space::SpaceReport;
@@ -32,9 +32,10 @@ pub struct QuotaStore {
 
 #[derive(Default)]
 struct State {
-    /// The bytes of each key and its value, and whether the value packs into a delta.
-    sizes: BTreeMap<Arc<str>, (u32, bool)>,
+    /// The bytes of each key and its value, and its base if the value packs into a delta.
+    sizes: BTreeMap<Arc<str>, (u32, Option<BaseId>)>,
     usage: Usage,
+    bases: BaseLedger,
     /// Predicts what the server's cache does with a value.
     packer: Packer,
     /// The revision that `sizes` describes.
@@ -45,22 +46,36 @@ struct State {
 
 impl State {
     fn used(&self) -> u64 {
-        self.quota.as_ref().map_or(0, |quota| quota.used(self.usage))
+        self.quota
+            .as_ref()
+            .map_or(0, |quota| quota.used(Usage { base_bytes: self.bases.bytes(), ..self.usage }))
     }
 
     fn set(&mut self, key: &Arc<str>, value: Option<&Bytes>) {
         let size = value.map(|value| {
-            let is_shared = self.packer.pack(key, value.clone(), None).as_whole().is_none();
-            (u32::try_from(key.len() + value.len()).unwrap_or(u32::MAX), is_shared)
+            let packed = self.packer.pack(key, value.clone(), None);
+            self.bases.add(&packed);
+            (u32::try_from(key.len() + value.len()).unwrap_or(u32::MAX), BaseId::of(&packed))
         });
+        let usage = |size: &Option<(u32, Option<BaseId>)>| {
+            size.as_ref()
+                .map(|(bytes, base)| Usage::of_size((*bytes).into(), base.is_some()))
+                .unwrap_or_default()
+        };
+        let new_usage = usage(&size);
         let old = match size {
             Some(size) => self.sizes.insert(key.clone(), size),
             None => self.sizes.remove(key),
         };
-        let usage = |size: Option<(u32, bool)>| {
-            size.map(|(bytes, is_shared)| Usage::of_size(bytes.into(), is_shared))
-        };
-        self.usage.replace(usage(old).unwrap_or_default(), usage(size).unwrap_or_default());
+        self.usage.replace(usage(&old), new_usage);
+        if let Some((_, Some(base))) = old {
+            self.bases.remove(&base);
+        }
+    }
+
+    fn shares_base(&self, key: &str) -> bool {
+        let base = self.sizes.get(key).and_then(|(_, base)| base.as_ref());
+        base.is_some_and(|base| self.bases.has_several_users(base))
     }
 
     fn apply(&mut self, batch: &Batch) {
@@ -123,8 +138,8 @@ impl QuotaStore {
         if conflicts || txn.ops.iter().all(|op| !is_cluster_key(op.key())) {
             return Ok(());
         }
-        let admitted = admission.admit(&txn.ops, &current);
         let mut state = lock(&self.state);
+        let admitted = admission.admit(&txn.ops, &current, &|key| state.shares_base(key));
         state.quota.iter_mut().for_each(|quota| quota.admitted(&admission));
         state.publish();
         admitted
@@ -137,7 +152,8 @@ impl QuotaStore {
         }
         let mut state = lock(&self.state);
         if revision > state.revision {
-            (state.sizes, state.usage, state.revision) = (measured.sizes, measured.usage, revision);
+            (state.sizes, state.usage, state.bases) = (measured.sizes, measured.usage, measured.bases);
+            state.revision = revision;
             state.publish();
         }
         Ok(())

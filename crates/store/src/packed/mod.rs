@@ -3,6 +3,7 @@
 //! The WAL, snapshots and etcd hold whole values. The store's index and the API server's cache share one [`Packed`].
 
 mod delta;
+mod ledger;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,6 +13,7 @@ use bytes::{BufMut, Bytes};
 use small_code::StableSort;
 
 use self::delta::Pieces;
+pub(crate) use self::ledger::{BaseId, BaseLedger};
 use crate::cipher::PROVIDER_PREFIX;
 use crate::unreadable;
 
@@ -27,6 +29,8 @@ const RECENT_BASES: usize = 6;
 /// Beyond so many resources the recent bases are forgotten, so that deleted resources leave none behind.
 const MAX_RESOURCES: usize = 128;
 const FAMILY_SLOTS: usize = 4096;
+/// A value of this size that finds no base by its key is also tried against those with the same fingerprints.
+const MIN_FINGERPRINT_BYTES: usize = 2048;
 /// The size of a delta must say nothing about another Secret.
 const SECRETS: &str = "/registry/secrets/";
 
@@ -158,6 +162,9 @@ pub struct Packer {
     recent: BTreeMap<Box<str>, VecDeque<Packed>>,
     /// By a hash of the approximate size and of the key without its last `-` and what follows: a generated name's prefix.
     families: Vec<Weak<Form>>,
+    /// By [`fingerprint_slots`]. A snapshot is read in the order of its keys, which may separate the values that were written
+    /// together. They must share their memory again, or the store would not fit its quota.
+    by_content: Vec<Weak<Form>>,
 }
 
 impl Packer {
@@ -192,7 +199,12 @@ impl Packer {
             others.stable_sort_by_key(|base| base.size().abs_diff(value_len));
             others
         });
-        let packed = pack_against(value, relative.iter().chain(others.flatten()));
+        let mut packed = pack_against(value, relative.iter().chain(others.flatten()));
+        if value_len >= MIN_FINGERPRINT_BYTES
+            && let Some(value) = packed.as_whole().cloned()
+        {
+            packed = pack_by_content(value, &mut self.by_content);
+        }
         let base = packed.base();
         self.families[slot] = Arc::downgrade(&base.0);
         if !recent.front().is_some_and(|newest| Arc::ptr_eq(&newest.0, &base.0)) {
@@ -204,10 +216,41 @@ impl Packer {
     }
 }
 
+fn pack_by_content(value: Bytes, bases: &mut Vec<Weak<Form>>) -> Packed {
+    bases.resize_with(FAMILY_SLOTS, Weak::new);
+    let slots = fingerprint_slots(&value);
+    let similar = slots.map(|slot| bases[slot].upgrade().map(Packed));
+    let packed = pack_against(value, similar.iter().flatten());
+    for slot in slots {
+        bases[slot] = Arc::downgrade(&packed.base().0);
+    }
+    packed
+}
+
+/// Derived from the smallest and the largest hash of any eight bytes, which similar values most likely have in common.
+fn fingerprint_slots(value: &[u8]) -> [usize; 2] {
+    let (mut window, mut smallest, mut largest) = (0_u64, u64::MAX, 0);
+    for byte in value {
+        window = (window << 8) | u64::from(*byte);
+        let hash = (window ^ 0x5bd1_e995_c6a4_a793).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (smallest, largest) = (smallest.min(hash), largest.max(hash));
+    }
+    [smallest, largest].map(|hash| crc32fast::hash(&hash.to_le_bytes()) as usize % FAMILY_SLOTS)
+}
+
+/// The largest delta that is worth keeping in place of a value.
+fn delta_limit(value: &[u8]) -> usize {
+    DELTA_LIMITS.iter().fold(0, |limit, (divisor, most)| (value.len() / divisor).min(*most).max(limit))
+}
+
+/// Whether `value` would be kept as a delta against `base`.
+pub(crate) fn is_similar(base: &[u8], value: &[u8]) -> bool {
+    delta::encode(base, value, delta_limit(value)).is_some()
+}
+
 /// A delta against the first base that gives a small one, or else the whole value.
 fn pack_against<'a>(value: Bytes, bases: impl Iterator<Item = &'a Packed>) -> Packed {
-    let limit =
-        DELTA_LIMITS.iter().fold(0, |limit, (divisor, most)| (value.len() / divisor).min(*most).max(limit));
+    let limit = delta_limit(&value);
     let mut tried: Vec<&Packed> = Vec::new();
     // A delta keeps its base alive, so that must not be much larger.
     for base in bases.filter(|base| (value.len() - limit..=2 * value.len()).contains(&base.size())) {

@@ -121,6 +121,85 @@ fn only_the_resident_quota_counts_similar_values_less() {
     });
 }
 
+/// 20 kB that have nothing in common with those of another seed, and then `suffix`.
+fn noise(seed: u64, suffix: &str) -> Vec<u8> {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let next = |_| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        b'a' + (state % 26) as u8
+    };
+    (0..20_000).map(next).chain(suffix.bytes()).collect()
+}
+
+async fn with_resident_quota(disk: &SimDisk) -> store::EmbeddedStore {
+    let store = open(disk, Options::simulated(1)).expect("opened");
+    let limits = Limits {
+        quota_bytes: MIB,
+        counting: Counting::Resident,
+        history_bytes: MIB,
+        reserve_bytes: MIB,
+        available: Arc::new(|| None),
+        is_terminating,
+    };
+    store.set_limits(limits).await.expect("limited");
+    store
+}
+
+/// How many values of [`noise`] fit the quota, and the sixteenth above it, if they share nothing.
+const UNSHARED_VALUES: u64 = 55;
+
+#[test]
+fn similar_values_cannot_be_rewritten_beyond_the_quota() {
+    run(async {
+        let store = with_resident_quota(&SimDisk::new(1)).await;
+        let mut rewritten = 0;
+        for number in 0..200 {
+            put(&store, &key(number), noise(0, "")).await.expect("they share their memory");
+        }
+        for number in 0..200 {
+            rewritten += u64::from(put(&store, &key(number), noise(rewritten + 1, "")).await.is_ok());
+        }
+        assert!((1..UNSHARED_VALUES).contains(&rewritten), "{rewritten}");
+        put(&store, &key(199), noise(0, "status")).await.expect("a small update");
+        put(&store, &key(198), "short").await.expect("an update that frees memory");
+    });
+}
+
+#[test]
+fn a_value_counts_the_earlier_version_that_it_keeps_in_memory() {
+    run(async {
+        let store = with_resident_quota(&SimDisk::new(1)).await;
+        let mut created = 0;
+        for number in 0..200 {
+            if put(&store, &key(number), noise(created + 1, "")).await.is_err() {
+                break;
+            }
+            created += 1;
+            put(&store, &key(number), noise(created, "status")).await.expect("a small update");
+        }
+        assert!((45..UNSHARED_VALUES).contains(&created), "{created}");
+    });
+}
+
+#[test]
+fn values_share_their_memory_again_when_they_are_read_in_another_order() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = with_resident_quota(&disk).await;
+        for family in 0..10 {
+            for member in 0..10 {
+                let key = format!("/registry/configmaps/a/{member}x{family}");
+                put(&store, &key, noise(family, &key)).await.expect("they share their memory");
+            }
+        }
+        store.checkpoint().await.expect("rewritten");
+        let store = with_resident_quota(&disk.kill()).await;
+        put(&store, "/new", noise(99, "")).await.expect("below the quota");
+    });
+}
+
 #[test]
 fn a_store_above_its_quota_opens_and_shrinks() {
     run(async {

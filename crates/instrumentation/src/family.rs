@@ -1,5 +1,6 @@
 //! Counters, gauges and histograms with `N` labels.
 
+use std::borrow::Cow;
 use std::sync::Once;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -23,6 +24,16 @@ pub const fn exponential_buckets<const N: usize>(start: f64, factor: f64) -> [f6
     bounds
 }
 
+/// How long a series exists. A series must always be given the same lifetime.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lifetime {
+    /// As long as the process.
+    #[default]
+    Process,
+    /// As long as the custom resource that its labels `group` and `resource` name. Recording takes a lock.
+    OfResource,
+}
+
 /// A family that joins its registry on first use.
 struct Registered {
     family: Family,
@@ -38,6 +49,14 @@ impl Registered {
     fn value(&'static self, values: &[&str]) -> &'static Value {
         self.once.call_once(|| self.registry.add_family(&self.family));
         self.family.value(values)
+    }
+
+    fn value_for(&'static self, lifetime: Lifetime, values: &[&str]) -> Cow<'static, Value> {
+        if lifetime == Lifetime::Process {
+            return Cow::Borrowed(self.value(values));
+        }
+        self.once.call_once(|| self.registry.add_family(&self.family));
+        Cow::Owned(self.family.removable_value(values))
     }
 }
 
@@ -59,6 +78,14 @@ impl<const N: usize> Counter<N> {
     pub fn with(&'static self, values: [&str; N]) -> CounterSeries {
         let Value::Counter(counter) = self.0.value(&values) else { unreachable!("the family has counters") };
         CounterSeries(counter)
+    }
+
+    /// Adds one to a series.
+    pub fn inc(&'static self, lifetime: Lifetime, values: [&str; N]) {
+        let Value::Counter(counter) = &*self.0.value_for(lifetime, &values) else {
+            unreachable!("the family has counters")
+        };
+        counter.inc();
     }
 }
 
@@ -97,6 +124,24 @@ impl<const N: usize> Gauge<N> {
         let Value::Gauge(gauge) = self.0.value(&values) else { unreachable!("the family has gauges") };
         GaugeSeries(gauge)
     }
+
+    /// Replaces the value of a series.
+    pub fn set(&'static self, lifetime: Lifetime, values: [&str; N], value: f64) {
+        self.shared(lifetime, &values).set(value);
+    }
+
+    /// Adds one to a series until the guard is dropped.
+    #[must_use]
+    pub fn track(&'static self, lifetime: Lifetime, values: [&str; N]) -> GaugeGuard {
+        GaugeGuard::new(Cow::Owned(self.shared(lifetime, &values)))
+    }
+
+    fn shared(&'static self, lifetime: Lifetime, values: &[&str]) -> gauge::Gauge<f64, AtomicU64> {
+        let Value::Gauge(gauge) = self.0.value_for(lifetime, values).into_owned() else {
+            unreachable!("the family has gauges")
+        };
+        gauge
+    }
 }
 
 /// One series of a [`Gauge`].
@@ -117,18 +162,24 @@ impl GaugeSeries {
     /// Adds one until the guard is dropped.
     #[must_use]
     pub fn track(self) -> GaugeGuard {
-        self.add(1.0);
-        GaugeGuard(self)
+        GaugeGuard::new(Cow::Borrowed(self.0))
     }
 }
 
 /// Subtracts one from a gauge when it is dropped.
 #[derive(Debug)]
-pub struct GaugeGuard(GaugeSeries);
+pub struct GaugeGuard(Cow<'static, gauge::Gauge<f64, AtomicU64>>);
+
+impl GaugeGuard {
+    fn new(gauge: Cow<'static, gauge::Gauge<f64, AtomicU64>>) -> Self {
+        gauge.inc_by(1.0);
+        Self(gauge)
+    }
+}
 
 impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        self.0.add(-1.0);
+        self.0.inc_by(-1.0);
     }
 }
 
@@ -153,6 +204,14 @@ impl<const N: usize> Histogram<N> {
             unreachable!("the family has histograms")
         };
         HistogramSeries(histogram)
+    }
+
+    /// Records a value in a series.
+    pub fn observe(&'static self, lifetime: Lifetime, values: [&str; N], value: f64) {
+        let Value::Histogram(histogram) = &*self.0.value_for(lifetime, &values) else {
+            unreachable!("the family has histograms")
+        };
+        histogram.observe(value);
     }
 }
 
@@ -195,6 +254,24 @@ mod tests {
             c_sum{d=\"e\"} 2000001.25\nc_count{d=\"e\"} 3\n";
         let text = REGISTRY.page().text();
         assert!(text.starts_with(expected), "{text}");
+    }
+
+    #[test]
+    fn the_series_of_a_deleted_resource_are_removed_and_free_their_capacity() {
+        static REGISTRY: Registry = Registry::new();
+        static COUNTER: Counter<2> = Counter::new(&REGISTRY, "a", "A.", &["group", "resource"]);
+        COUNTER.inc(Lifetime::Process, ["", "pods"]);
+        for number in 0..=MAX_SERIES {
+            COUNTER.inc(Lifetime::OfResource, ["example.com", "kept"]);
+            COUNTER.inc(Lifetime::OfResource, ["example.com", &number.to_string()]);
+            REGISTRY.retain_resources(&|group, resource| (group, resource) == ("example.com", "kept"));
+        }
+        let text = REGISTRY.page_without_process().text();
+        let series: Vec<&str> = text.lines().filter(|line| line.starts_with("a{")).collect();
+        assert_eq!(
+            series,
+            [r#"a{group="example.com",resource="kept"} 4097"#, r#"a{group="",resource="pods"} 1"#]
+        );
     }
 
     #[test]

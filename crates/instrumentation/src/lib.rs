@@ -27,7 +27,7 @@ mod workqueue;
 pub use component::{Component, write_build_info};
 pub use family::{
     Counter, CounterSeries, DEFAULT_BUCKETS, Gauge, GaugeGuard, GaugeSeries, Histogram, HistogramSeries,
-    exponential_buckets,
+    Lifetime, exponential_buckets,
 };
 pub use page::{CONTENT_TYPE, Kind, Page};
 pub use registry::{

@@ -53,6 +53,11 @@ impl Registry {
         collectors.push(collector);
     }
 
+    /// Removes the series with [`Lifetime::OfResource`](crate::Lifetime) whose group and resource no longer exist.
+    pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
+        lock(&self.families).iter().for_each(|family| family.retain_resources(exists));
+    }
+
     /// The current values, with those of the process. The caller may add further families.
     pub fn page(&self) -> Page {
         let mut page = self.page_without_process();
@@ -86,6 +91,6 @@ impl Registry {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

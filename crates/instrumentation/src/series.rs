@@ -1,9 +1,11 @@
 //! The series of one metric family, in a hash trie that only grows: lookups take no lock, and an unused family takes no memory.
+//! Series that can be removed again are in a map beside it.
 //!
 //! `prometheus-client`'s `Family` cannot be looked up by borrowed label values, takes a lock, and has no limit on its series.
 
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -11,6 +13,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use small_code::StableSort;
 
 use crate::page::{Kind, Page};
+use crate::registry::lock;
 
 /// The most series in a family. Further label values are recorded in one series whose labels are all `other`.
 pub const MAX_SERIES: usize = 4096;
@@ -30,7 +33,8 @@ struct Series {
     children: [Slot; 4],
 }
 
-/// The value of a series, of its family's kind.
+/// The value of a series, of its family's kind. Clones share it.
+#[derive(Clone)]
 pub(crate) enum Value {
     Counter(Counter),
     Gauge(Gauge<f64, AtomicU64>),
@@ -47,6 +51,7 @@ pub(crate) struct Family {
     root: Slot,
     overflow: Slot,
     len: AtomicUsize,
+    removable: Mutex<BTreeMap<Box<[u8]>, Value>>,
 }
 
 impl Family {
@@ -65,6 +70,7 @@ impl Family {
             root: OnceLock::new(),
             overflow: OnceLock::new(),
             len: AtomicUsize::new(0),
+            removable: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -86,6 +92,31 @@ impl Family {
         }
     }
 
+    /// Like [`Self::value`], for a series that [`Self::retain_resources`] may remove.
+    pub fn removable_value(&self, values: &[&str]) -> Value {
+        let key = key(values);
+        let mut removable = lock(&self.removable);
+        if let Some(value) = removable.get(&key) {
+            return value.clone();
+        }
+        if !self.has_capacity_for(values) {
+            return self.overflow().clone();
+        }
+        removable.entry(key).or_insert(self.new_value()).clone()
+    }
+
+    /// Removes the removable series whose labels `group` and `resource` fail the test.
+    pub fn retain_resources(&self, exists: &dyn Fn(&str, &str) -> bool) {
+        lock(&self.removable).retain(|key, _| {
+            let labels = self.label_pairs(key);
+            let label =
+                |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
+            let is_kept = exists(label("group"), label("resource"));
+            self.len.fetch_sub(usize::from(!is_kept), Ordering::Relaxed);
+            is_kept
+        });
+    }
+
     fn has_capacity_for(&self, values: &[&str]) -> bool {
         self.len.load(Ordering::Relaxed) < MAX_SERIES
             && values.iter().all(|value| value.len() <= MAX_LABEL_BYTES)
@@ -99,18 +130,17 @@ impl Family {
 
     #[cold]
     fn series(&self, hash: u64, values: &[&str]) -> Box<Series> {
+        Box::new(Series { hash, key: key(values), value: self.new_value(), children: Default::default() })
+    }
+
+    /// The value of a series that is being added.
+    fn new_value(&self) -> Value {
         self.len.fetch_add(1, Ordering::Relaxed);
-        let value = match self.kind {
+        match self.kind {
             Kind::Counter => Value::Counter(Counter::default()),
             Kind::Gauge => Value::Gauge(Gauge::default()),
             Kind::Histogram => Value::Histogram(Histogram::new(self.buckets.iter().copied())),
-        };
-        Box::new(Series {
-            hash,
-            key: values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect(),
-            value,
-            children: Default::default(),
-        })
+        }
     }
 
     /// The family as text, a few series at a time.
@@ -121,35 +151,48 @@ impl Family {
             if start == 0 {
                 page.family(self.name, self.kind, self.help);
             }
-            all[start..].iter().take(SERIES_PER_CHUNK).for_each(|series| self.write(series, &mut page));
+            for (key, value) in all[start..].iter().take(SERIES_PER_CHUNK) {
+                self.write(key, value, &mut page);
+            }
             page
         })
     }
 
-    fn sorted(&self) -> Vec<&Series> {
-        let mut all: Vec<&Series> =
-            [&self.root, &self.overflow].into_iter().filter_map(|slot| Some(&**slot.get()?)).collect();
-        let mut visited = 0;
-        while let Some(&series) = all.get(visited) {
-            all.extend(series.children.iter().filter_map(|slot| Some(&**slot.get()?)));
-            visited += 1;
+    /// The keys and values of all series.
+    fn sorted(&self) -> Vec<(Box<[u8]>, Value)> {
+        let mut all: Vec<_> =
+            lock(&self.removable).iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+        let mut slots = vec![&self.root, &self.overflow];
+        while let Some(slot) = slots.pop() {
+            if let Some(series) = slot.get() {
+                all.push((series.key.clone(), series.value.clone()));
+                slots.extend(&series.children);
+            }
         }
-        all.stable_sort_by(|a, b| a.key.cmp(&b.key));
+        all.stable_sort_by(|a, b| a.0.cmp(&b.0));
         all
     }
 
-    /// Writes a series, with labels sorted by name as Go's client sorts them.
-    fn write(&self, series: &Series, page: &mut Page) {
-        let values = series.key.split(|byte| *byte == TERMINATOR);
+    fn label_pairs<'a>(&self, key: &'a [u8]) -> Vec<(&'a str, &'a str)> {
+        let values = key.split(|byte| *byte == TERMINATOR);
         let values = values.map(|value| str::from_utf8(value).unwrap_or_default());
-        let mut labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values).collect();
+        self.labels.iter().copied().zip(values).collect()
+    }
+
+    /// Writes a series, with labels sorted by name as Go's client sorts them.
+    fn write(&self, key: &[u8], value: &Value, page: &mut Page) {
+        let mut labels = self.label_pairs(key);
         labels.stable_sort();
-        match &series.value {
+        match value {
             Value::Counter(counter) => page.add(&labels, counter.get() as f64, None),
             Value::Gauge(gauge) => page.add(&labels, gauge.get(), None),
             Value::Histogram(histogram) => page.add_recorded(&labels, histogram),
         };
     }
+}
+
+fn key(values: &[&str]) -> Box<[u8]> {
+    values.iter().flat_map(|value| value.bytes().chain([TERMINATOR])).collect()
 }
 
 impl Series {

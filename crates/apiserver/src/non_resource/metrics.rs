@@ -16,6 +16,7 @@ use crate::watch::{Cache, Selection};
 /// Serves `/metrics`. The page has megabytes, so it is written as the client reads it.
 pub fn serve(cache: &Cache, version: &str) -> Response<Body> {
     crate::metrics::create_series();
+    cache.remove_stale_metrics();
     let mut page = Page::default();
     write_build_info(&mut page, version);
     let help = "The newest revision that the watch cache holds.";

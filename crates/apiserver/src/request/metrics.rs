@@ -12,7 +12,8 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use instrumentation::{
-    API_SERVER, Component, CounterSeries, Gauge, GaugeGuard, Histogram, HistogramSeries, exponential_buckets,
+    API_SERVER, Component, CounterSeries, Gauge, GaugeGuard, Histogram, HistogramSeries, Lifetime,
+    exponential_buckets,
 };
 
 use crate::call::query::Query;
@@ -171,10 +172,10 @@ impl RequestMetrics {
         self.is_authorized = true;
         if self.is_deprecated {
             let [_, group, resource, _, subresource, _, version] = self.labels();
-            DEPRECATED.with([group, "", resource, subresource, version]).set(1.0);
+            DEPRECATED.set(self.lifetime(), [group, "", resource, subresource, version], 1.0);
         }
         if matches!(self.verb, "WATCH" | "CONNECT") {
-            self._long_running = Some(LONG_RUNNING.with(self.labels()).track());
+            self._long_running = Some(LONG_RUNNING.track(self.lifetime(), self.labels()));
         }
     }
 
@@ -189,17 +190,47 @@ impl RequestMetrics {
         }
         if is_shed || status == StatusCode::GATEWAY_TIMEOUT {
             let [component, group, resource, scope, subresource, verb, version] = self.labels();
-            TERMINATIONS
-                .with([status.as_str(), component, group, resource, scope, subresource, verb, version])
-                .inc();
+            let labels = [status.as_str(), component, group, resource, scope, subresource, verb, version];
+            TERMINATIONS.inc(self.lifetime(), labels);
+        }
+        let seconds = elapsed.as_secs_f64();
+        let values = [seconds, (seconds - self.excluded.as_secs_f64()).max(0.0), response_bytes as f64];
+        if self.lifetime() == Lifetime::OfResource {
+            return self.record_custom_resource(status, values);
         }
         let series = self.cached_series(status);
         series.requests.inc();
-        let seconds = elapsed.as_secs_f64();
-        let values = [seconds, (seconds - self.excluded.as_secs_f64()).max(0.0), response_bytes as f64];
         for (histogram, value) in series.histograms.into_iter().zip(values) {
             histogram.into_iter().for_each(|histogram| histogram.observe(value));
         }
+    }
+
+    fn lifetime(&self) -> Lifetime {
+        let is_custom = self.resource.as_ref().is_some_and(|resource| resource.defined.is_some());
+        if is_custom { Lifetime::OfResource } else { Lifetime::Process }
+    }
+
+    /// These series go with their CRD, so they are not cached.
+    fn record_custom_resource(&self, status: StatusCode, [duration, sli_duration, size]: [f64; 3]) {
+        let lifetime = Lifetime::OfResource;
+        let [has_duration, has_sli_duration, has_size] = self.histograms();
+        let request_labels @ [_, duration_labels @ ..] = self.request_labels(&status);
+        REQUESTS.inc(lifetime, request_labels);
+        if has_duration {
+            DURATION.observe(lifetime, duration_labels, duration);
+        }
+        if has_sli_duration {
+            SLI_DURATION.observe(lifetime, self.labels(), sli_duration);
+        }
+        if has_size {
+            RESPONSE_SIZES.observe(lifetime, self.labels(), size);
+        }
+    }
+
+    /// Whether the duration, the SLI and the response size are recorded.
+    fn histograms(&self) -> [bool; 3] {
+        [true, !self.is_dry_run, matches!(self.verb, "GET" | "LIST")]
+            .map(|applies| applies && self.is_authorized)
     }
 
     /// Like [`Self::series`], from the thread's cache if the labels were used recently.
@@ -228,29 +259,23 @@ impl RequestMetrics {
     }
 
     fn series(&self, status: StatusCode) -> RequestSeries {
-        let (code, dry_run) = (status.as_str(), if self.is_dry_run { "All" } else { "" });
-        let labels = self.labels();
-        let [component, group, resource, scope, subresource, verb, version] = labels;
-        let duration =
-            || DURATION.with([dry_run, component, group, resource, scope, subresource, verb, version]);
+        let [has_duration, has_sli_duration, has_size] = self.histograms();
+        let request_labels @ [_, duration_labels @ ..] = self.request_labels(&status);
         RequestSeries {
-            requests: REQUESTS.with([
-                code,
-                dry_run,
-                component,
-                group,
-                resource,
-                scope,
-                subresource,
-                verb,
-                version,
-            ]),
+            requests: REQUESTS.with(request_labels),
             histograms: [
-                self.is_authorized.then(duration),
-                (self.is_authorized && !self.is_dry_run).then(|| SLI_DURATION.with(labels)),
-                (self.is_authorized && matches!(verb, "GET" | "LIST")).then(|| RESPONSE_SIZES.with(labels)),
+                has_duration.then(|| DURATION.with(duration_labels)),
+                has_sli_duration.then(|| SLI_DURATION.with(self.labels())),
+                has_size.then(|| RESPONSE_SIZES.with(self.labels())),
             ],
         }
+    }
+
+    /// The values of code and `dry_run`, and then [`Self::labels`].
+    fn request_labels<'a>(&'a self, status: &'a StatusCode) -> [&'a str; 9] {
+        let [component, group, resource, scope, subresource, verb, version] = self.labels();
+        let dry_run = if self.is_dry_run { "All" } else { "" };
+        [status.as_str(), dry_run, component, group, resource, scope, subresource, verb, version]
     }
 
     /// The values of component, group, resource, scope, subresource, verb and version.

@@ -417,7 +417,13 @@ impl Cache {
         }
         if gone {
             self.custom_mut().remove(&prefix).into_iter().for_each(|old| old.end());
+            self.remove_stale_metrics();
         }
+    }
+
+    /// Removes the series of custom resources that no longer exist. A request that outlasts its CRD adds some again.
+    pub(crate) fn remove_stale_metrics(&self) {
+        instrumentation::API_SERVER.retain_resources(&|group, plural| self.by_name(group, plural).is_some());
     }
 
     /// Handles a CRD event, so that its resource is served before the event is visible.

@@ -6,7 +6,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use instrumentation::{API_SERVER, Counter, Gauge, Histogram};
+use instrumentation::{API_SERVER, Counter, Gauge, Histogram, Lifetime};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Inner;
@@ -52,11 +52,16 @@ static SIZE: Gauge<1> = Gauge::new(
 /// The group and the plural name of built-in resources, by the prefix of their keys.
 pub type ResourceNames = BTreeMap<String, (String, String)>;
 
+fn built_in_resource<'a>(names: &'a ResourceNames, key: &str) -> Option<(&'a str, &'a str)> {
+    let before = names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back();
+    let (_, (group, resource)) = before.filter(|(prefix, _)| key.starts_with(*prefix))?;
+    Some((group, resource))
+}
+
 /// The labels of a key. That of a custom resource begins with them.
 fn resource_of<'a>(names: &'a ResourceNames, key: &'a str) -> (&'a str, &'a str) {
-    let before = names.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back();
-    if let Some((_, (group, resource))) = before.filter(|(prefix, _)| key.starts_with(*prefix)) {
-        return (group, resource);
+    if let Some(labels) = built_in_resource(names, key) {
+        return labels;
     }
     let mut segments = key.strip_prefix(REGISTRY).unwrap_or_default().split('/');
     segments.next().filter(|group| group.contains('.')).zip(segments.next()).unwrap_or_default()
@@ -76,10 +81,12 @@ impl Inner {
     pub(super) fn record(&self, operation: &str, key: &str, began: Instant, failed: bool) {
         let (group, resource) = resource_of(&self.resource_names, key);
         let labels = [group, operation, resource];
-        DURATION.with(labels).observe_duration(began.elapsed());
-        REQUESTS.with(labels).inc();
+        let is_built_in = resource.is_empty() || built_in_resource(&self.resource_names, key).is_some();
+        let lifetime = if is_built_in { Lifetime::Process } else { Lifetime::OfResource };
+        DURATION.observe(lifetime, labels, began.elapsed().as_secs_f64());
+        REQUESTS.inc(lifetime, labels);
         if failed {
-            ERRORS.with(labels).inc();
+            ERRORS.inc(lifetime, labels);
         }
     }
 }

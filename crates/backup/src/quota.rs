@@ -75,8 +75,8 @@ impl LimitedStore {
     }
 
     /// Enforces the limits. Call it after the API server has started, which must work in a store that exceeds them.
-    pub async fn enforce(&self, quota: Option<u64>, data_dir: Option<&Path>) -> Result<()> {
-        let memory = host::memory::limit();
+    /// `memory` is what the server may use.
+    pub async fn enforce(&self, quota: Option<u64>, memory: u64, data_dir: Option<&Path>) -> Result<()> {
         let quota_bytes = quota.unwrap_or((memory / 4).clamp(MIN_QUOTA, MAX_DEFAULT_QUOTA));
         // The default protects the memory. A quota that the user chose may be meant for the disk.
         let counting = if quota.is_some() { Counting::Stored } else { Counting::Resident };

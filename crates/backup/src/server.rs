@@ -9,17 +9,20 @@ use api_machinery::clock::Clock;
 use api_machinery::cron::Schedule;
 use apiserver::dump::DumpSource;
 use bytes::Bytes;
+use component::Context;
+use component::events::Recorder;
+use component::problem::{self, ProblemReporter};
 use datastore::Datastore;
+use instrumentation::{API_SERVER, Counter, Gauge};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tokio::sync::{Semaphore, mpsc};
-use tokio_util::sync::CancellationToken;
 
 use crate::archive::{Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::ScheduleFlags;
 use crate::key_files::KeyFiles;
-use crate::save::{Installation, Opener};
+use crate::save::{Installation, Opener, Saved};
 use crate::source::{OpenStore, Source};
 use crate::support::{unblock, wait};
 
@@ -30,6 +33,41 @@ const RETRY_DELAY: Duration = Duration::from_mins(10);
 /// The most streams at once, and how long one may stall.
 const MAX_DUMPS: usize = 2;
 const DUMP_TIMEOUT: Duration = Duration::from_secs(60);
+
+static LAST_SUCCESS: Gauge<0> = Gauge::new(
+    &API_SERVER,
+    "skiff_snapshot_last_success_timestamp_seconds",
+    "When this server saved its newest scheduled snapshot; 0 if it has none.",
+    &[],
+);
+static FAILURES: Counter<1> = Counter::new(
+    &API_SERVER,
+    "skiff_snapshot_failures_total",
+    "Scheduled snapshots that failed, by step: save or upload.",
+    &["step"],
+);
+
+/// Makes the failures of one step of a snapshot visible in the log, a metric and events.
+struct StepReporter {
+    step: &'static str,
+    problem: ProblemReporter,
+}
+
+impl StepReporter {
+    fn new(step: &'static str, problem: ProblemReporter) -> Self {
+        FAILURES.with([step]).add(0);
+        Self { step, problem }
+    }
+
+    fn report(&self, outcome: Result<()>, failure: &str) {
+        let error = outcome.err().map(|error| format!("{error:#}"));
+        if let Some(error) = &error {
+            tracing::error!(error, "{failure}");
+            FAILURES.with([self.step]).inc();
+        }
+        self.problem.set(error);
+    }
+}
 
 /// Takes the scheduled snapshots of one server.
 pub struct Scheduler {
@@ -51,21 +89,24 @@ impl Scheduler {
     }
 
     /// Runs until shutdown.
-    pub fn run(
-        self,
-        datastore: &Datastore,
-        shutdown: CancellationToken,
-    ) -> impl Future<Output = Result<()>> + use<> {
+    pub fn run(self, datastore: &Datastore, context: Context) -> impl Future<Output = Result<()>> + use<> {
         let store = OpenStore::new(datastore);
         async move {
-            shutdown.run_until_cancelled(self.follow_schedule(store)).await;
-            shutdown.cancelled().await;
+            context.shutdown.run_until_cancelled(self.follow_schedule(store, &context)).await;
+            context.shutdown.cancelled().await;
             Ok(())
         }
     }
 
-    async fn follow_schedule(&self, store: OpenStore) {
+    async fn follow_schedule(&self, store: OpenStore, context: &Context) {
         let Some(schedule) = &self.schedule else { return };
+        let node = &self.installation.node;
+        let events = Recorder::new(context, "skiff-snapshots", Some(node.clone()));
+        let reporter =
+            |step, kind| StepReporter::new(step, ProblemReporter::new(context, events.clone(), node, kind));
+        let saving = reporter("save", problem::SNAPSHOT_FAILED);
+        let uploading = reporter("upload", problem::SNAPSHOT_UPLOAD_FAILED);
+        LAST_SUCCESS.with([]).set(self.newest().map_or(0, Timestamp::as_second) as f64);
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
         let (mut last, mut retry_at) =
@@ -80,14 +121,42 @@ impl Scheduler {
                 tokio::time::sleep(left.min(CLOCK_INTERVAL)).await;
                 continue;
             }
-            let (installation, name, store) = (self.installation.clone(), self.name.clone(), store.clone());
-            let taken = unblock(Box::new(move || take(&installation, &name, &store))).await;
+            let saved = self.save(&store).await;
             last = clock.now();
-            retry_at = taken.err().and_then(|error| {
-                tracing::error!(error = format!("{error:#}"), "failed to take a scheduled snapshot");
-                last.checked_add(RETRY_DELAY).ok()
-            });
+            retry_at = last.checked_add(RETRY_DELAY).ok().filter(|_| saved.is_err());
+            match saved {
+                Err(error) => saving.report(Err(error), "failed to take a scheduled snapshot"),
+                Ok(saved) => {
+                    saving.problem.set(None);
+                    LAST_SUCCESS.with([]).set(last.as_second() as f64);
+                    // Not retried: each retry would push an older snapshot out of the directory.
+                    uploading.report(
+                        self.upload(saved).await,
+                        "failed to upload a snapshot or to remove old ones",
+                    );
+                }
+            }
         }
+    }
+
+    async fn save(&self, store: &OpenStore) -> Result<Saved> {
+        let installation = self.installation.clone();
+        let path = installation.next_path(&self.name);
+        let store = store.clone();
+        let saving = move || {
+            // The second attempt covers a compaction during the first.
+            let source: Opener<'_> = ("from the store", &|| Source::store(&store));
+            installation.save(&path, &[source, source])
+        };
+        let saved = tokio::task::spawn_blocking(saving).await??;
+        tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
+        Ok(saved)
+    }
+
+    async fn upload(&self, saved: Saved) -> Result<()> {
+        let installation = self.installation.clone();
+        let name = self.name.clone();
+        unblock(Box::new(move || installation.upload_and_prune(&name, &saved))).await
     }
 
     /// When the data directory got its store.
@@ -109,18 +178,6 @@ impl Scheduler {
         let names = directory::list(&self.installation.directory()).ok()?;
         Timestamp::from_second(names.iter().filter_map(|name| series.time(name)).max()?).ok()
     }
-}
-
-fn take(installation: &Installation, name: &str, store: &OpenStore) -> Result<()> {
-    // The second attempt covers a compaction during the first.
-    let source: Opener<'_> = ("from the store", &|| Source::store(store));
-    let saved = installation.save(&installation.next_path(name), &[source, source])?;
-    tracing::info!(path = %saved.path.display(), contents = saved.summary, "saved a snapshot");
-    // Not retried: each retry would push an older snapshot out of the directory.
-    if let Err(error) = installation.upload_and_prune(name, &saved) {
-        tracing::error!(error = format!("{error:#}"), "failed to upload a snapshot or to remove old ones");
-    }
-    Ok(())
 }
 
 /// Streams the store's entries as a snapshot without files. The cluster's keys never leave the server this way.

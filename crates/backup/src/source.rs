@@ -14,7 +14,7 @@ use datastore::{Datastore, DatastoreFlags};
 use http_body_util::BodyExt as _;
 use store::files::StoreFiles;
 use store::scan::{Scan, is_cluster_key};
-use store::{EmbeddedStore, FileDisk, Packed, Revision, Store};
+use store::{EmbeddedStore, FileDisk, ListOptions, Packed, Revision, Store};
 
 use crate::archive::{Reader, Writer};
 use crate::support::{as_store_error, wait};
@@ -70,6 +70,14 @@ impl Source {
     /// Connects to the etcd of the flags, or to this server's member.
     pub(crate) fn etcd(data_dir: &Path, flags: &DatastoreFlags) -> Result<Source> {
         let flags = managed_etcd::command::datastore(data_dir)?.unwrap_or_else(|| flags.clone());
+        if wait(managed_etcd::command::lacks_quorum(data_dir))? {
+            tracing::warn!(
+                "etcd has no quorum; the snapshot has what this server's member holds, which may lack the newest writes"
+            );
+            let store = wait(flags.open_member_copy(data_dir))?;
+            let revision = wait(store.list("", ListOptions { at: None, limit: 1, after: None }))?.revision;
+            return Ok(Source::Store(store, revision));
+        }
         ensure!(!flags.datastore_endpoint.is_empty(), "pass the server's --datastore-* flags");
         let ca = std::fs::read_to_string(data_dir.join(CA)).with_context(|| format!("cannot read {CA}"))?;
         Source::store(&OpenStore::new(&wait(flags.open(Some(data_dir), &ca))?))
@@ -86,7 +94,8 @@ impl Source {
             404 => bail!("it is an older version, or does not run as `skiff server`"),
             _ => bail!("it responded with {}", response.status()),
         }
-        let body = BodyReader { body: response.into_body(), rest: Bytes::new(), _client: client };
+        let mut body = BodyReader { body: response.into_body(), rest: Bytes::new(), _client: client };
+        ensure!(body.fill()?, "it cannot read its store; see its log");
         Ok(Source::Server(Box::new(Reader::open(Box::new(body), None)?)))
     }
 
@@ -134,13 +143,21 @@ struct BodyReader {
     _client: kube::Client,
 }
 
-impl Read for BodyReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+impl BodyReader {
+    /// Waits for data. Returns false at the end of the body.
+    fn fill(&mut self) -> io::Result<bool> {
         while self.rest.is_empty() {
             let frame = wait(async { tokio::time::timeout(SERVER_TIMEOUT, self.body.frame()).await })?;
-            let Some(frame) = frame else { return Ok(0) };
+            let Some(frame) = frame else { return Ok(false) };
             self.rest = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
         }
+        Ok(true)
+    }
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill()?;
         let length = buffer.len().min(self.rest.len());
         buffer[..length].copy_from_slice(&self.rest.split_to(length));
         Ok(length)

@@ -10,9 +10,6 @@ use api_machinery::clock::{Clock, rfc3339};
 use small_code::StableSort;
 use store::{Revision, StoreError};
 
-/// The jump of the revision when the clock cannot provide one.
-const MIN_REVISION_JUMP: Revision = 1_000_000_000;
-
 /// Runs blocking work on a thread of the runtime.
 pub(crate) async fn unblock(work: Box<dyn FnOnce() -> Result<()> + Send>) -> Result<()> {
     small_code::spawn_blocking(work).await.context("the operation panicked")?
@@ -41,7 +38,9 @@ pub(crate) fn as_store_error(error: anyhow::Error) -> StoreError {
 /// The first revision after a restore or a repair. It must exceed every revision that a client has seen, including those
 /// after an earlier restore. The time in microseconds does, since no store commits that fast.
 pub(crate) fn next_epoch(known: Revision, clock: &Clock) -> Revision {
-    Revision::try_from(clock.now().as_microsecond()).unwrap_or(0).max(known + MIN_REVISION_JUMP)
+    Revision::try_from(clock.now().as_microsecond())
+        .unwrap_or(0)
+        .max(known + store::offset::MIN_REVISION_JUMP)
 }
 
 /// Reads a file of at most `limit` bytes.

@@ -37,7 +37,7 @@ impl Tool {
         match self {
             Tool::Kubectl(flags) => stock::kubectl(flags, data_dir),
             Tool::Ctr(flags) => stock::ctr(flags, data_dir),
-            Tool::Version(flags) => print(version::text(&flags).as_bytes()),
+            Tool::Version(flags) => print(version::text(&flags)?.as_bytes()),
             Tool::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut root, "skiff", &mut script);

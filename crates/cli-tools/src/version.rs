@@ -1,5 +1,6 @@
 //! `skiff version`.
 
+use anyhow::{Context as _, Result};
 use api_machinery::VERSION;
 use clap::{Args, ValueEnum};
 
@@ -21,19 +22,23 @@ enum Output {
 }
 
 /// The command's output. Its first line of text equals that of `skiff --version`.
-pub fn text(flags: &VersionFlags) -> String {
+pub fn text(flags: &VersionFlags) -> Result<String> {
+    let build = host::build_id::of(&std::env::current_exe()?).context("cannot read this executable")?;
     let kubernetes = VERSION.split('+').next().unwrap_or(VERSION);
     let platform = format!("linux/{}", host::system::architecture(std::env::consts::ARCH));
-    match flags.output {
-        Output::Text => format!("skiff {VERSION}\nKubernetes API: {kubernetes}\nPlatform: {platform}\n"),
+    Ok(match flags.output {
+        Output::Text => {
+            format!("skiff {VERSION}\nKubernetes API: {kubernetes}\nPlatform: {platform}\nBuild: {build}\n")
+        }
         Output::Json => {
             let fields = serde_json::json!({
                 "gitVersion": VERSION,
                 "skiffVersion": env!("CARGO_PKG_VERSION"),
                 "kubernetesVersion": kubernetes,
                 "platform": platform,
+                "build": build,
             });
             format!("{fields:#}\n")
         }
-    }
+    })
 }

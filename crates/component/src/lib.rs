@@ -24,6 +24,7 @@ pub mod metadata_api;
 pub mod options;
 mod packing;
 mod pool;
+pub mod problem;
 pub mod rate_limit;
 mod reflector;
 pub mod reload;

@@ -3,6 +3,7 @@
 mod etcd;
 mod identity;
 mod providers;
+mod recovery;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -112,6 +113,9 @@ impl Datastore {
     ) -> Result<Arc<dyn Store>> {
         if let (None, Datastore::Embedded(store)) = (&config.encryption, self) {
             return providers::require_none(store).map(|()| self.store());
+        }
+        if config.encryption.is_none() {
+            providers::require_no_encrypted_secrets(&*self.store()).await?;
         }
         let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
         Ok(providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await)

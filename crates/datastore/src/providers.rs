@@ -8,11 +8,16 @@ use apiserver::catalog::Catalog;
 use apiserver::storage_keys::{REGISTRY, prefix_of};
 use encryption::{ConfigFile, EncryptedStore, KeyLayout};
 use small_code::CollectBTree;
-use store::{EmbeddedStore, KEYS_PREFIX, PROVIDER_PREFIX, Store};
+use store::{EmbeddedStore, KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
+
+const SECRETS: &str = "/registry/secrets/";
+/// Reading all Secrets would delay the start.
+const CHECKED_SECRETS: usize = 100;
+const ADVICE: &str = "pass --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)";
 
 /// The prefixes that the data directory's own key encrypts.
 pub fn encrypted_prefixes() -> Vec<String> {
-    vec!["/registry/secrets/".to_owned(), KEYS_PREFIX.to_owned()]
+    vec![SECRETS.to_owned(), KEYS_PREFIX.to_owned()]
 }
 
 /// Wraps a store. `etcd_prefix` stands for `/registry/` in etcd, and `has_own_key` says whether there is a data directory.
@@ -45,10 +50,22 @@ pub fn require_none(store: &EmbeddedStore) -> Result<()> {
         entries.iter().filter(|(key, value)| key.starts_with(REGISTRY) && value.starts_with(PROVIDER_PREFIX));
     if let Some((first, _)) = encrypted.next() {
         bail!(
-            "{} objects in the store, such as {:?}, are encrypted by an EncryptionConfiguration; pass \
-             --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)",
+            "{} objects in the store, such as {:?}, are encrypted by an EncryptionConfiguration; {ADVICE}",
             encrypted.count() + 1,
             first
+        );
+    }
+    Ok(())
+}
+
+/// Refuses an etcd whose other servers have an EncryptionConfiguration. This one would fail to read their Secrets, and would store
+/// new ones past their providers.
+pub async fn require_no_encrypted_secrets(store: &dyn Store) -> Result<()> {
+    let secrets = store.list(SECRETS, ListOptions { at: None, limit: CHECKED_SECRETS, after: None }).await?;
+    if let Some(secret) = secrets.items.iter().find(|secret| secret.value.starts_with(PROVIDER_PREFIX)) {
+        bail!(
+            "Secrets in etcd, such as {:?}, are encrypted by an EncryptionConfiguration; {ADVICE}",
+            secret.key
         );
     }
     Ok(())

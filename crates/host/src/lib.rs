@@ -5,7 +5,9 @@
 
 pub mod access;
 pub mod arp;
+pub mod build_id;
 pub mod cgroup;
+pub mod daemon_log;
 pub mod dbus;
 pub mod disk_usage;
 pub mod files;

@@ -1,4 +1,4 @@
-//! `skiff install`, `skiff upgrade` and `skiff uninstall`: the binary and its systemd unit on one machine.
+//! `skiff install`, `skiff upgrade`, `skiff stop` and `skiff uninstall`: the binary and its systemd unit on one machine.
 
 mod environment;
 pub mod install;

@@ -28,7 +28,8 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let named = data_dir_of(rest)
         .or_else(|| configured_data_dir(process, command, rest))
         .unwrap_or_else(|| DATA_DIR.into());
-    let in_role = if role.is_empty() { command != "uninstall" } else { command == role };
+    let in_role =
+        if role.is_empty() { !matches!(command.as_str(), "uninstall" | "stop") } else { command == role };
     let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
     let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
     in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))

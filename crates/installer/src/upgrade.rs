@@ -16,8 +16,8 @@ use settings::command_line::Origin;
 
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary, runs_packaged_binary, systemctl,
-    systemd_runs, unit_name,
+    BINARY, PACKAGED_BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary,
+    runs_packaged_binary, systemctl, systemd_runs, unit_name,
 };
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
@@ -36,6 +36,9 @@ pub struct UpgradeFlags {
     /// Do not take a snapshot before upgrading a server
     #[arg(long)]
     pub no_snapshot: bool,
+    /// Only take the snapshot of the running server, as the Debian package does before it restarts it
+    #[arg(long, conflicts_with_all = ["binary", "no_snapshot"])]
+    pub snapshot_only: bool,
 }
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
@@ -43,6 +46,14 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     let installed = Path::new("/").join(BINARY);
     let has_unit = |role: &&str| Path::new("/").join(UNITS).join(unit_name(role)).exists();
     let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
+    if flags.snapshot_only {
+        let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
+        return machine
+            .installation
+            .context("an agent has no store to take a snapshot of")?
+            .save_before_upgrade()
+            .await;
+    }
     if runs_packaged_binary(role)? {
         bail!(
             "{} runs the Debian package; upgrade it with `apt-get install ./skiff_VERSION.deb`",
@@ -61,6 +72,11 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     }
     let (from, to) = (version_of(&installed).await?, version_of(&new).await?);
     skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
+    let outcome = describe_outcome(
+        &unit_name(role),
+        (&from, &host::build_id::of(&installed)?),
+        (&to, &host::build_id::of(&new)?),
+    );
     let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
     machine.check(&to).await?;
     if let Some(installation) = machine.installation.clone().filter(|_| !flags.no_snapshot) {
@@ -71,8 +87,19 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     }
     crate::secrets::migrate_unit(Path::new("/")).await?;
     replace(&machine, &installed, &new, &from, &to).await?;
-    println!("upgraded {} from {from} to {to}", unit_name(role));
+    println!("{outcome}");
     Ok(())
+}
+
+/// Says what was done, given the version and the build ID of each binary. Builds of one version have no order.
+fn describe_outcome(unit: &str, (from, old_build): (&str, &str), (to, new_build): (&str, &str)) -> String {
+    if from != to {
+        format!("upgraded {unit} from {from} to {to}")
+    } else if old_build != new_build {
+        format!("replaced build {old_build} of {unit} with build {new_build}; both are {to}")
+    } else {
+        format!("restarted {unit}, which already had build {new_build} of {to}")
+    }
 }
 
 async fn version_of(program: &Path) -> Result<String> {
@@ -129,7 +156,8 @@ struct InstalledService {
 impl InstalledService {
     /// Reads the flags of the running service.
     fn find(role: &'static str, parse: ParseService, limit: Duration) -> Result<InstalledService> {
-        let binary = Path::new("/").join(BINARY);
+        let binary =
+            if runs_packaged_binary(role)? { PACKAGED_BINARY.into() } else { Path::new("/").join(BINARY) };
         let running =
             host::process::all().context("cannot list processes")?.into_iter().find_map(|process| {
                 let words = process.arguments();
@@ -287,6 +315,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn only_a_newer_version_is_called_an_upgrade() {
+        let outcome = |to, build| describe_outcome("unit", ("v1", "aa"), (to, build));
+        assert_eq!(outcome("v2", "bb"), "upgraded unit from v1 to v2");
+        assert_eq!(outcome("v1", "bb"), "replaced build aa of unit with build bb; both are v1");
+        assert_eq!(outcome("v1", "aa"), "restarted unit, which already had build aa of v1");
     }
 
     #[tokio::test]

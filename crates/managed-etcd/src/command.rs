@@ -60,6 +60,16 @@ pub fn datastore(data_dir: &Path) -> Result<Option<DatastoreFlags>> {
         .map(|record| files.datastore(record.address)))
 }
 
+/// Whether this data directory has a member, and that cannot reach a quorum.
+pub async fn lacks_quorum(data_dir: &Path) -> Result<bool> {
+    let files = Files::new(data_dir);
+    let Some(record) = files.record()?.filter(|record| record.phase == Phase::Member) else {
+        return Ok(false);
+    };
+    let admin = connect(&files, &record)?.admin;
+    Ok(admin.check().await.is_err() && admin.without_quorum().status().await.is_ok())
+}
+
 /// Runs the subcommand.
 pub async fn run(flags: EtcdFlags) -> Result<()> {
     let files = Files::new(&std::path::absolute(&flags.data_dir).context("--data-dir")?);
@@ -73,7 +83,19 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
     let members =
         async { cluster.admin.members().await.context("this server's member is down or has no quorum") };
     match flags.command {
-        EtcdCommand::List => print!("{}", table(&cluster, members.await?).await),
+        EtcdCommand::List => match members.await {
+            Ok(members) => print!("{}", table(&cluster, members).await),
+            Err(error) => {
+                let Ok(members) = cluster.admin.without_quorum().known_members().await else {
+                    return Err(error);
+                };
+                print!("{}", table(&cluster, members).await);
+                bail!(
+                    "etcd has no quorum. Start the servers that are down; if they are lost for good, run `skiff snapshot save` \
+                     and then `skiff etcd reset`"
+                );
+            }
+        },
         EtcdCommand::Reset => reset(files, record, cluster.clone()).await?,
         EtcdCommand::Remove { member: name } => {
             let members = members.await?;
@@ -100,6 +122,7 @@ async fn reset(files: Files, record: Record, membership: Membership) -> Result<(
         members?;
         bail!("the cluster has a quorum; use `skiff etcd remove` for members that are lost");
     }
+    pki::write_private(&supervisor.files.reset_marker(), b"")?;
     supervisor.record.force_new_cluster = true;
     let members = tokio::time::timeout(RESET_TIMEOUT, supervisor.wait_until_ready()).await;
     process::stop(&supervisor.files).await?;
@@ -110,7 +133,8 @@ async fn reset(files: Files, record: Record, membership: Membership) -> Result<(
 
 async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
     members.stable_sort_by(|a, b| a.name.cmp(&b.name));
-    let statuses = members.iter().map(|member| async move { cluster.connect(member)?.status().await });
+    let statuses =
+        members.iter().map(|member| async move { cluster.connect(member)?.without_quorum().status().await });
     let (healthy, statuses) = tokio::join!(cluster.healthy(&members), futures::future::join_all(statuses));
     let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);
     let line = |[name, id, status, version, url]: [&str; 5]| {
@@ -120,6 +144,7 @@ async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
     for (member, status) in members.iter().zip(&statuses) {
         let state = match status {
             _ if member.is_learner => "learner",
+            Ok(status) if status.leader == 0 => "no quorum",
             _ if !healthy.contains(&member.id) => "unhealthy",
             Ok(status) if status.leader == member.id => "leader",
             _ => "follower",

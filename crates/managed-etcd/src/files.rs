@@ -77,6 +77,11 @@ impl Files {
         self.data_dir.join(ETCD_CA).with_file_name(name)
     }
 
+    /// Exists from `skiff etcd reset` until the server has made its clients list again.
+    pub fn reset_marker(&self) -> PathBuf {
+        self.member("was-reset")
+    }
+
     /// The server token.
     pub fn token(&self) -> PathBuf {
         self.data_dir.join("server/token")

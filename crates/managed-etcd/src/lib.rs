@@ -9,6 +9,7 @@ mod files;
 mod flags;
 mod joining;
 mod membership;
+pub mod memory;
 mod nodes;
 mod plan;
 mod process;

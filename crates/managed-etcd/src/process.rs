@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::files::{self, Files, Record};
+use crate::memory;
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
 
 const CONFIG: &str = "config.json";
@@ -28,8 +29,6 @@ const MIN_VERSION: (u32, u32) = (3, 4);
 const ARM64: (&str, &str) = ("ETCD_UNSUPPORTED_ARCH", "arm64");
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size at which the log moves to `etcd.log.1`.
-const MAX_LOG_BYTES: u64 = 8 << 20;
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// The most that etcd recommends, and more than the API server accepts.
 const MAX_REQUEST_BYTES: usize = 10 << 20;
@@ -71,6 +70,7 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
         "trusted-ca-file": files.tls("ca.crt").display().to_string(),
     });
     let (clients, peers) = (client_url(record.address), peer_url(record.address));
+    let (snapshot_count, catch_up_entries) = memory::raft_entries(host::memory::limit());
     let config = json!({
         "name": name,
         "data-dir": files.member("data").display().to_string(),
@@ -82,8 +82,11 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
         "initial-cluster-token": record.cluster_token,
         "force-new-cluster": record.force_new_cluster,
         "max-request-bytes": MAX_REQUEST_BYTES,
-        // Bounds the Raft log that is kept in memory.
-        "snapshot-count": 10_000,
+        "snapshot-count": snapshot_count,
+        // The names of this setting in etcd 3.4, 3.5 and 3.6. Each version ignores those that it does not know.
+        "SnapshotCatchUpEntries": catch_up_entries,
+        "experimental-snapshot-catch-up-entries": catch_up_entries,
+        "snapshot-catchup-entries": catch_up_entries,
         // A member that returns from a partition does not force an election.
         "pre-vote": true,
         "enable-grpc-gateway": false,
@@ -130,6 +133,7 @@ pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &
     let mut daemon = Daemon::new(program, files.member(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
     // A proxy for image pulls must not get the traffic between members.
     daemon = daemon.env("NO_PROXY", "*").env("no_proxy", "*");
+    daemon = daemon.env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string());
     if cfg!(target_arch = "aarch64") {
         daemon = daemon.env(ARM64.0, ARM64.1);
     }
@@ -179,11 +183,6 @@ pub fn exit_error(files: &Files) -> anyhow::Error {
 /// Moves the log's contents to `etcd.log.1` if it is larger than the limit, or in any case with `always`.
 pub fn rotate_log(files: &Files, always: bool) -> Result<()> {
     let path = files.member(LOG);
-    if path.metadata().is_ok_and(|log| always || log.len() > MAX_LOG_BYTES) {
-        // etcd keeps the file open, and appends to it.
-        std::fs::copy(&path, path.with_added_extension("1"))
-            .and_then(|_| File::options().write(true).open(&path)?.set_len(0))
-            .with_context(|| format!("cannot rotate {}", path.display()))?;
-    }
-    Ok(())
+    let limit = if always { 0 } else { host::daemon_log::MAX_BYTES };
+    host::daemon_log::rotate(&path, limit).with_context(|| format!("cannot rotate {}", path.display()))
 }

@@ -191,6 +191,7 @@ impl HighAvailability {
         let members = supervisor.wait_until_ready().await?;
         supervisor.record.id = supervisor.membership.admin.status().await?.id;
         self.files.save(&supervisor.record)?;
+        self.finish_reset(local).await?;
         if self.start == Start::Resume && self.url.is_some() && members.len() == 1 {
             tracing::warn!(
                 "--server has no effect: this server is the only member of a cluster of its own; to join another, use an \
@@ -203,6 +204,18 @@ impl HighAvailability {
             supervisor.membership.admin.set_peer_url(id, &url).await?;
         }
         Ok(Some(supervisor))
+    }
+
+    /// The member may have been behind the lost ones, whose revisions the nodes have seen. The time in microseconds exceeds those.
+    async fn finish_reset(&self, local: &LocalServer) -> Result<()> {
+        let marker = self.files.reset_marker();
+        if !marker.exists() {
+            return Ok(());
+        }
+        let now = self.base.clock.now().as_microsecond().try_into().unwrap_or(0);
+        let skipped = self.files.datastore(local.address).skip_revisions(&self.files.data_dir, now).await;
+        skipped.context("cannot advance the revision after `skiff etcd reset`")?;
+        std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
     }
 
     fn supervisor(&self, local: &LocalServer, record: Record) -> Result<Supervisor> {

@@ -208,7 +208,10 @@ impl CertificateIssuer<'_> {
             let why = match seconds_left(&credential.certificate, self.now) {
                 Some(left) if left > 0 => return Ok(Authority { credential }),
                 Some(_) => "the CA certificate has expired; replace it with `skiff certificate rotate-ca`",
-                None => "the CA certificate is not valid yet; check the system clock",
+                None => {
+                    "the CA certificate is not valid yet; check the system clock. If it was wrong when the cluster was created, \
+                     replace the CA with `skiff certificate rotate-ca`"
+                }
             };
             return Err(PkiError::Validity { path, why });
         }

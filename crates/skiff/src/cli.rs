@@ -12,6 +12,7 @@ use field_support::flags::{CommandLine, Program};
 use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
+use installer::uninstall::stop::StopFlags;
 use installer::upgrade::UpgradeFlags;
 use join::server_token::ServerToken;
 use join::token_command::TokenFlags;
@@ -169,6 +170,8 @@ pub enum Command {
     Install(InstallFlags),
     /// Upgrade the installed binary without restarting containers; upgrade servers before agents
     Upgrade(UpgradeFlags),
+    /// Stop everything on this machine, including pods and etcd, and delete nothing
+    Stop(StopFlags),
     /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
     #[command(flatten)]

@@ -18,6 +18,11 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
     let mut settings = ClusterSettings::of(&flags.node, &flags.node.addressing).all();
     let disabled = settings::packaged::COMPONENTS.into_iter().filter(|name| flags.packaged.is_disabled(name));
     let ports = &flags.serving.service_node_port_range;
+    let is_encrypted = flags
+        .components
+        .kube_apiserver_arg
+        .iter()
+        .any(|argument| argument.contains("encryption-provider-config"));
     let checked = [
         (
             "control-plane-endpoint",
@@ -30,6 +35,7 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
             "enable",
             if flags.addons.enable.contains(&OptionalAddon::Traefik) { "traefik" } else { "" }.to_owned(),
         ),
+        ("kube-apiserver-arg=encryption-provider-config", if is_encrypted { "set" } else { "" }.to_owned()),
         ("load-balancer-pool", flags.load_balancer_pool.join(",")),
         ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
     ];

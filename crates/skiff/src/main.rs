@@ -109,6 +109,7 @@ fn run(command: Command) -> Result<()> {
             Command::CheckConfig(flags) => checks::run(flags).await,
             Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
             Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
+            Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
             Command::Uninstall(flags) => installer::uninstall::run(flags).await,
             Command::Tool(_) => unreachable!("run above"),
         };

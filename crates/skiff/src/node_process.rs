@@ -11,12 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use component::options::log_format;
 use host::process::Daemon;
+use k8s_openapi::api::core::v1::Node;
 use retry::Backoff;
 use settings::supervised;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::AgentFlags;
 
+const LOG: &str = "agent.log";
 /// Initial and maximum backoff before the agent is restarted.
 const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
@@ -46,8 +48,12 @@ pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: Cancel
     installer::processes::stop_outdated_agent(&lock, &server.fingerprint(&flags)?).await?;
     let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
     loop {
-        let Some(held) = shutdown.run_until_cancelled(locked(lock.clone())).await else { return Ok(()) };
-        let held = held?;
+        let held = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return Ok(()),
+            () = host::daemon_log::keep_rotating(directory.join(LOG)) => return Ok(()),
+            held = locked(lock.clone()) => held?,
+        };
         start(&flags, &server, held, &directory)?;
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
@@ -77,12 +83,25 @@ fn open(path: &Path) -> Result<File> {
 
 fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {
     let program = program_file()?;
-    let daemon = Daemon::new(program, directory.join("agent.log")).args(flags.to_arguments()).stdin(lock);
+    let daemon = Daemon::new(program, directory.join(LOG)).args(flags.to_arguments()).stdin(lock);
     let daemon =
         daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
     let daemon = daemon.env(logging::FORMAT_VARIABLE, log_format().as_str());
     let identity = daemon.spawn().context("cannot start the agent")?;
     tracing::info!(pid = identity.pid, "started the agent");
+    Ok(())
+}
+
+/// Stops an agent whose Node was deleted. The agent outlives the server, and a restart of the server is expected to register the
+/// node again.
+pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &Path) -> Result<()> {
+    match component::Api::<Node>::all(client.clone()).get_opt(node).await {
+        Ok(Some(_)) => {}
+        Ok(None) => {
+            installer::processes::stop_outdated_agent(&data_dir.join("agent/agent.lock"), "none").await?
+        }
+        Err(error) => tracing::warn!(%error, "failed to check whether this server's Node exists"),
+    }
     Ok(())
 }
 

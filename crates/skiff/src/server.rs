@@ -91,13 +91,14 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let client =
         server.client(UserInfo::new("system:skiff:addons", &["system:masters", "system:authenticated"]));
     components.spawn_boxed(addons::run(Context { client, ..context.clone() }, addons));
-    components.spawn_boxed(snapshots.run(&datastore, shutdown.clone()));
+    components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if plan.local_storage {
         components.spawn_boxed(local_storage::run(own.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
         let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
         let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
+        node_process::stop_if_unregistered(&own, &flags.node.name()?, &plan.directory).await?;
         components.spawn_boxed(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
         components.spawn_boxed(node_process::supervise(agent, server, shutdown.clone()));
         let registration = flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server);
@@ -277,7 +278,11 @@ impl ServerConfig {
         let mut config = self.config.clone();
         config.dump = Some(Arc::new(backup::StoreDump::new(datastore)));
         config.explain = Some(Arc::new(Explainer));
-        config.memory_limit = host::memory::limit();
+        let mut memory = host::memory::limit();
+        if flags.datastore.origin == datastore::Origin::Managed {
+            memory -= managed_etcd::memory::etcd_share(memory);
+        }
+        config.memory_limit = memory;
         certificates.configure(&mut config);
         let gate = self.components.gate.build(
             certificates.token_keys.clone(),
@@ -285,7 +290,7 @@ impl ServerConfig {
             self.entropy.clone(),
         )?;
         let server = ApiServer::start(config, dependencies, gate).await?;
-        store.enforce(flags.store_quota, Some(&self.directory)).await?;
+        store.enforce(flags.store_quota, memory, Some(&self.directory)).await?;
         Ok(server)
     }
 

@@ -20,6 +20,8 @@ use crate::scan::Scan;
 const OFFSET_KEY: &str = "/skiff/revision-offset";
 /// Its value while a restore is incomplete. Every version refuses to use such a store.
 const RESTORING: &str = "restoring";
+/// The least that the revision advances when the data goes back in time.
+pub const MIN_REVISION_JUMP: Revision = 1_000_000_000;
 /// The most keys of one transaction; etcd allows 128 operations.
 const BATCH_KEYS: usize = 100;
 /// A transaction takes no further key beyond this size.
@@ -109,9 +111,24 @@ async fn create(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError
     }
 }
 
-/// Applies the offset that [`copy`] recorded in this store, if there is one.
+/// Makes all earlier revisions count as compacted, and continues above `at_least`. After a store has lost its newest writes,
+/// clients that saw them would otherwise watch from revisions that now mean other changes. No server may be using the store.
+pub async fn skip_revisions(store: &dyn Store, at_least: Revision) -> Result<(), StoreError> {
+    let newest = recorded_offset(store).await?.unwrap_or(0) + store.newest_revision().await?;
+    let offset = at_least.max(newest + MIN_REVISION_JUMP);
+    store.commit(Txn::new().put(OFFSET_KEY, offset.to_string())).await.map(drop)
+}
+
+/// Applies the offset that is recorded in this store, if there is one.
 pub async fn apply(store: Arc<dyn Store>) -> Result<Arc<dyn Store>, StoreError> {
-    let Some(recorded) = store.get(OFFSET_KEY).await? else { return Ok(store) };
+    Ok(match recorded_offset(&*store).await? {
+        Some(offset) => Arc::new(OffsetStore { store, offset: Offset(offset) }),
+        None => store,
+    })
+}
+
+async fn recorded_offset(store: &dyn Store) -> Result<Option<Revision>, StoreError> {
+    let Some(recorded) = store.get(OFFSET_KEY).await? else { return Ok(None) };
     if recorded.value == RESTORING {
         let why =
             "a restore into this etcd is running or was interrupted; run `skiff snapshot restore` again";
@@ -119,8 +136,7 @@ pub async fn apply(store: Arc<dyn Store>) -> Result<Arc<dyn Store>, StoreError> 
     }
     let offset = std::str::from_utf8(&recorded.value).ok().and_then(|text| text.parse::<i64>().ok());
     let offset = offset.and_then(|offset| Revision::try_from(offset).ok());
-    let offset = offset.ok_or_else(|| StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision")))?;
-    Ok(Arc::new(OffsetStore { store, offset: Offset(offset) }))
+    offset.map(Some).ok_or_else(|| StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision")))
 }
 
 #[derive(Clone, Copy)]

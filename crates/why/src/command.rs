@@ -9,9 +9,10 @@ use clap::{Args, ValueEnum};
 use kube::Client;
 use serde_json::{Value, json};
 
+use crate::cluster;
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
-use crate::query::{ObjectQuery, explain_object, survey};
+use crate::query::{ObjectQuery, add_cluster_problems, explain_object, survey};
 use crate::reader::{self, Error};
 
 /// Flags of `skiff why`.
@@ -83,12 +84,26 @@ async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> 
 }
 
 async fn list(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
-    let (found, unseen) = survey(client, namespace).await?;
+    let mut unseen = Vec::new();
+    let problems = cluster::problems(client, &mut unseen).await;
+    let mut found = match survey(client, namespace).await {
+        Ok((found, also_unseen)) => {
+            unseen.extend(also_unseen);
+            found
+        }
+        // A store that is down is the likely cause.
+        Err(error) if !problems.is_empty() => {
+            unseen.push(format!("the workloads ({error})"));
+            Vec::new()
+        }
+        Err(error) => return Err(error),
+    };
     if found.is_empty()
         && let Some(namespace) = namespace
     {
         require_namespace(client, namespace).await?;
     }
+    add_cluster_problems(&mut found, problems);
     for unseen in unseen.iter().filter(|unseen| !found.iter().any(|one| one.unseen.contains(unseen))) {
         eprintln!("Could not list {}.", terminal::escape(unseen));
     }

@@ -5,6 +5,7 @@
 //! placeholder, which `follow` replaces. Only the standard API is needed, and nothing is ever changed.
 
 mod admission;
+mod cluster;
 pub mod command;
 mod containers;
 mod deletion;

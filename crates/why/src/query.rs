@@ -7,6 +7,7 @@ use kube::Client;
 use serde_json::Value;
 use small_code::CollectBTree;
 
+use crate::cluster;
 use crate::explanation::Explanation;
 use crate::follow::Follower;
 use crate::reader::{self, Error, WORKLOADS, read_collection, read_collections};
@@ -97,8 +98,21 @@ pub async fn explain_object(
 /// # Errors
 /// A list request failed.
 pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(String, Explanation)>, Error> {
-    let (found, _) = survey(client, namespace).await?;
+    let (mut found, mut unseen) = survey(client, namespace).await?;
+    if namespace.is_none() {
+        add_cluster_problems(&mut found, cluster::problems(client, &mut unseen).await);
+    }
     Ok(found.into_iter().map(|explanation| (explanation.namespace.clone(), explanation)).collect())
+}
+
+/// Puts the cluster's own problems first. A Node is explained once.
+pub fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
+    for problem in problems.into_iter().rev() {
+        match found.iter_mut().find(|known| known.kind == problem.kind && known.name == problem.name) {
+            Some(known) => known.add_causes(problem.causes),
+            None => found.insert(0, problem),
+        }
+    }
 }
 
 /// The explanations of the objects that have a problem, and what could not be read.

@@ -43,6 +43,10 @@ impl Error {
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 404)
     }
+
+    pub(crate) fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 403)
+    }
 }
 
 fn api_message(error: &kube::Error) -> String {
@@ -97,6 +101,13 @@ async fn read_as(client: &Client, path: &str, accept: &str) -> Result<Value, Err
     let request = http::Request::get(path).header(http::header::ACCEPT, accept).body(Vec::new());
     let text = client.request_text(request.map_err(kube::Error::HttpError)?).await?;
     Ok(api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?)
+}
+
+/// The API server's report of its health checks, which has the status 500 if one fails.
+pub async fn read_health(client: &Client) -> Result<String, Error> {
+    let request = http::Request::get("/healthz?verbose").body(kube::client::Body::empty());
+    let response = client.send(request.map_err(kube::Error::HttpError)?).await?;
+    Ok(String::from_utf8_lossy(&response.into_body().collect_bytes().await?).into_owned())
 }
 
 /// The items of a list, each with its API version and kind.

@@ -6,6 +6,7 @@
 
 mod data_dir;
 mod iptables;
+pub mod stop;
 
 use std::path::{Path, PathBuf};
 
@@ -31,6 +32,7 @@ use crate::service::{BINARY, PREVIOUS, ROLES, UNITS, systemctl, systemd_runs, un
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
+const DEFAULT_CLUSTER_CIDRS: &str = "10.42.0.0/16,fd00:42::/56";
 
 /// Flags of `skiff uninstall`.
 #[derive(Args, Clone, Debug)]
@@ -42,7 +44,7 @@ pub struct UninstallFlags {
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
     /// CIDRs of pod IPs, separated by commas
-    #[arg(long, default_value = "10.42.0.0/16,fd00:42::/56")]
+    #[arg(long, default_value = DEFAULT_CLUSTER_CIDRS)]
     pub cluster_cidr: String,
     /// Keep the data directory, including images and the store
     #[arg(long)]
@@ -59,38 +61,12 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     }
     let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
-    if systemd_runs() {
-        for role in ROLES.iter().filter(|role| Path::new("/").join(UNITS).join(unit_name(role)).exists()) {
-            systemctl(&["disable", "--now", &unit_name(role)]).await?;
-        }
-    }
-    // The server first, or it would restart the agent.
-    for role in ["server", "agent", ""] {
-        terminate_all(|process| is_skiff(process, &data_dir, role)).await?;
-    }
-    // What still holds a lock could not be identified, such as a server in another PID namespace.
-    for role in ["server", "agent"] {
-        ::data_dir::lock::RoleLock::acquire(&data_dir, role)
-            .context("cannot uninstall; nothing was deleted")?;
-    }
+    stop_processes(&data_dir, &["disable", "--now"])
+        .await
+        .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     containers(&data_dir).await?;
-    terminate_all(|process| mentions(process, &data_dir)).await?;
-    on_disk.unmount_own()?;
-    cgroups(&flags.cgroup_root, Layout::under(&data_dir).cgroup_driver()).await?;
-    // An agent may have its pod CIDRs from the server.
-    let adopted = ClusterSettings::read_copy(&data_dir);
-    let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
-    let mut cidrs: Vec<&str> = flags.cluster_cidr.split(',').collect();
-    cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
-    cidrs.stable_sort();
-    cidrs.dedup();
-    network(&cidrs.join(",")).await?;
-    if let Some(directory) =
-        Layout::under(&data_dir).socket.parent().filter(|directory| directory.starts_with("/run/skiff"))
-    {
-        data_dir::remove_tree(directory)?;
-    }
+    release_host(&data_dir, &on_disk, &flags.cgroup_root, &flags.cluster_cidr).await?;
     if !flags.keep_data {
         on_disk.remove()?;
     }
@@ -100,6 +76,60 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     }
     println!("Skiff was uninstalled{}", if flags.keep_data { "; its data directory was kept" } else { "" });
     Ok(())
+}
+
+/// Stops the server and the agent. `verb` tells systemd what to do with their units.
+async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
+    if systemd_runs() {
+        for role in ROLES.iter().filter(|role| Path::new("/").join(UNITS).join(unit_name(role)).exists()) {
+            systemctl(&[verb, &[&unit_name(role)]].concat()).await?;
+        }
+    }
+    // The server first, or it would restart the agent.
+    for role in ["server", "agent", ""] {
+        terminate_all(|process| is_skiff(process, data_dir, role)).await?;
+    }
+    // What still holds a lock could not be identified, such as a server in another PID namespace.
+    for role in ["server", "agent"] {
+        ::data_dir::lock::RoleLock::acquire(data_dir, role)?;
+    }
+    Ok(())
+}
+
+/// Removes what a reboot would, once the pods have stopped: shims, mounts, cgroups, links, rules and routes.
+async fn release_host(
+    data_dir: &Path,
+    on_disk: &data_dir::DataDir,
+    cgroup_root: &str,
+    cluster_cidr: &str,
+) -> Result<()> {
+    let layout = Layout::under(data_dir);
+    terminate_all(|process| mentions(process, data_dir)).await?;
+    on_disk.unmount_own()?;
+    cgroups(cgroup_root, layout.cgroup_driver()).await?;
+    // An agent may have its pod CIDRs from the server.
+    let adopted = ClusterSettings::read_copy(data_dir);
+    let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
+    let mut cidrs: Vec<&str> = cluster_cidr.split(',').collect();
+    cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
+    cidrs.stable_sort();
+    cidrs.dedup();
+    network(&cidrs.join(",")).await?;
+    match layout.socket.parent().filter(|directory| directory.starts_with("/run/skiff")) {
+        Some(directory) => data_dir::remove_tree(directory),
+        None => Ok(()),
+    }
+}
+
+/// Skiff's own containerd as it was last configured, if this machine has run it.
+fn own_containerd(data_dir: &Path) -> Result<Option<Containerd>> {
+    let layout = Layout::under(data_dir);
+    if !layout.config().exists() {
+        return Ok(None);
+    }
+    let usual = kubelet::Config::new("", data_dir);
+    let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
+    Ok(Some(containerd.with_cgroups_by(layout.cgroup_driver()).with_existing_configuration()))
 }
 
 fn files(root: &Path) -> Result<()> {
@@ -145,12 +175,7 @@ async fn containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
     kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
-    if !layout.config().exists() {
-        return Ok(());
-    }
-    let usual = kubelet::Config::new("", data_dir);
-    let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
-    let containerd = containerd.with_cgroups_by(layout.cgroup_driver()).with_existing_configuration();
+    let Some(containerd) = own_containerd(data_dir)? else { return Ok(()) };
     let running = containerd.ensure().await.context("cannot start containerd to remove its containers")?;
     let client = cri::Client::new(&layout.socket);
     let pods = client

@@ -37,6 +37,7 @@ impl ContainerdManager {
         tokio::join!(
             containerd.supervise(running, shutdown),
             containerd.clean_up_leaks(),
+            host::daemon_log::keep_rotating(containerd.layout.log()),
             self.provide_images(),
             self.provide_network()
         );

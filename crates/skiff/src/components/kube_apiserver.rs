@@ -55,7 +55,9 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let gate = GateConfig { clock, entropy, tokens, limits: flags.settings.limits() };
     let gate = gate::gate_with(gate, methods, admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
-    store.enforce(backup::quota::from_environment()?, flags.data_dir.as_deref()).await?;
+    store
+        .enforce(backup::quota::from_environment()?, host::memory::limit(), flags.data_dir.as_deref())
+        .await?;
     tracing::info!(%address, "the API server is ready");
     tokio::select! {
         () = apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown) => {}

@@ -20,6 +20,8 @@ fn check_small_commands(cluster: &Cluster) {
     assert!(
         cluster.inside("/usr/bin/skiff version -o json").contains(&format!("\"gitVersion\": \"{VERSION}\""))
     );
+    let build = cluster.inside("sha256sum /usr/bin/skiff | cut -c 1-12");
+    assert!(cluster.inside("/usr/bin/skiff version").ends_with(&format!("Build: {build}")));
     assert!(cluster.inside("zcat /usr/share/man/man1/skiff-server.1.gz").contains("tls\\-san"));
     let complete = "bash -c '. /usr/share/bash-completion/completions/skiff; COMP_WORDS=(skiff server --tls-s); \
                     COMP_CWORD=2; _skiff skiff --tls-s server; echo $COMPREPLY'";
@@ -61,6 +63,9 @@ fn the_deb_runs_the_example_outside_the_checkout() {
     assert!(cluster.inside(&format!("{skiff} ctr containers list")).contains("nginx"));
     assert!(cluster.inside(&format!("{skiff} kubectl --help")).contains("kubectl controls"));
 
+    // As the package's postinst does on a machine with systemd.
+    let snapshot = cluster.inside("/usr/bin/skiff upgrade --snapshot-only");
+    assert!(snapshot.starts_with("saved "), "{snapshot}");
     let upgrade = cluster.try_inside(&format!("{} upgrade", binary().display())).expect_err("dpkg's job");
     assert!(upgrade.contains("runs the Debian package"), "{upgrade}");
     let removal = cluster.try_inside("dpkg --no-triggers --remove skiff").expect_err("the service needs it");

@@ -135,6 +135,12 @@ impl EtcdAdmin {
         Member::new(url, Some(tls), None).map(EtcdAdmin)
     }
 
+    /// A client for [`Self::status`] and [`Self::known_members`] that works without a quorum.
+    #[must_use]
+    pub fn without_quorum(&self) -> EtcdAdmin {
+        EtcdAdmin(self.0.without_quorum())
+    }
+
     async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, StoreError>
     where
         Q: prost::Message + 'static,
@@ -196,6 +202,11 @@ impl EtcdAdmin {
     pub async fn members(&self) -> Result<Vec<EtcdMember>, StoreError> {
         // The list is read from the member's own state, which the check brings up to date.
         self.check().await?;
+        self.known_members().await
+    }
+
+    /// The members as this one last knew them.
+    pub async fn known_members(&self) -> Result<Vec<EtcdMember>, StoreError> {
         let response: MemberListResponse = self.call("/etcdserverpb.Cluster/MemberList", ()).await?;
         Ok(response.members)
     }

@@ -87,6 +87,11 @@ impl Cluster {
         })
     }
 
+    /// Lets the members respond without a leader.
+    pub(crate) fn allow_missing_quorum(&mut self) {
+        self.members = self.members.iter().map(Member::without_quorum).collect();
+    }
+
     pub(crate) fn members(&self) -> &[Member] {
         &self.members
     }

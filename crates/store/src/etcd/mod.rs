@@ -59,6 +59,8 @@ struct Inner {
     keyspace: Keyspace,
     /// Whether the etcd user may read all keys, including those of other clusters.
     sees_all_keys: bool,
+    /// Whether reads return one member's own state instead of the quorum's.
+    reads_locally: bool,
     /// The newest known revision that changed one of this cluster's keys.
     own_revision: AtomicU64,
     health: HealthCheck,
@@ -88,6 +90,17 @@ impl EtcdStore {
     /// No member responds, or etcd is too old, damaged, or holds objects that may not be adopted.
     pub async fn owner(options: &EtcdOptions) -> Result<Option<String>, StoreError> {
         open::owner(&Inner::new(options)?, options).await
+    }
+
+    /// A store that reads what one member holds, which may be behind its cluster. It is for snapshots without a quorum, so it
+    /// checks nothing and must not be written to.
+    ///
+    /// # Errors
+    /// The options are invalid.
+    pub fn member_copy(options: &EtcdOptions) -> Result<EtcdStore, StoreError> {
+        let mut inner = Inner { reads_locally: true, ..Inner::new(options)? };
+        inner.cluster.allow_missing_quorum();
+        Ok(EtcdStore(Arc::new(inner)))
     }
 
     /// Connects, and checks that etcd belongs to this cluster and is readable.
@@ -121,6 +134,7 @@ impl Inner {
             cluster: Cluster::new(options, probe)?,
             keyspace,
             sees_all_keys: true,
+            reads_locally: false,
             own_revision: AtomicU64::new(0),
             health: HealthCheck::default(),
             is_full: AtomicBool::new(false),
@@ -140,6 +154,7 @@ impl Inner {
     /// Reads a key or a range, both under the store's names.
     async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse, Failure> {
         let large = request.limit != 1 && !request.range_end.is_empty();
+        request.serializable = self.reads_locally;
         self.keyspace.range(&mut request);
         if !self.sees_all_keys && request.range_end == [0] {
             let (first, end) = self.visible_keys();

@@ -43,6 +43,7 @@ pub(crate) struct Member {
     pub(crate) address: Arc<str>,
     channel: Channel,
     session: Option<Arc<Session>>,
+    needs_leader: bool,
 }
 
 impl Member {
@@ -77,7 +78,24 @@ impl Member {
             address: address.into(),
             channel,
             session: user.cloned().map(Session::new).map(Arc::new),
+            needs_leader: true,
         })
+    }
+
+    /// The same member, for requests that it can serve from its own state.
+    pub(crate) fn without_quorum(&self) -> Member {
+        Member { needs_leader: false, ..self.clone() }
+    }
+
+    fn with_headers<Q>(&self, request: Q, token: Token) -> Request<Q> {
+        let mut request = Request::new(request);
+        if self.needs_leader {
+            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token);
+        }
+        request
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Status> {
@@ -122,7 +140,7 @@ impl Member {
     {
         let (mut grpc, codec) = (self.ready().await?, ProstCodec::<Q, A>::default());
         let response =
-            grpc.unary(with_headers(request, token), PathAndQuery::from_static(path), codec).await?;
+            grpc.unary(self.with_headers(request, token), PathAndQuery::from_static(path), codec).await?;
         Ok(response.into_inner())
     }
 
@@ -150,20 +168,11 @@ impl Member {
         let requests = futures::stream::iter([create]).chain(futures::stream::pending());
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         Ok(grpc
-            .streaming(with_headers(requests, token.clone()), path, codec)
+            .streaming(self.with_headers(requests, token.clone()), path, codec)
             .await
             .map_err(failure)?
             .into_inner())
     }
-}
-
-fn with_headers<Q>(request: Q, token: Token) -> Request<Q> {
-    let mut request = Request::new(request);
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    if let Some(token) = token {
-        request.metadata_mut().insert("token", token);
-    }
-    request
 }
 
 async fn connect(

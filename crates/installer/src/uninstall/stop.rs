@@ -1,0 +1,84 @@
+//! `skiff stop`: stops everything that Skiff runs on this machine, and deletes nothing. The next start is like one after a reboot.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use cri::messages::{
+    ListContainersRequest, ListPodSandboxRequest, StopContainerRequest, StopPodSandboxRequest,
+};
+use kubelet::containerd::{Containerd, Layout};
+
+use super::data_dir::DataDir;
+use super::{DEFAULT_CLUSTER_CIDRS, own_containerd, release_host, stop_processes};
+use crate::processes::DATA_DIR;
+
+/// Flags of `skiff stop`.
+#[derive(Args, Clone, Debug)]
+pub struct StopFlags {
+    /// Data directory of the installation
+    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// The installation's --cgroup-root
+    #[arg(long, default_value = "/")]
+    pub cgroup_root: String,
+    /// CIDRs of pod IPs, separated by commas
+    #[arg(long, default_value = DEFAULT_CLUSTER_CIDRS)]
+    pub cluster_cidr: String,
+    /// Seconds that containers get between their stop signal and SIGKILL
+    #[arg(long, default_value_t = 30)]
+    pub grace_period: u16,
+}
+
+/// Stops everything, in an order in which nothing is restarted.
+pub async fn run(flags: StopFlags) -> Result<()> {
+    let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
+    anyhow::ensure!(
+        data_dir.is_dir(),
+        "{} does not exist; pass the installation's --data-dir",
+        data_dir.display()
+    );
+    let on_disk = DataDir::resolve(&data_dir)?;
+    stop_processes(&data_dir, &["stop"]).await?;
+    managed_etcd::command::uninstall(&data_dir, false).await?;
+    let Some(containerd) = own_containerd(&data_dir)? else {
+        // The mounts, cgroups and rules of another runtime's containers are still in use.
+        println!("Skiff was stopped. It runs no containerd here, so no containers were stopped");
+        return Ok(());
+    };
+    let pods = stop_pods(&containerd, &data_dir, flags.grace_period).await?;
+    release_host(&data_dir, &on_disk, &flags.cgroup_root, &flags.cluster_cidr).await?;
+    println!("Skiff was stopped, with {pods} pods");
+    Ok(())
+}
+
+/// Stops all pods and then containerd. Their containers are kept, for logs and restart counts.
+async fn stop_pods(containerd: &Containerd, data_dir: &Path, grace_period: u16) -> Result<usize> {
+    let layout = Layout::under(data_dir);
+    let running = containerd.ensure().await.context("cannot start containerd to stop its containers")?;
+    let client = cri::Client::new(&layout.socket);
+    let containers =
+        client.list_containers(ListContainersRequest::default()).await.context("cannot list containers")?;
+    let stops = containers.containers.into_iter().map(|container| {
+        client
+            .stop_container(StopContainerRequest { container_id: container.id, timeout: grace_period.into() })
+    });
+    futures::future::try_join_all(stops).await.context("cannot stop a container")?;
+    let sandboxes = client
+        .list_pod_sandbox(ListPodSandboxRequest::default())
+        .await
+        .context("cannot list pod sandboxes")?;
+    for sandbox in &sandboxes.items {
+        match client.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() }).await {
+            // Such plugins often need the API server, which is gone.
+            Err(error) if layout.has_external_cni() => {
+                tracing::warn!("{error}; the CNI plugin may leave state")
+            }
+            stopped => {
+                stopped.context("cannot stop a pod sandbox")?;
+            }
+        }
+    }
+    containerd.stop(running).await?;
+    Ok(sandboxes.items.len())
+}

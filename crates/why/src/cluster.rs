@@ -1,0 +1,206 @@
+//! Problems of the cluster itself, which belong to no workload: failed health checks, lasting problems that its machines
+//! report as events, and clocks that are wrong.
+
+use std::collections::BTreeMap;
+
+use api_machinery::clock::Clock;
+use component::problem::{self, Problem};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::Client;
+use serde_json::Value;
+
+use crate::explanation::{Cause, Explanation, PROBLEM};
+use crate::reader::{self, Error};
+
+/// Events about nodes are in the default namespace.
+const NODE_EVENTS: &str = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
+const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+/// Certificates and tokens are valid from five minutes before they are issued.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
+
+/// Each lasting problem with its description and its remedy.
+const LASTING_PROBLEMS: [(Problem, &str, &str); 3] = [
+    (
+        problem::SNAPSHOT_FAILED,
+        "its server cannot take scheduled snapshots",
+        "Free space in the snapshot directory, or change --etcd-snapshot-dir. Then run on that server: skiff snapshot save",
+    ),
+    (
+        problem::SNAPSHOT_UPLOAD_FAILED,
+        "its server cannot upload snapshots or remove old ones",
+        "Check the --etcd-s3-* flags of that server. `skiff snapshot save` tries them at once.",
+    ),
+    (
+        problem::NODE_DELETED,
+        "it was deleted, but its kubelet still runs",
+        "To register it again, restart Skiff on that machine. To retire the machine, run there: skiff uninstall",
+    ),
+];
+
+/// Explains the cluster's own problems. What the user may not read is left out, since most users may not.
+pub async fn problems(client: &Client, unseen: &mut Vec<String>) -> Vec<Explanation> {
+    let mut note_failure = |what: &str, error: Error| {
+        if !error.is_not_found() && !error.is_forbidden() {
+            unseen.push(format!("{what} ({error})"));
+        }
+    };
+    let mut found = Vec::new();
+    match reader::read_health(client).await {
+        Ok(report) => found.extend(explanation("ComponentStatus", "kube-apiserver", failed_checks(&report))),
+        Err(error) => note_failure("the API server's health checks", error),
+    }
+    let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
+    let now = Clock::system().now();
+    for (path, what) in [(NODE_EVENTS, "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
+        let list = match reader::read(client, path).await {
+            Ok(list) => list,
+            Err(error) => {
+                note_failure(what, error);
+                continue;
+            }
+        };
+        let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
+        let causes = if path == NODE_EVENTS { lasting_problems(items, now) } else { wrong_clocks(items) };
+        for (node, cause) in causes {
+            by_node.entry(node.to_owned()).or_default().push(cause);
+        }
+    }
+    found.extend(by_node.into_iter().filter_map(|(node, causes)| explanation("Node", &node, causes)));
+    found
+}
+
+fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation> {
+    (!causes.is_empty()).then(|| Explanation {
+        api_version: "v1".to_owned(),
+        kind: kind.to_owned(),
+        namespace: String::new(),
+        name: name.to_owned(),
+        state: PROBLEM.to_owned(),
+        causes,
+        unseen: Vec::new(),
+    })
+}
+
+/// The failures and warnings in the text of `/healthz?verbose`.
+fn failed_checks(report: &str) -> Vec<Cause> {
+    let cause = |line: &str| {
+        let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
+        let cause = Cause::new(failure);
+        Some(if failure.starts_with("etcd ") {
+            cause.fix(
+                "Nothing can be changed until the store works; etcd needs a quorum, a majority of its members. On a server, \
+                 `skiff etcd list` shows those that are down. Start them; if they are lost for good, run `skiff snapshot save` \
+                 and `skiff etcd reset`.",
+            )
+        } else if failure.starts_with("storage-space ") || failure.starts_with("the store is ") {
+            cause.fix("Delete objects, free disk space, or raise --store-quota.")
+        } else if failure.starts_with("kms-providers ") {
+            cause.fix("Check that the KMS plugin runs and can reach its key.")
+        } else {
+            cause.fix("Read the server's log.")
+        })
+    };
+    report.lines().filter_map(cause).collect()
+}
+
+fn timestamp(value: &Value) -> Option<Timestamp> {
+    value.as_str()?.parse().ok()
+}
+
+/// The problems whose warning is still being repeated, with their nodes.
+fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
+    let mut newest = BTreeMap::<(&str, &str), (Timestamp, &Value)>::new();
+    for event in events {
+        let key = event["involvedObject"]["name"].as_str().zip(event["reason"].as_str());
+        if let Some((key, time)) = key.zip(timestamp(&event["lastTimestamp"]))
+            && newest.get(&key).is_none_or(|(known, _)| *known < time)
+        {
+            newest.insert(key, (time, event));
+        }
+    }
+    let mut found = Vec::new();
+    for (&(node, reason), (time, event)) in &newest {
+        let Some((problem, what, fix)) =
+            LASTING_PROBLEMS.iter().find(|(problem, ..)| problem.reason == reason)
+        else {
+            continue;
+        };
+        // One repetition may be lost.
+        let is_repeated = time.duration_until(now).unsigned_abs() < problem::REPEAT_INTERVAL * 5 / 2;
+        let is_resolved =
+            newest.get(&(node, problem.resolved_reason)).is_some_and(|(ended, _)| ended >= time);
+        if is_repeated && !is_resolved {
+            let message = event["message"].as_str().unwrap_or_default();
+            found.push((node, Cause::new(format!("{what}: {message}")).fix(*fix)));
+        }
+    }
+    found
+}
+
+/// The nodes whose clock is wrong. A Lease has the time of its last renewal by the node's clock, and in its managed fields by
+/// the server's.
+fn wrong_clocks(leases: &[Value]) -> Vec<(&str, Cause)> {
+    leases.iter().filter_map(wrong_clock).collect()
+}
+
+fn wrong_clock(lease: &Value) -> Option<(&str, Cause)> {
+    let by_node = timestamp(&lease["spec"]["renewTime"])?;
+    let managers = lease["metadata"]["managedFields"].as_array()?;
+    let renewer = managers.iter().find(|entry| entry["fieldsV1"]["f:spec"].get("f:renewTime").is_some())?;
+    let skew = timestamp(&renewer["time"])?.duration_until(by_node);
+    let direction = if skew.is_positive() { "ahead of" } else { "behind" };
+    let cause = Cause::new(format!("its clock is {} s {direction} the server's", skew.as_secs().abs()))
+        .fix("Synchronize the clocks, for example with `timedatectl set-ntp true`. Certificates and tokens depend on them.");
+    Some((lease["metadata"]["name"].as_str()?, cause)).filter(|_| skew.abs() > MAX_CLOCK_SKEW)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn failed_checks_and_warnings_get_a_remedy() {
+        let report = "[+]ping ok\n[-]etcd failed: no leader\nwarn: the store is nearly full: 91%\nhealthz check failed\n";
+        let causes = failed_checks(report);
+        let fixes: Vec<&str> = causes.iter().filter_map(|cause| cause.fix.as_deref()).collect();
+        assert!(
+            matches!(fixes[..], [etcd, space] if etcd.contains("quorum") && space.contains("--store-quota"))
+        );
+    }
+
+    #[test]
+    fn a_problem_lasts_until_it_is_resolved_or_no_longer_repeated() {
+        let event = |node: &str, reason: &str, minute: u8| {
+            let time = format!("2026-01-01T00:{minute:02}:00Z");
+            json!({"involvedObject": {"name": node}, "reason": reason, "message": "full", "lastTimestamp": time})
+        };
+        let events = [
+            event("lasting", "SnapshotSaved", 24),
+            event("lasting", "SnapshotFailed", 25),
+            event("lasting", "SnapshotFailed", 1),
+            event("resolved", "SnapshotFailed", 25),
+            event("resolved", "SnapshotSaved", 26),
+            event("silent", "NodeDeleted", 10),
+            event("other", "Rebooted", 29),
+        ];
+        let found = lasting_problems(&events, "2026-01-01T00:30:00Z".parse().expect("a time"));
+        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.as_str())).collect();
+        assert_eq!(found, [("lasting", "its server cannot take scheduled snapshots: full")]);
+    }
+
+    #[test]
+    fn a_nodes_clock_is_compared_with_the_servers() {
+        let lease = |name: &str, renewed: &str| {
+            let manager =
+                json!({"time": "2026-01-01T01:00:00Z", "fieldsV1": {"f:spec": {"f:renewTime": {}}}});
+            json!({"metadata": {"name": name, "managedFields": [manager]}, "spec": {"renewTime": renewed}})
+        };
+        let leases =
+            [lease("right", "2026-01-01T01:03:00.000000Z"), lease("slow", "2026-01-01T00:00:00.000000Z")];
+        let found = wrong_clocks(&leases);
+        let found: Vec<_> = found.iter().map(|(node, cause)| (*node, cause.what.as_str())).collect();
+        assert_eq!(found, [("slow", "its clock is 3600 s behind the server's")]);
+    }
+}

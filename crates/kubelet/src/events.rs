@@ -2,6 +2,7 @@
 
 use component::Context;
 use component::events::{EventType, Recorder, reference};
+use component::problem::{Problem, ProblemReporter};
 use component::rate_limit::Rate;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
@@ -28,6 +29,15 @@ impl EventRecorder {
 
     pub fn node_event(&self, kind: EventType, reason: &str, note: impl Into<String>) {
         self.recorder.event(&self.node, kind, reason, note);
+    }
+
+    pub fn problem_reporter(&self, context: &Context, problem: Problem) -> ProblemReporter {
+        ProblemReporter::new(
+            context,
+            self.recorder.clone(),
+            self.node.name.as_deref().unwrap_or_default(),
+            problem,
+        )
     }
 
     pub fn pod_event(&self, pod: &Pod, kind: EventType, reason: &str, note: impl Into<String>) {

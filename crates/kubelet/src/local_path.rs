@@ -9,7 +9,7 @@ use std::path::Path;
 
 use component::informer::{Change, Informer};
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
 use pod_rules::volumes;
@@ -98,6 +98,16 @@ fn remember(paths: &Paths) -> io::Result<()> {
     std::os::unix::fs::symlink(paths.storage_dir(), links.join(number.to_string()))
 }
 
+/// Whether a local-path volume should have its directory by now. It is provisioned after its first pod is created, and that pod
+/// creates the directory before it starts.
+pub(crate) fn was_probably_used(volume: &PersistentVolume, pod: &Pod) -> bool {
+    let is_local_path =
+        volumes::annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(local_path::PROVISIONER);
+    let is_later_pod = volume.metadata.creation_timestamp < pod.metadata.creation_timestamp;
+    let has_run = pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
+    is_local_path && (is_later_pod || has_run)
+}
+
 /// Creates the directory `path` of a hostPath PersistentVolume, if it is a local-path volume and has none yet.
 pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
     let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| !path.exists()) else {
@@ -169,6 +179,23 @@ mod tests {
     }
 
     #[test]
+    fn only_a_volumes_first_pod_expects_no_directory() {
+        let annotations = json!({volumes::PROVISIONED_BY: local_path::PROVISIONER});
+        let volume =
+            json!({"metadata": {"annotations": annotations, "creationTimestamp": "2026-01-01T00:00:05Z"}});
+        let volume = serde_json::from_value(volume).expect("a PV");
+        let was_used = |second: u8, phase: &str| {
+            let created = format!("2026-01-01T00:00:0{second}Z");
+            let pod = json!({"metadata": {"creationTimestamp": created}, "status": {"phase": phase}});
+            was_probably_used(&volume, &serde_json::from_value(pod).expect("a pod"))
+        };
+        assert_eq!(
+            [was_used(5, "Pending"), was_used(5, "Running"), was_used(9, "Pending")],
+            [false, true, true]
+        );
+    }
+
+    #[test]
     fn only_what_was_created_is_removed_from_a_node_path() {
         let root = tempfile::tempdir().expect("a directory");
         let paths = crate::Config::new("n", root.path().join("data")).paths();
@@ -183,6 +210,8 @@ mod tests {
             create_directory(&paths, &serde_json::from_value(volume).expect("a PV"), path).expect("created");
         }
         assert!(created.is_dir() && paths.is_node_path_volume(&created));
+        let format_1 = root.path().join("data/agent/node-path-volumes/pvc-1_default_db");
+        assert_eq!(std::fs::read_link(format_1).expect("a record"), created);
         for volume in ["pvc-1", "pvc-2", "pvc-1"] {
             remove_from_node_path(&paths, volume).expect("removed");
         }

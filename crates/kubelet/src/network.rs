@@ -103,6 +103,19 @@ pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Pat
     host::files::write_atomic(&path, text.as_bytes(), 0o600)
 }
 
+/// Whether Skiff's network gave a sandbox one of `ips` from a pod CIDR that the node no longer has. No other node routes to it.
+/// `directory` has Skiff's CNI configuration, and `addresses` is the IPAM data directory.
+pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: &Path) -> bool {
+    // Without a configuration, another pod network is in use.
+    let Ok(text) = std::fs::read(directory.join(FILE)) else { return false };
+    let Ok(config) = serde_json::from_slice::<serde_json::Value>(&text) else { return false };
+    let ranges = config["plugins"][0]["ipam"]["ranges"].as_array().into_iter().flatten();
+    let cidrs: Vec<ipnet::IpNet> =
+        ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect();
+    let is_outside = |ip: IpAddr| !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(&ip));
+    ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && addresses.join(NAME).join(ip).exists())
+}
+
 /// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.
 pub(crate) fn other_config(directory: &Path) -> io::Result<Option<PathBuf>> {
     let (own, all) = (directory.join(FILE), files::list(directory)?);
@@ -137,6 +150,20 @@ mod tests {
         let sandbox = ["10.42.7.2", "fd42::2", "fd42::3"].map(String::from);
         assert_eq!(order_pod_ips(&sandbox, &["fd30::1".into()]), ["fd42::2", "10.42.7.2"]);
         assert_eq!(order_pod_ips(&sandbox, &["192.0.2.1".into()]), ["10.42.7.2", "fd42::2"]);
+    }
+
+    #[test]
+    fn only_an_address_from_an_earlier_cidr_of_this_network_is_outdated() {
+        let root = tempfile::tempdir().expect("a directory");
+        let root = root.path();
+        std::fs::create_dir(root.join(NAME)).expect("a directory");
+        std::fs::write(root.join(NAME).join("10.42.1.2"), "sandbox").expect("an allocation");
+        let is_outdated = |ip: &str| has_outdated_address(&[ip.to_owned()], root, root);
+        assert!(!is_outdated("10.42.1.2"), "there is no configuration");
+        write(root, "fd42::/64,10.42.1.0/24", None, root).expect("written");
+        assert!(!is_outdated("10.42.1.2"));
+        write(root, "10.42.2.0/24", None, root).expect("written");
+        assert!(is_outdated("10.42.1.2") && !is_outdated("192.168.0.2"));
     }
 
     #[test]

@@ -225,7 +225,10 @@ fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
     if !inputs.memory.volumes_ready {
         propose(inputs, Action::PrepareVolumes, decision);
     }
-    let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || !sandbox.ips.is_empty();
+    let is_reachable = |sandbox: &Sandbox| {
+        !sandbox.ips.is_empty() && inputs.memory.unreachable_sandbox.as_ref() != Some(&sandbox.id)
+    };
+    let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || is_reachable(sandbox);
     // Earlier versions ran pods with `hostUsers: false` as the host's users.
     let isolated = |sandbox: &&Sandbox| !sandbox.host_users || spec(inputs.pod).host_users != Some(false);
     let Some(active) = inputs.runtime.active().filter(usable).filter(isolated) else {

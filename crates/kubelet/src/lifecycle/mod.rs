@@ -214,6 +214,8 @@ pub struct WorkerState {
     pub retry_at: BTreeMap<Op, Timestamp>,
     /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
     pub stopped: BTreeSet<String>,
+    /// A sandbox whose IP address is from an earlier pod CIDR of the node.
+    pub unreachable_sandbox: Option<String>,
     pub awaits_devices: bool,
     pub volumes_ready: bool,
     /// The limits of the pod's cgroup.

@@ -17,14 +17,19 @@ use crate::api::request;
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
-/// Renews until it is dropped. `uid` follows the Node, which is registered again if it is deleted: a Lease that the old one
-/// owned would be garbage collected again and again.
-pub(super) async fn renew(context: Context, node: String, uid: watch::Receiver<String>, duration: Duration) {
+/// Renews until it is dropped. `uid` follows the Node, and is `None` while that is deleted: a Lease that it owned would be garbage
+/// collected again and again.
+pub(super) async fn renew(
+    context: Context,
+    node: String,
+    mut uid: watch::Receiver<Option<String>>,
+    duration: Duration,
+) {
     let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut backoff = RETRY;
     loop {
+        let Ok(Some(uid)) = uid.wait_for(Option::is_some).await.map(|uid| uid.clone()) else { return };
         let begun = Instant::now();
-        let uid = uid.borrow().clone();
         if let Err(error) = request(once(&context, &node, &uid, seconds)).await {
             tracing::warn!(%error, "failed to renew the node Lease; retrying");
             backoff.wait().await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use component::events::EventType;
 use component::freshness::Freshness;
 use component::informer::{Change, Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use component::{Api, Context, ObjectKey, problem};
 use cri::messages::{Image, StatusResponse, VersionResponse};
 use host::system::{Disk, Machine};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
@@ -45,6 +45,9 @@ const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stock controller manager attaches volumes only to nodes with this annotation.
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+/// A restore of Skiff's store advances the resourceVersion by at least this, as upstream advises for a restore of etcd.
+const RESTORE_REVISION_JUMP: u64 = 1_000_000_000;
 
 pub(crate) struct Facts {
     pub machine: Machine,
@@ -94,13 +97,17 @@ pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
     Informer::start(&context.tasks, context.shutdown.clone(), api, selection)
 }
 
+fn revision_of(node: &Node) -> u64 {
+    node.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
 impl NodeStatusManager {
     pub async fn run(mut self) {
         let (mut images, timing) = (Vec::new(), self.config.timing);
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
-        let node_uid = watch::Sender::new(node.metadata.uid.clone().unwrap_or_default());
+        let node_uid = watch::Sender::new(node.metadata.uid.clone());
         let renewal = lease::renew(
             self.context.clone(),
             self.config.node_name.clone(),
@@ -121,11 +128,12 @@ impl NodeStatusManager {
             {
                 known = (*view).clone();
             }
-            node_uid.send_replace(known.metadata.uid.clone().unwrap_or_default());
+            node_uid.send_replace(known.metadata.uid.clone().filter(|_| !self.is_deleted(&known)));
             self.record_cordon(&known, &mut was_unschedulable);
             let wanted = self.status(&known, &facts);
             let metadata = metadata::patch(&self.config, &facts.machine, &known.metadata);
-            let due = reported.is_none_or(|at| at.elapsed() >= timing.node_status_report);
+            let due = self.is_deleted(&known)
+                || reported.is_none_or(|at| at.elapsed() >= timing.node_status_report);
             if due || metadata.is_some() || status::differs(known.status.as_ref(), &wanted) {
                 match self.write(&known, &wanted, metadata).await {
                     Ok(node) => {
@@ -135,7 +143,9 @@ impl NodeStatusManager {
                         reported = Some(tokio::time::Instant::now());
                     }
                     Err(kube::Error::Api(status)) if status.code == 404 => {
-                        known = self.register(&mut images).await
+                        node_uid.send_replace(None);
+                        known = self.wait_for_new_node(&known, &mut images).await;
+                        continue;
                     }
                     Err(error) => tracing::warn!(%error, "failed to update the node status"),
                 }
@@ -162,6 +172,42 @@ impl NodeStatusManager {
                     return;
                 },
                 () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Whether the informer has seen the deletion of this Node.
+    fn is_deleted(&self, known: &Node) -> bool {
+        self.own.revision() > revision_of(known)
+            && self.own.get(&ObjectKey::new("", &self.config.node_name)).is_none()
+    }
+
+    /// As upstream, a deleted Node is registered again only when the kubelet restarts: it would come back uncordoned and without
+    /// its labels. A Node that was lost when the cluster was restored is registered at once.
+    async fn wait_for_new_node(&self, deleted: &Node, images: &mut Vec<Image>) -> Node {
+        let name = &self.config.node_name;
+        let problem = self.events.problem_reporter(&self.context, problem::NODE_DELETED);
+        let mut shown = self.shown();
+        let mut is_reported = false;
+        loop {
+            self.beat.send_replace(tokio::time::Instant::now());
+            if self.own.revision() >= revision_of(deleted) + RESTORE_REVISION_JUMP {
+                return self.register(images).await;
+            }
+            match self.own.get(&ObjectKey::new("", name)) {
+                Some(node) if node.metadata.uid != deleted.metadata.uid => return (*node).clone(),
+                None if !is_reported => {
+                    let note =
+                        format!("The kubelet registers the Node {name} again only when it is restarted");
+                    tracing::warn!("the Node was deleted; restart the kubelet to register it again");
+                    problem.set(Some(note));
+                    is_reported = true;
+                }
+                _ => {}
+            }
+            tokio::select! {
+                Ok(()) = shown.changed() => {}
+                () = tokio::time::sleep(self.config.timing.node_status_update) => {}
             }
         }
     }

@@ -191,6 +191,7 @@ impl PodWorker {
         match observe(self.deps.runtime.as_ref(), uid(&self.pod)).await {
             Ok(seen) => {
                 let seen = Arc::new(seen);
+                self.memory.unreachable_sandbox = self.unreachable_sandbox(&seen);
                 self.observed.send_replace(seen.clone());
                 self.runtime = Some(seen);
                 self.stale = false;
@@ -201,6 +202,13 @@ impl PodWorker {
                 self.observe_at = Some(self.now() + OBSERVE_RETRY_INTERVAL);
             }
         }
+    }
+
+    fn unreachable_sandbox(&self, runtime: &RuntimePod) -> Option<String> {
+        let paths = &self.deps.setup.paths;
+        let is_outdated =
+            |ips| crate::network::has_outdated_address(ips, &paths.cni_config_dir(), &paths.ipam_dir());
+        runtime.active().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
     }
 
     /// Decides once, and starts the actions.

@@ -206,7 +206,7 @@ impl VolumeManager {
             self.set_up_local_volume(pod, bound, source).await
         } else if let Some(source) = &spec.host_path {
             self.check_mount_options(pod, bound.name(), &options).map_err(failed)?;
-            self.host_directory(&bound.persistent, source).map_err(failed)
+            self.host_directory(pod, &bound.persistent, source).map_err(failed)
         } else {
             Err(failed(
                 "this PersistentVolume type is not supported; use csi, hostPath, local or nfs".to_owned(),
@@ -266,10 +266,21 @@ impl VolumeManager {
     /// The path of a hostPath PersistentVolume.
     fn host_directory(
         &self,
+        pod: &Pod,
         volume: &PersistentVolume,
         source: &HostPathVolumeSource,
     ) -> Result<PathBuf, String> {
         let path = PathBuf::from(&source.path);
+        if !path.exists() && local_path::was_probably_used(volume, pod) {
+            let note = format!(
+                "The directory {} of PersistentVolume {} does not exist on this node, so the pod starts with an empty one. \
+                 Snapshots do not include volumes: if it held data, copy that back and restart the pod",
+                path.display(),
+                volume.metadata.name.as_deref().unwrap_or_default()
+            );
+            tracing::warn!(pod = crate::pod::full_name(pod), "{note}");
+            self.events.pod_event(pod, EventType::Warning, "VolumeDataMissing", note);
+        }
         local_path::create_directory(&self.paths, volume, &path).map_err(|error| {
             format!("failed to create the volume's directory {}: {error}", path.display())
         })?;

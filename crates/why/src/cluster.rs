@@ -15,6 +15,8 @@ use crate::reader::{self, Error};
 /// Events about nodes are in the default namespace.
 const NODE_EVENTS: &str = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
 const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+/// The start of the line of the store's health check, whatever the store is.
+const STORE_CHECK: &str = "etcd ";
 /// Certificates and tokens are valid from five minutes before they are issued.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
 
@@ -49,6 +51,9 @@ pub async fn problems(client: &Client, unseen: &mut Vec<String>) -> Vec<Explanat
         Ok(report) => found.extend(explanation("ComponentStatus", "kube-apiserver", failed_checks(&report))),
         Err(error) => note_failure("the API server's health checks", error),
     }
+    if is_store_down(&found) {
+        return found;
+    }
     let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
     let now = Clock::system().now();
     for (path, what) in [(NODE_EVENTS, "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
@@ -69,6 +74,11 @@ pub async fn problems(client: &Client, unseen: &mut Vec<String>) -> Vec<Explanat
     found
 }
 
+/// Whether the store is among the problems. Every further read would then wait for it.
+pub fn is_store_down(problems: &[Explanation]) -> bool {
+    problems.iter().flat_map(|problem| &problem.causes).any(|cause| cause.what.starts_with(STORE_CHECK))
+}
+
 fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation> {
     (!causes.is_empty()).then(|| Explanation {
         api_version: "v1".to_owned(),
@@ -86,7 +96,7 @@ fn failed_checks(report: &str) -> Vec<Cause> {
     let cause = |line: &str| {
         let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
         let cause = Cause::new(failure);
-        Some(if failure.starts_with("etcd ") {
+        Some(if failure.starts_with(STORE_CHECK) {
             cause.fix(
                 "Nothing can be changed until the store works; etcd needs a quorum, a majority of its members. On a server, \
                  `skiff etcd list` shows those that are down. Start them; if they are lost for good, run `skiff snapshot save` \

@@ -86,24 +86,20 @@ async fn one(client: &Client, namespace: &str, object: &str, output: Output) -> 
 async fn list(client: &Client, namespace: Option<&str>, output: Output) -> Result<String, Error> {
     let mut unseen = Vec::new();
     let problems = cluster::problems(client, &mut unseen).await;
-    let mut found = match survey(client, namespace).await {
-        Ok((found, also_unseen)) => {
-            unseen.extend(also_unseen);
-            found
-        }
-        // A store that is down is the likely cause.
-        Err(error) if !problems.is_empty() => {
-            unseen.push(format!("the workloads ({error})"));
-            Vec::new()
-        }
-        Err(error) => return Err(error),
-    };
+    let mut found = Vec::new();
+    if cluster::is_store_down(&problems) {
+        unseen.push("the workloads while the store is down".to_owned());
+    } else {
+        let (troubled, also_unseen) = survey(client, namespace).await?;
+        found = troubled;
+        unseen.extend(also_unseen);
+    }
+    add_cluster_problems(&mut found, problems);
     if found.is_empty()
         && let Some(namespace) = namespace
     {
         require_namespace(client, namespace).await?;
     }
-    add_cluster_problems(&mut found, problems);
     for unseen in unseen.iter().filter(|unseen| !found.iter().any(|one| one.unseen.contains(unseen))) {
         eprintln!("Could not list {}.", terminal::escape(unseen));
     }

@@ -1,10 +1,10 @@
 //! One registry per component, so that components that share a process each serve only their own metrics.
 
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, Weak};
 
 use crate::page::Page;
 use crate::process;
-use crate::series::Family;
+use crate::series::{Family, lock};
 
 /// The metrics of the API server and its store.
 pub static API_SERVER: Registry = Registry::new();
@@ -89,8 +89,4 @@ impl Registry {
         let collectors = lock(&self.collectors).clone();
         collectors.iter().filter_map(Weak::upgrade).for_each(|collector| collector.collect(page));
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

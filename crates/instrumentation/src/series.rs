@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,7 +13,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use small_code::StableSort;
 
 use crate::page::{Kind, Page};
-use crate::registry::lock;
 
 /// The most series in a family. Further label values are recorded in one series whose labels are all `other`.
 pub const MAX_SERIES: usize = 4096;
@@ -189,6 +188,10 @@ impl Family {
             Value::Histogram(histogram) => page.add_recorded(&labels, histogram),
         };
     }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn key(values: &[&str]) -> Box<[u8]> {

@@ -85,11 +85,6 @@ impl Paths {
         self.agent_dir().join("images")
     }
 
-    /// Has the configuration of Skiff's pod network.
-    pub fn cni_config_dir(&self) -> PathBuf {
-        crate::containerd::Layout::under(&self.data_dir).cni_config
-    }
-
     /// The data directory of the `host-local` IPAM plugin.
     pub fn ipam_dir(&self) -> PathBuf {
         self.agent_dir().join("cni/addresses")

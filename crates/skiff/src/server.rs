@@ -39,14 +39,7 @@ use crate::{load_balancers, local_storage, node_process};
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
-    if let Some(argument) = flags.node.addressing.kept_family(&flags.node.data_dir) {
-        flags.node = flags.node.with(vec![argument])?;
-    }
-    // The agent has a different working directory.
-    flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
-    if flags.node.node_name.is_none() {
-        crate::node_name::warn_if_not_hostname(&flags.node.data_dir)?;
-    }
+    complete_node_flags(&mut flags)?;
     let base = BaseContext::new(&shutdown);
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
@@ -110,6 +103,19 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+/// Completes the node's flags with what its data directory remembers.
+fn complete_node_flags(flags: &mut ServerFlags) -> Result<()> {
+    if let Some(argument) = flags.node.addressing.kept_family(&flags.node.data_dir) {
+        flags.node = flags.node.with(vec![argument])?;
+    }
+    // The agent has a different working directory.
+    flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
+    if flags.node.node_name.is_none() {
+        crate::node_name::warn_if_not_hostname(&flags.node.data_dir)?;
+    }
+    Ok(())
 }
 
 /// Starts only the API server on its store: no listener, controllers or agent.

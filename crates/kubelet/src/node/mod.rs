@@ -108,13 +108,7 @@ impl NodeStatusManager {
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         let node_uid = watch::Sender::new(node.metadata.uid.clone());
-        let renewal = lease::renew(
-            self.context.clone(),
-            self.config.node_name.clone(),
-            node_uid.subscribe(),
-            timing.node_lease,
-        );
-        self.context.tasks.spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(renewal));
+        self.start_lease_renewal(node_uid.subscribe());
         self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut was_unschedulable = false;
@@ -174,6 +168,13 @@ impl NodeStatusManager {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    fn start_lease_renewal(&self, node_uid: watch::Receiver<Option<String>>) {
+        let Self { context, config, .. } = self;
+        let renewal =
+            lease::renew(context.clone(), config.node_name.clone(), node_uid, config.timing.node_lease);
+        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(renewal));
     }
 
     /// Whether the informer has seen the deletion of this Node.

@@ -206,8 +206,8 @@ impl PodWorker {
 
     fn unreachable_sandbox(&self, runtime: &RuntimePod) -> Option<String> {
         let paths = &self.deps.setup.paths;
-        let is_outdated =
-            |ips| crate::network::has_outdated_address(ips, &paths.cni_config_dir(), &paths.ipam_dir());
+        let config_dir = crate::containerd::Layout::under(&paths.data_dir).cni_config;
+        let is_outdated = |ips| crate::network::has_outdated_address(ips, &config_dir, &paths.ipam_dir());
         runtime.active().filter(|sandbox| is_outdated(&sandbox.ips)).map(|sandbox| sandbox.id.clone())
     }
 

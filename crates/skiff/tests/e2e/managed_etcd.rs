@@ -166,6 +166,10 @@ fn failed_joins_change_nothing(cluster: &Cluster, two: &Neighbour<'_>) {
     };
     let node_token = std::fs::read_to_string(cluster.data().join("server/node-token")).expect("a token");
     let bootstrap = node_token.trim().rsplit("::").next().expect("a token");
+    let encryption = cluster.state().join("encryption.yaml");
+    let config = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, \
+                  resources: [{resources: [secrets], providers: [{identity: {}}]}]}";
+    std::fs::write(&encryption, config).expect("a file");
     for (more, expected) in [
         (format!("--token {}", node_token.trim()), "only joins agents"),
         (format!("--token {}", node_token.trim().replace("::", "::server:")), "rejected the token"),
@@ -177,7 +181,10 @@ fn failed_joins_change_nothing(cluster: &Cluster, two: &Neighbour<'_>) {
         ),
         (format!("--token {TOKEN} --node-name skiff-node"), "--node-name"),
         (
-            format!("--token {TOKEN} --kube-apiserver-arg encryption-provider-config=/etc/encryption.yaml"),
+            format!(
+                "--token {TOKEN} --kube-apiserver-arg encryption-provider-config={}",
+                encryption.display()
+            ),
             "encryption-provider-config is set here",
         ),
     ] {

@@ -119,7 +119,8 @@ fn whole_second(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
 
-/// A terminated pod keeps its last IP addresses; a running one reports only the current ones.
+/// As upstream, a terminated pod keeps its last IP addresses. So does one whose sandbox has died, which holds them until it is
+/// stopped: the pod may be about to terminate.
 fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     if is_host_network(inputs.pod) {
         return inputs.node.addresses.clone();
@@ -130,7 +131,10 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
         .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses))
         .unwrap_or_default();
     let ending = inputs.memory.ending_since.is_some() || is_deleted(inputs.pod) || is_terminal(inputs.pod);
-    if now.is_empty() && ending {
+    let newest = inputs.runtime.sandboxes.first();
+    let are_held =
+        newest.is_some_and(|sandbox| !sandbox.ready && !inputs.memory.stopped.contains(&sandbox.id));
+    if now.is_empty() && (ending || are_held) {
         return old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect();
     }
     now

@@ -608,6 +608,21 @@ fn a_container_that_is_replaced_is_never_reported_as_terminated_for_good() {
 }
 
 #[test]
+fn a_pod_keeps_the_ip_of_a_dead_sandbox_until_that_is_stopped() {
+    let mut pod = pod(&json!({}), "");
+    let reported = json!({"phase": "Running", "podIP": "10.0.0.9", "podIPs": [{"ip": "10.0.0.9"}]});
+    pod.status = Some(serde_json::from_value(reported).expect("a status"));
+    let seen = runtime("sandbox s0 dead; main running");
+    let node = NodeFacts::default();
+    for (state, expected) in [("", Some("10.0.0.9")), ("stopped s0", None)] {
+        let memory = memory(state, &seen);
+        let inputs =
+            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        assert_eq!(pod_status(&inputs).pod_ip.as_deref(), expected, "{state}");
+    }
+}
+
+#[test]
 fn a_pod_whose_container_fails_to_start_is_never_running() {
     check(cases! {
         "the start has not returned": {"restartPolicy": "Never"} "phase=Pending", "sandbox s0 ready ip=1; main exited code=128", "flight start main" => "cancel Start(\"main\")", "Pending; main Error:128";

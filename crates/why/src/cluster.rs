@@ -25,7 +25,7 @@ const LASTING_PROBLEMS: [(Problem, &str, &str); 3] = [
     (
         problem::SNAPSHOT_FAILED,
         "its server cannot take scheduled snapshots",
-        "Free space in the snapshot directory, or change --etcd-snapshot-dir. Then run on that server: skiff snapshot save",
+        "Free space in the snapshot directory, or change --etcd-snapshot-dir. The server tries again within ten minutes.",
     ),
     (
         problem::SNAPSHOT_UPLOAD_FAILED,
@@ -98,9 +98,9 @@ fn failed_checks(report: &str) -> Vec<Cause> {
         let cause = Cause::new(failure);
         Some(if failure.starts_with(STORE_CHECK) {
             cause.fix(
-                "Nothing can be changed until the store works; etcd needs a quorum, a majority of its members. On a server, \
-                 `skiff etcd list` shows those that are down. Start them; if they are lost for good, run `skiff snapshot save` \
-                 and `skiff etcd reset`.",
+                "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
+                 of its members. With --cluster-init, `skiff etcd list` shows those that are down. Start them; if they are lost \
+                 for good, run `skiff snapshot save` and `skiff etcd reset`.",
             )
         } else if failure.starts_with("storage-space ") || failure.starts_with("the store is ") {
             cause.fix("Delete objects, free disk space, or raise --store-quota.")

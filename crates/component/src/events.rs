@@ -116,6 +116,16 @@ impl Recorder {
     }
 }
 
+/// A reference to a node. Upstream's kubelet puts the node's name where the UID belongs, and tools select on that.
+pub fn node_reference(name: &str) -> ObjectReference {
+    ObjectReference {
+        kind: Some("Node".to_owned()),
+        name: Some(name.to_owned()),
+        uid: Some(name.to_owned()),
+        ..ObjectReference::default()
+    }
+}
+
 /// A reference to an object, as events carry it.
 pub fn reference<K: kube::Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
     let meta = object.meta();

@@ -8,7 +8,7 @@ use small_code::SpawnBoxed;
 use tokio::sync::watch;
 
 use crate::Context;
-use crate::events::{EventType, Recorder};
+use crate::events::{EventType, Recorder, node_reference};
 
 /// How often the warning is repeated. The recorder drops more frequent events of one kind.
 pub const REPEAT_INTERVAL: Duration = Duration::from_mins(5);
@@ -37,14 +37,7 @@ impl ProblemReporter {
     /// Starts without a problem.
     pub fn new(context: &Context, events: Recorder, node: &str, problem: Problem) -> Self {
         let (sender, receiver) = watch::channel(None);
-        // As upstream's kubelet, which puts the node's name where the UID belongs.
-        let node = ObjectReference {
-            kind: Some("Node".to_owned()),
-            name: Some(node.to_owned()),
-            uid: Some(node.to_owned()),
-            ..ObjectReference::default()
-        };
-        let reporting = report(events, node, problem, receiver);
+        let reporting = report(events, node_reference(node), problem, receiver);
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(reporting));
         Self(sender)
     }

@@ -162,6 +162,11 @@ impl CheckedDatastore<'_> {
     }
 }
 
+fn read_ca(data_dir: &Path) -> Result<String> {
+    let path = data_dir.join(CA);
+    std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+}
+
 impl DatastoreFlags {
     /// Checks and opens the store of this CA's cluster. Without a data directory nothing is encrypted in etcd.
     pub async fn open(&self, data_dir: Option<&Path>, ca: &str) -> Result<Datastore> {
@@ -213,15 +218,14 @@ impl DatastoreFlags {
         Ok(checked)
     }
 
+    /// The options for the etcd of the cluster with this data directory and CA.
+    fn cluster_etcd_options(&self, data_dir: &Path, ca: &str) -> Result<EtcdOptions> {
+        Ok(EtcdOptions { encryption: encryption(data_dir)?, identity: identity(ca)?, ..self.etcd_options()? })
+    }
+
     /// Copies the data directory's embedded store, which stays as it is, to this empty etcd. Returns the number of keys.
     pub async fn import_embedded(&self, data_dir: &Path) -> Result<usize> {
-        let path = data_dir.join(CA);
-        let ca = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let options = EtcdOptions {
-            encryption: encryption(data_dir)?,
-            identity: identity(&ca)?,
-            ..self.etcd_options()?
-        };
+        let options = self.cluster_etcd_options(data_dir, &read_ca(data_dir)?)?;
         let etcd = EtcdStore::open(options).await?;
         let embedded = embedded_store(data_dir)?;
         let copied = store::offset::copy(&*embedded, &etcd).await;

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use apiserver::Foreign;
 use apiserver::catalog::Catalog;
-use data_dir::layout::CA;
 use store::{EtcdOptions, EtcdStore, Revision, Store};
 
-use crate::{DatastoreFlags, encryption, identity};
+use crate::{DatastoreFlags, encryption, identity, read_ca};
 
 impl DatastoreFlags {
     /// Reads what the member holds, without a quorum.
@@ -25,13 +24,8 @@ impl DatastoreFlags {
 
     /// Makes every client list again; see [`store::offset::skip_revisions`].
     pub async fn skip_revisions(&self, data_dir: &Path, at_least: Revision) -> Result<()> {
-        let path = data_dir.join(CA);
-        let ca = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let options = EtcdOptions {
-            encryption: encryption(data_dir)?,
-            identity: identity(&ca)?,
-            ..self.etcd_options()?
-        };
+        let ca = read_ca(data_dir)?;
+        let options = self.cluster_etcd_options(data_dir, &ca)?;
         Ok(store::offset::skip_revisions(&identity::open(options, &ca).await?, at_least).await?)
     }
 }

@@ -1,7 +1,7 @@
 //! Events about pods, containers and the node.
 
 use component::Context;
-use component::events::{EventType, Recorder, reference};
+use component::events::{EventType, Recorder, node_reference, reference};
 use component::problem::{Problem, ProblemReporter};
 use component::rate_limit::Rate;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
@@ -17,13 +17,7 @@ pub(crate) struct EventRecorder {
 impl EventRecorder {
     pub fn new(context: &Context, node_name: &str, rate: Option<Rate>) -> Self {
         let name = Some(node_name.to_owned());
-        // Upstream's kubelet puts the node's name where the UID belongs, and tools select on that.
-        let node = ObjectReference {
-            kind: Some("Node".to_owned()),
-            name: name.clone(),
-            uid: name.clone(),
-            ..ObjectReference::default()
-        };
+        let node = node_reference(node_name);
         Self { recorder: Recorder::limited(context, "kubelet", name, rate), node }
     }
 

@@ -32,11 +32,10 @@ use crate::service::{BINARY, PREVIOUS, ROLES, UNITS, systemctl, systemd_runs, un
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
-const DEFAULT_CLUSTER_CIDRS: &str = "10.42.0.0/16,fd00:42::/56";
 
-/// Flags of `skiff uninstall`.
+/// Flags that say where an installation's files, cgroups and routes are.
 #[derive(Args, Clone, Debug)]
-pub struct UninstallFlags {
+pub struct InstallationFlags {
     /// Data directory of the installation
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
@@ -44,8 +43,15 @@ pub struct UninstallFlags {
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
     /// CIDRs of pod IPs, separated by commas
-    #[arg(long, default_value = DEFAULT_CLUSTER_CIDRS)]
+    #[arg(long, default_value = "10.42.0.0/16,fd00:42::/56")]
     pub cluster_cidr: String,
+}
+
+/// Flags of `skiff uninstall`.
+#[derive(Args, Clone, Debug)]
+pub struct UninstallFlags {
+    #[command(flatten)]
+    installation: InstallationFlags,
     /// Keep the data directory, including images and the store
     #[arg(long)]
     pub keep_data: bool,
@@ -59,14 +65,14 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     if let Some(root) = &flags.root {
         return files(root);
     }
-    let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
+    let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
     stop_processes(&data_dir, &["disable", "--now"])
         .await
         .context("cannot uninstall; nothing was deleted")?;
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     containers(&data_dir).await?;
-    release_host(&data_dir, &on_disk, &flags.cgroup_root, &flags.cluster_cidr).await?;
+    release_host(&data_dir, &on_disk, &flags.installation).await?;
     if !flags.keep_data {
         on_disk.remove()?;
     }
@@ -97,20 +103,15 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
 }
 
 /// Removes what a reboot would, once the pods have stopped: shims, mounts, cgroups, links, rules and routes.
-async fn release_host(
-    data_dir: &Path,
-    on_disk: &data_dir::DataDir,
-    cgroup_root: &str,
-    cluster_cidr: &str,
-) -> Result<()> {
+async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &InstallationFlags) -> Result<()> {
     let layout = Layout::under(data_dir);
     terminate_all(|process| mentions(process, data_dir)).await?;
     on_disk.unmount_own()?;
-    cgroups(cgroup_root, layout.cgroup_driver()).await?;
+    cgroups(&flags.cgroup_root, layout.cgroup_driver()).await?;
     // An agent may have its pod CIDRs from the server.
     let adopted = ClusterSettings::read_copy(data_dir);
     let adopted = adopted.as_ref().and_then(|settings| settings.get("cluster-cidr"));
-    let mut cidrs: Vec<&str> = cluster_cidr.split(',').collect();
+    let mut cidrs: Vec<&str> = flags.cluster_cidr.split(',').collect();
     cidrs.extend(adopted.into_iter().flat_map(|list| list.split(',')));
     cidrs.stable_sort();
     cidrs.dedup();

@@ -1,6 +1,6 @@
 //! `skiff stop`: stops everything that Skiff runs on this machine, and deletes nothing. The next start is like one after a reboot.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
@@ -10,21 +10,13 @@ use cri::messages::{
 use kubelet::containerd::{Containerd, Layout};
 
 use super::data_dir::DataDir;
-use super::{DEFAULT_CLUSTER_CIDRS, own_containerd, release_host, stop_processes};
-use crate::processes::DATA_DIR;
+use super::{InstallationFlags, own_containerd, release_host, stop_processes};
 
 /// Flags of `skiff stop`.
 #[derive(Args, Clone, Debug)]
 pub struct StopFlags {
-    /// Data directory of the installation
-    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
-    pub data_dir: PathBuf,
-    /// The installation's --cgroup-root
-    #[arg(long, default_value = "/")]
-    pub cgroup_root: String,
-    /// CIDRs of pod IPs, separated by commas
-    #[arg(long, default_value = DEFAULT_CLUSTER_CIDRS)]
-    pub cluster_cidr: String,
+    #[command(flatten)]
+    installation: InstallationFlags,
     /// Seconds that containers get between their stop signal and SIGKILL
     #[arg(long, default_value_t = 30)]
     pub grace_period: u16,
@@ -32,7 +24,7 @@ pub struct StopFlags {
 
 /// Stops everything, in an order in which nothing is restarted.
 pub async fn run(flags: StopFlags) -> Result<()> {
-    let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
+    let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
     anyhow::ensure!(
         data_dir.is_dir(),
         "{} does not exist; pass the installation's --data-dir",
@@ -47,7 +39,7 @@ pub async fn run(flags: StopFlags) -> Result<()> {
         return Ok(());
     };
     let pods = stop_pods(&containerd, &data_dir, flags.grace_period).await?;
-    release_host(&data_dir, &on_disk, &flags.cgroup_root, &flags.cluster_cidr).await?;
+    release_host(&data_dir, &on_disk, &flags.installation).await?;
     println!("Skiff was stopped, with {pods} pods");
     Ok(())
 }

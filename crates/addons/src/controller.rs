@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use component::Context;
-use component::events::{EventType, Recorder};
+use api_client::Context;
+use api_client::events::{EventType, Recorder};
 use host::notify::Watch;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::StableSort;
 use tokio::time::Instant;
 

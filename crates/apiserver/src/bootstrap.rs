@@ -10,7 +10,7 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use http::StatusCode;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::task::{JoinError, JoinSet};
 

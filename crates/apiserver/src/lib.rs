@@ -14,6 +14,7 @@
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
 mod admission;
+pub mod traces;
 mod admission_chain;
 mod aggregation;
 mod allocation;

@@ -16,7 +16,7 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use jiff::Timestamp;
 use serde_json::Value;
-use traces::{Span, SpanKind, TraceContext, Tracer, TracingConfig};
+use crate::traces::{Span, SpanKind, TraceContext, Tracer, TracingConfig};
 
 use crate::types::{Body, Decision, PeerAddress, RequestBody, RequestInfo, UserInfo};
 

@@ -109,7 +109,7 @@ fn empty_etcd(target: &Installation, is_resumed: bool) -> Result<Option<EtcdOpti
     if target.datastore.datastore_endpoint.is_empty() {
         return Ok(None);
     }
-    component::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
+    api_client::options::refuse_url_credentials(&target.datastore.datastore_endpoint)
         .context("--datastore-endpoint")?;
     let options = EtcdOptions { timeout: ETCD_TIMEOUT, ..target.datastore.etcd_options()? };
     let owner = wait(EtcdStore::owner(&options))

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use retry::Backoff;
+use transport::retry::Backoff;
 
 use crate::connect::Connector;
 use crate::flags::{BucketLookup, S3Flags, parse_name};
@@ -97,7 +97,7 @@ impl Bucket {
         };
         let connector = match &flags.etcd_s3_endpoint_ca {
             _ if scheme == "http" => Connector::plain(),
-            _ if flags.etcd_s3_skip_ssl_verify => Connector::with_tls(component::connect::any_certificate()?),
+            _ if flags.etcd_s3_skip_ssl_verify => Connector::with_tls(api_client::connect::any_certificate()?),
             Some(path) => Connector::trusting(path).context("--etcd-s3-endpoint-ca")?,
             None => {
                 let system = SYSTEM_CAS.map(Path::new).into_iter().find(|path| path.exists());

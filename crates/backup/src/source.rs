@@ -85,7 +85,7 @@ impl Source {
 
     /// Requests the entries from the server of this data directory.
     pub(crate) fn server(data_dir: &Path) -> Result<Source> {
-        let client = component::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
+        let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
         let request = http::Request::get(DUMP_PATH).body(kube::client::Body::empty())?;
         let response = wait(async { tokio::time::timeout(SERVER_TIMEOUT, client.send(request)).await });
         let response = response.context("no response")??;

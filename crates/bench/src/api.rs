@@ -128,7 +128,7 @@ fn changes(receiver: Option<mpsc::UnboundedReceiver<String>>) -> BoxBody<Bytes, 
 
 #[cfg(test)]
 mod tests {
-    use component::informer::{Informer, Selection};
+    use api_client::informer::{Informer, Selection};
     use k8s_openapi::api::discovery::v1::EndpointSlice;
     use tokio_util::sync::CancellationToken;
     use tokio_util::task::TaskTracker;
@@ -144,7 +144,7 @@ mod tests {
     async fn endpoints_are_paginated_and_watched() {
         let api = Api::new(1200, place);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let all = component::Api::all(api.clone().client());
+        let all = api_client::Api::all(api.clone().client());
         let slices: Informer<EndpointSlice> =
             Informer::start(&tasks, stop.clone(), all, Selection::default());
         slices.synced().await;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use component::connect;
-use component::identity::Identity;
-use component::kubeconfig::Endpoint;
+use api_client::connect;
+use api_client::identity::Identity;
+use api_client::kubeconfig::Endpoint;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;

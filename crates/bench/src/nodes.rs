@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::informer::{Change, Informer, Selection};
-use component::kubeconfig::Kubeconfig;
-use component::options::BaseContext;
-use component::{Api, Context};
+use api_client::informer::{Change, Informer, Selection};
+use api_client::kubeconfig::Kubeconfig;
+use api_client::options::BaseContext;
+use api_client::{Api, Context};
 use futures::{StreamExt, TryStreamExt, stream};
 use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -209,7 +209,7 @@ fn takes_pods(node: &Node) -> bool {
 struct MatchCounter(watch::Receiver<usize>);
 
 impl MatchCounter {
-    fn of<K: component::api::Object>(
+    fn of<K: api_client::api::Object>(
         objects: &Informer<K>,
         test: impl Fn(&K) -> bool + Send + Sync + 'static,
     ) -> Self {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use futures::FutureExt;
 use host::links::{self, Change};
 use host::network::NodeRanges;

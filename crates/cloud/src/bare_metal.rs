@@ -274,7 +274,7 @@ impl LoadBalancers for BareMetal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use component::ObjectKey;
+    use api_client::ObjectKey;
 
     fn pools(texts: &[&str]) -> Result<Pools, PoolError> {
         Pools::new(&texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())

@@ -1,9 +1,9 @@
 //! The informers that the cloud controllers share. Storage kinds are watched only if the provider has volumes.
 
-use component::Api;
-use component::Context;
-use component::api::Object;
-use component::informer::{Informer, Selection};
+use api_client::Api;
+use api_client::Context;
+use api_client::api::Object;
+use api_client::informer::{Informer, Selection};
 use k8s_openapi::api::core::v1::{Node, Service};
 
 /// The shared informers.

@@ -24,7 +24,7 @@ mod service;
 pub mod service_lb;
 mod volume;
 
-use component::Context;
+use api_client::Context;
 
 pub use config::{Config, ConfigError};
 pub use selection::Selection;

@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use component::ObjectKey;
+use api_client::ObjectKey;
 
 /// A failed provider call, classified by how to retry it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,8 +5,8 @@ use std::future::Future;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Context;
-use component::controller::Next;
+use api_client::Context;
+use api_client::controller::Next;
 use small_code::SpawnBoxed;
 
 use crate::provider::ProviderError;
@@ -69,7 +69,7 @@ impl ProviderBackoff {
             Err(ReconcileError::Api(error)) => Err(error),
             Err(ReconcileError::Cloud(error)) => {
                 let count = failures.entry(key.to_owned()).or_default();
-                let backoff = retry::Backoff::new(self.initial, MAX_BACKOFF).delay(*count);
+                let backoff = transport::retry::Backoff::new(self.initial, MAX_BACKOFF).delay(*count);
                 *count += 1;
                 let delay = match error {
                     ProviderError::Throttled { retry_after, .. } => retry_after.max(self.initial),

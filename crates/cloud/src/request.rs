@@ -8,7 +8,7 @@ use api_machinery::entropy::Entropy;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use retry::Backoff;
+use transport::retry::Backoff;
 
 use crate::environment::{SettingError, read_file};
 use crate::provider::{ProviderError, ProviderResult};

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use component::ObjectKey;
-use component::api::Object;
-use component::informer::{Change, Informer};
+use api_client::ObjectKey;
+use api_client::api::Object;
+use api_client::informer::{Change, Informer};
 use futures::future::BoxFuture;
 use kube::core::ObjectMeta;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::ObjectKey;
-use component::workqueue::WorkQueue;
+use api_client::ObjectKey;
+use api_client::workqueue::WorkQueue;
 use tokio::time::Instant;
 
 /// The delay of an intermediate state while few objects change.

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Index, Informer, Selection};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey, discovery};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Index, Informer, Selection};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey, discovery};
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::api::{Object, Written};
-use component::controller::Next;
-use component::freshness::Freshness;
-use component::{Api, ObjectKey};
+use api_client::api::{Object, Written};
+use api_client::controller::Next;
+use api_client::freshness::Freshness;
+use api_client::{Api, ObjectKey};
 use kube::api::{DeleteParams, ListParams, PostParams};
 use serde::Serialize;
 

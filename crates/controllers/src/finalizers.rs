@@ -1,6 +1,6 @@
 //! Adds and removes a controller's own finalizer.
 
-use component::controller::Next;
+use api_client::controller::Next;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::api_errors::{is_conflict, is_not_found};

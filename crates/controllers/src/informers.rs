@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use component::api::{Object, Pack};
-use component::informer::{Index, Informer, Selection};
-use component::{Api, Context};
+use api_client::api::{Object, Pack};
+use api_client::informer::{Index, Informer, Selection};
+use api_client::{Api, Context};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};

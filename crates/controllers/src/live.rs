@@ -1,8 +1,8 @@
 //! Reads objects past the caches, within the permissions that upstream's roles give each controller.
 
-use component::Api;
-use component::api::Object;
-use component::metadata_api::MetadataApi;
+use api_client::Api;
+use api_client::api::Object;
+use api_client::metadata_api::MetadataApi;
 use kube::api::ListParams;
 use kube::core::ObjectMeta;
 

@@ -1,7 +1,7 @@
 //! The controller manager: its configuration, and the table that starts each enabled controller.
 
-use component::Context;
-use component::service_account::Accounts;
+use api_client::Context;
+use api_client::service_account::Accounts;
 
 use crate::informers::Informers;
 use crate::resources::Resources;
@@ -24,7 +24,7 @@ pub struct Config {
     /// The cluster CIDRs from which nodes get pod CIDRs; `None` disables node IPAM.
     pub node_ranges: Option<node_ipam::Allocations>,
     /// The CA that signs approved CSRs; `None` disables the signer.
-    pub signer: Option<component::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
+    pub signer: Option<api_client::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
     /// CAs for single signers, in place of `signer`.
     pub signers: certificates::signer::Authorities,
     /// The API servers, whose names are never approved for a node.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use api_machinery::selector::SelectorError;
-use component::events::{EventType, Recorder};
-use component::{Api, Context, ObjectKey};
+use api_client::events::{EventType, Recorder};
+use api_client::{Api, Context, ObjectKey};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::DeleteParams;

@@ -11,13 +11,13 @@ use std::iter::once;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use component::informer::{Informer, Selection};
-use component::metadata_api::MetadataApi;
-use component::{Context, ObjectKey};
+use api_client::informer::{Informer, Selection};
+use api_client::metadata_api::MetadataApi;
+use api_client::{Context, ObjectKey};
 use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::{CollectBTree, SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

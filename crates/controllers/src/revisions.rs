@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_machinery::selector::LabelSelector;
-use component::api::{Decode, Object};
-use component::informer::Informer;
-use component::{Api, Context, ObjectKey};
+use api_client::api::{Decode, Object};
+use api_client::informer::Informer;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};

@@ -2,7 +2,7 @@
 //!
 //! A lookup reads only that kind's API group, so a broken or slow kind elsewhere does not affect it.
 
-use component::api::Decode;
+use api_client::api::Decode;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use kube::api::PostParams;
 use kube::core::Request;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use component::ObjectKey;
-use component::informer::Change;
-use component::workqueue::WorkQueue;
+use api_client::ObjectKey;
+use api_client::informer::Change;
+use api_client::workqueue::WorkQueue;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;

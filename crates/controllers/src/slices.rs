@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use component::informer::{Change, Index, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, ObjectKey};
+use api_client::informer::{Change, Index, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, ObjectKey};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use kube::api::DeleteParams;
 use small_code::StableSort;

@@ -4,11 +4,11 @@
 use std::fmt::Display;
 use std::future::Future;
 
-use component::api::Object;
-use component::controller::{self, Next};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::api::Object;
+use api_client::controller::{self, Next};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use instrumentation::Component;
 use small_code::SpawnBoxed;

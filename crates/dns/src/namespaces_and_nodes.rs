@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use component::api::Object;
-use component::informer::{Informer, Selection};
-use component::{Api, Context};
+use api_client::api::Object;
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use kube::api::ListParams;
 use small_code::CollectBTree;

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use component::api::Object;
-use component::informer::{Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use api_client::api::Object;
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxedInSet;
 use store::{
     Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::duration;
-use component::Api;
-use component::controller::{self, Next};
-use component::informer::{Informer, Selection};
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::Api;
+use api_client::controller::{self, Next};
+use api_client::informer::{Informer, Selection};
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use serde_json::{Value, json};
@@ -72,7 +72,7 @@ impl HollowNode {
         let pods = Informer::start(&context.tasks, alive.clone(), api, selection);
         let queue = WorkQueue::new();
         let keys = queue.clone();
-        pods.on_change(move |change: component::informer::Change<'_, Pod>| {
+        pods.on_change(move |change: api_client::informer::Change<'_, Pod>| {
             keys.add(ObjectKey::of(&**change.latest()));
         });
         let kubelet = Kubelet {

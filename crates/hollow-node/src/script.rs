@@ -33,6 +33,6 @@ impl NodeScript {
 }
 
 /// Decodes JSON that this crate built.
-pub(crate) fn from_json<T: component::api::Decode>(value: Value) -> T {
+pub(crate) fn from_json<T: api_client::api::Decode>(value: Value) -> T {
     T::decode(&value.to_string()).expect("the hollow node writes well-formed objects")
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::refuse_url_credentials;
+use api_client::options::refuse_url_credentials;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use settings::command_line::Origin;
 
@@ -86,7 +86,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
 /// Waits for the API server, so that kubectl works next. A timeout is no failure: a server may be waiting for etcd.
 async fn wait_for_server(data_dir: &Path, unit: &str) {
     let probe = async || -> Result<String> {
-        let client = component::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
+        let client = api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?;
         Ok(client.request_text(http::Request::get("/readyz").body(Vec::new())?).await?)
     };
     let ready = async {

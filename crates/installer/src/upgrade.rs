@@ -202,7 +202,7 @@ impl InstalledService {
     async fn text(&self, path: &str) -> Result<String> {
         let client = match &self.joined {
             Some(server) => join::agent::as_node(server, &self.data_dir)?,
-            None => component::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
+            None => api_client::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
         let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
         let response = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;

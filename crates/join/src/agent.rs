@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, ValueEnum};
-use component::Api;
-use component::identity::Identity;
-use component::kubeconfig::Endpoint;
-use component::options::{BaseContext, refuse_url_credentials};
+use api_client::Api;
+use api_client::identity::Identity;
+use api_client::kubeconfig::Endpoint;
+use api_client::options::{BaseContext, refuse_url_credentials};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 use small_code::SpawnBoxed;
@@ -60,7 +60,7 @@ impl JoinFlags {
                 AgentToken::Bootstrap(token) => token.bearer(),
                 AgentToken::Server(token) => token.key(authority).agent_token(),
             };
-            component::connect::with_token(server, authority.as_bytes(), &bearer)
+            api_client::connect::with_token(server, authority.as_bytes(), &bearer)
         };
         let client = self.token().and_then(|token| Ok(token.map(connect).transpose()?));
         client.unwrap_or_else(|error| {
@@ -248,7 +248,7 @@ fn connect(
         component: Some(component),
         ..Endpoint::new(server, authority)
     };
-    component::connect::endpoint_with_identity(&endpoint, identity).context("--server")
+    api_client::connect::endpoint_with_identity(&endpoint, identity).context("--server")
 }
 
 /// A client with the node certificate in this data directory.
@@ -304,7 +304,7 @@ async fn bootstrap(
 ) -> Result<Option<(CertificatePair, String)>> {
     let found = discovery::discover(server, token, || base.clock.now(), &base.shutdown).await?;
     let Some(found) = found else { return Ok(None) };
-    let client = component::connect::with_token(server, found.authority.as_bytes(), &token.bearer());
+    let client = api_client::connect::with_token(server, found.authority.as_bytes(), &token.bearer());
     let client = client.context("--server")?;
     let requesting = async {
         let nodes: Api<Node> = Api::all(client.clone());

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use component::identity::Identity;
+use api_client::identity::Identity;
 use http::header::CONTENT_TYPE;
 use pki::rotation::{CertificateInfo, certificates};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 

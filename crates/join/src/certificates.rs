@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use component::Api;
-use component::Context;
-use component::identity::Identity;
+use api_client::Api;
+use api_client::Context;
+use api_client::identity::Identity;
 use controllers::certificates::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK};
 use futures::TryStreamExt as _;
 use instrumentation::certificates::{CLIENT_RENEW_ERRORS, SERVER_RENEW_ERRORS};
@@ -22,7 +22,7 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::Notify;
 use x509_parser::extensions::GeneralName;
 

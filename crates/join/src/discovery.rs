@@ -9,7 +9,7 @@ use controllers::bootstrap_tokens::cluster_info::signature;
 use http_body_util::BodyExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio_util::sync::CancellationToken;
 
 use crate::token::{CaPin, JoinToken};
@@ -68,7 +68,7 @@ pub async fn cluster_info(
     now: impl Fn() -> Timestamp,
     shutdown: &CancellationToken,
 ) -> Result<Option<(String, ConfigMap)>> {
-    let client = component::connect::unverified(server).context("--server")?;
+    let client = api_client::connect::unverified(server).context("--server")?;
     let mut backoff = RETRY;
     let mut reported = String::new();
     loop {

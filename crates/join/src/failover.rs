@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use component::connect::for_component;
-use component::failover::Failover;
-use component::informer::{Informer, Selection};
-use component::options::BaseContext;
-use component::{Api, Context};
+use api_client::connect::for_component;
+use api_client::failover::Failover;
+use api_client::informer::{Informer, Selection};
+use api_client::options::BaseContext;
+use api_client::{Api, Context};
 use data_dir::layout::AgentFiles;
 use instrumentation::Component;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -135,7 +135,7 @@ async fn probe(client: kube::Client, failover: Arc<Failover>, mut several: watch
 }
 
 /// Calls `act` once the informer has synced and after each change, until shutdown.
-pub(crate) async fn each<K: component::api::Object>(
+pub(crate) async fn each<K: api_client::api::Object>(
     context: &Context,
     informer: &Informer<K>,
     mut act: impl FnMut(),

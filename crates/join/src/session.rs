@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal::escape;
-use component::failover::API_SERVER_NAME;
-use component::kubeconfig::Endpoint;
-use component::options::BaseContext;
+use api_client::failover::API_SERVER_NAME;
+use api_client::kubeconfig::Endpoint;
+use api_client::options::BaseContext;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -56,7 +56,7 @@ impl Session {
             tls_server_name: Some(API_SERVER_NAME.to_owned()),
             ..Endpoint::new(server, authority.as_bytes())
         };
-        let client = component::connect::anonymous(&endpoint).context("--server")?;
+        let client = api_client::connect::anonymous(&endpoint).context("--server")?;
         let (key, entropy) = (token.key(&authority), base.entropy.clone());
         Ok(Some(Session { server: server.to_owned(), authority, key, client, entropy }))
     }
@@ -138,7 +138,7 @@ mod tests {
             server: "https://192.0.2.1:6443".to_owned(),
             authority: "CA".to_owned(),
             key: key("right"),
-            client: component::connect::unverified("https://192.0.2.1:6443").expect("a client"),
+            client: api_client::connect::unverified("https://192.0.2.1:6443").expect("a client"),
             entropy: Entropy::seeded(1),
         };
         let accept = |proof: &str| session.accept("n", StatusCode::OK, json!({"proof": proof, "body": 7}));

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use component::identity::Identity;
-use component::kubeconfig::{Endpoint, Kubeconfig};
-use component::options::BaseContext;
+use api_client::identity::Identity;
+use api_client::kubeconfig::{Endpoint, Kubeconfig};
+use api_client::options::BaseContext;
 use small_code::SpawnBoxed;
 
 use crate::agent::unusable;
@@ -80,7 +80,7 @@ pub async fn bootstrap(
         Some(before) => before,
         None => {
             let endpoint = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
-            let first = component::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
+            let first = api_client::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
             let requesting = certificates::request(&first, node, &Purpose::Client);
             let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
             let pair = pair.context("cannot obtain the kubelet's client certificate")?;
@@ -93,7 +93,7 @@ pub async fn bootstrap(
     let client_identity =
         Identity::from_files(&path, &path).context("cannot load the kubelet's client certificate")?;
     let endpoint = Endpoint { component: Some(instrumentation::Component::Kubelet), ..endpoint };
-    let client = component::connect::endpoint_with_identity(&endpoint, client_identity.clone())
+    let client = api_client::connect::endpoint_with_identity(&endpoint, client_identity.clone())
         .context("--kubeconfig")?;
     let (directory, node) = (directory.to_owned(), node.to_owned());
     Ok(Some(Bootstrapped { client, client_identity, directory, node }))

@@ -11,7 +11,7 @@ use api_machinery::entropy::Entropy;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use component::Api;
+use api_client::Api;
 use controllers::bootstrap_tokens::{NAMESPACE, TYPE};
 use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;
@@ -66,7 +66,7 @@ enum TokenCommand {
 pub async fn run(flags: TokenFlags) -> Result<()> {
     let default = flags.data_dir.join(ADMIN_KUBECONFIG);
     let path = flags.kubeconfig.clone().unwrap_or(default);
-    let client = component::connect::from_kubeconfig(&path)?;
+    let client = api_client::connect::from_kubeconfig(&path)?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match flags.command {
         TokenCommand::Create { ttl, token, description } => {

@@ -1,5 +1,5 @@
 //! Starts the agent's tunnels. The servers come from the EndpointSlices of the Service `kubernetes`; the allowed
-//! targets come from the Node's pod CIDRs and its host-network pods, and are enforced by `component::tunnel::targets`.
+//! targets come from the Node's pod CIDRs and its host-network pods, and are enforced by `api_client::tunnel::targets`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_machinery::range::Range;
-use component::informer::{Informer, Selection};
-use component::tunnel::targets::Targets;
-use component::tunnel::{self, Config};
-use component::{Api, Context};
+use api_client::informer::{Informer, Selection};
+use api_client::tunnel::targets::Targets;
+use api_client::tunnel::{self, Config};
+use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;

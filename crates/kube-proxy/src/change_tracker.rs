@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use component::informer::{Change, Informer};
+use api_client::informer::{Change, Informer};
 use host::ip_family::IpFamily;
 use host::network::parse_cidr;
 use ipnet::IpNet;

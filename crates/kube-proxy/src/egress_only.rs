@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::Context;
+use api_client::Context;
 use host::nft::NftProgram;
 
 use crate::nftables::Nftables;

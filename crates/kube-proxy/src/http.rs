@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

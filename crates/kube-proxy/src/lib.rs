@@ -4,6 +4,7 @@
 //! Deliberately absent: pods (EndpointSlices have all that matters) and routing to pods (the pod network's job).
 
 pub mod change_tracker;
+pub mod announcer;
 pub mod cleanup;
 pub mod conntrack;
 mod egress_only;
@@ -27,9 +28,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Api;
-use component::Context;
-use component::informer::{Informer, Selection};
+use api_client::Api;
+use api_client::Context;
+use api_client::informer::{Informer, Selection};
 use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
@@ -38,7 +39,7 @@ use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::jiff::Timestamp;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -436,7 +437,7 @@ fn drain(monitor: &mut mpsc::Receiver<()>) {
 
 fn start<K>(context: &Context, selection: Selection) -> Informer<K>
 where
-    K: kube::Resource<DynamicType = ()> + component::api::Object,
+    K: kube::Resource<DynamicType = ()> + api_client::api::Object,
 {
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
 }

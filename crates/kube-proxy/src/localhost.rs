@@ -48,7 +48,7 @@ async fn load(nft: &dyn Nft) -> Result<(), LocalhostError> {
 /// Restores the table whenever another program, such as a firewall, changes it. Returns if the monitor ends.
 pub async fn keep(nft: &dyn Nft, mut monitor: mpsc::Receiver<()>) {
     while monitor.recv().await.is_some() {
-        let mut backoff = retry::Backoff::from_millis(500, 5000);
+        let mut backoff = transport::retry::Backoff::from_millis(500, 5000);
         while let Err(error) = restore(nft).await {
             tracing::warn!(%error, "failed to restore the rules for Services on localhost; retrying");
             backoff.wait().await;

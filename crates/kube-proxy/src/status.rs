@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::rfc3339_micro;
-use component::Context;
+use api_client::Context;
 use hyper::StatusCode;
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;

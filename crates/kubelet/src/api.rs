@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use component::Api;
+use api_client::Api;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::{DeleteParams, Preconditions};

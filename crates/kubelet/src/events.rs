@@ -1,9 +1,9 @@
 //! Events about pods, containers and the node.
 
-use component::Context;
-use component::events::{EventType, Recorder, node_reference, reference};
-use component::problem::{Problem, ProblemReporter};
-use component::rate_limit::Rate;
+use api_client::Context;
+use api_client::events::{EventType, Recorder, node_reference, reference};
+use api_client::problem::{Problem, ProblemReporter};
+use api_client::rate_limit::Rate;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
 use crate::pod::{ephemeral_containers, uid};

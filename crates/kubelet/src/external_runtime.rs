@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::StringMap;
 use host::process::{LinuxRunner, Runner as _};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::Value;
 use tokio::sync::watch;
 

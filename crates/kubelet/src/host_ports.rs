@@ -12,7 +12,7 @@ use cri::messages::PodSandboxState;
 use host::ip_family::IpFamily;
 use host::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::watch;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::{
     ContainerConfig, IdMapping, NamespaceMode, NamespaceOption, PodSandboxConfig, ProfileType, SeLinuxOption,
     StatusResponse, UserNamespace,

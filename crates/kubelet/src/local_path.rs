@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use component::informer::{Change, Informer};
-use component::{Api, Context, ObjectKey};
+use api_client::informer::{Change, Informer};
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
 use pod_rules::volumes;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 

@@ -5,11 +5,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use futures::future::join_all;
 use host::logind::{Inhibitor, Logind, LogindPaths};
 use k8s_openapi::api::core::v1::Pod;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::watch;
 
 use crate::config::shutdown::Settings;

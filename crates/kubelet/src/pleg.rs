@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Context;
-use retry::Backoff;
+use api_client::Context;
+use transport::retry::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use component::Context;
+use api_client::Context;
 use grpc::Connection;
 use host::notify::Watch;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::{Api, Context};
+use api_client::{Api, Context};
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::ByteString;

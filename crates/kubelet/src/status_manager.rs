@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Api;
-use component::events::EventType;
+use api_client::Api;
+use api_client::events::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::Client;
@@ -83,7 +83,7 @@ impl PodStatusWriter {
 
     pub fn retry_after(&mut self, now: Timestamp) {
         self.failures += 1;
-        let delay = retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(self.failures - 1);
+        let delay = transport::retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(self.failures - 1);
         self.retry_at = Some(now + delay);
     }
 
@@ -156,7 +156,7 @@ const MERGE_KEYS: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"),
 
 /// The strategic merge patch from the object's status to the wanted one; `None` when they are the same.
 fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
-    let object = |status: &PodStatus| match component::api::to_json_value(status) {
+    let object = |status: &PodStatus| match api_client::api::to_json_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };

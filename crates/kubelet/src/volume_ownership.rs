@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use component::Context;
-use component::events::EventType;
+use api_client::Context;
+use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::events::EventRecorder;

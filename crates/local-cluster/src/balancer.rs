@@ -132,7 +132,7 @@ impl Balancer {
 async fn check_health(server: Arc<Server>) -> Result<()> {
     let url = format!("https://{}", server.address);
     // Nothing secret is sent, and clients verify the server that they are routed to.
-    let client = component::connect::unverified(&url).context("cannot create the health check client")?;
+    let client = api_client::connect::unverified(&url).context("cannot create the health check client")?;
     let mut missed = false;
     loop {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;

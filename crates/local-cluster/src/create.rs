@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use component::Api;
-use component::informer::{Informer, Selection};
+use api_client::Api;
+use api_client::informer::{Informer, Selection};
 use data_dir::layout::SHARED;
 use k8s_openapi::api::core::v1::Node;
 use pod_network::options::PodNetwork;
@@ -136,7 +136,7 @@ fn copy_private(from: &Path, to: &Path) -> Result<()> {
 /// Waits until all nodes are ready. On timeout, returns those that are not.
 async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<Result<(), String>> {
     let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let client = component::connect::from_kubeconfig(&layout.kubeconfig())?;
+    let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
     let known: Informer<Node> =
         Informer::start(&tasks, shutdown.clone(), Api::all(client), Selection::default());
     let changed = Arc::new(Notify::new());

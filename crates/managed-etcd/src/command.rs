@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use small_code::StableSort;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use datastore::{DatastoreFlags, Origin};
 use pki::EtcdPki;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::refuse_url_credentials;
+use api_client::options::refuse_url_credentials;
 use data_dir::checks::has_embedded_store;
 use data_dir::layout::MARKER;
 use join::server_token::ServerToken;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use data_dir::layout::{CA, NODE_TOKEN};
 use join::session::Session;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use store::{EtcdAdmin, EtcdMember, EtcdTls};
 use tokio::time::Instant;

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api_machinery::terminal::escape;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::CollectBTree;
 use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
 use tokio::time::Instant;

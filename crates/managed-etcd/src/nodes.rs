@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Informer, Selection};
-use component::{Api, Context};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 

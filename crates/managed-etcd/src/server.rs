@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use apiserver::join::JoinHandler;
-use component::options::{BaseContext, refuse_url_credentials};
+use api_client::options::{BaseContext, refuse_url_credentials};
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
 use apiserver::join::JoinHandler;
-use component::Api;
+use api_client::Api;
 use futures::future::BoxFuture;
 use join::authority::AUTHORITIES;
 use join::server_token::{Prover, TokenKey};

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use host::process::Identity;
-use retry::Backoff;
+use transport::retry::Backoff;
 use store::EtcdMember;
 use tokio::net::TcpStream;
 use tokio::time::Instant;

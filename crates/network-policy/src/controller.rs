@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
-use component::{Api, Context};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::Informer;
+use api_client::{Api, Context};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 

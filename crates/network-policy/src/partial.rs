@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use component::api::Decode;
+use api_client::api::Decode;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

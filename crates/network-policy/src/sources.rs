@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use component::api::Object;
-use component::informer::{Informer, Selection};
-use component::{Api, Context};
+use api_client::api::Object;
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::Notify;

@@ -9,15 +9,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use component::informer::{Informer, Selection};
-use component::{Api, Context};
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context};
 use host::ip_family::IpFamily;
 use host::iptables::{Iptables, TableMonitor};
 use host::nft::NftError;
 use host::process::ProcessError;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::Notify;
 
 const TABLE: &str = "filter";

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use component::Context;
+use api_client::Context;
 use host::ip_family::IpFamily;
 use host::links::{self, LinkError};
 use host::network::{NetworkError, NodeRanges, hold, parse_cidrs};

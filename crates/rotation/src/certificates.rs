@@ -13,9 +13,9 @@ use apiserver::kubelets::TlsKubelets;
 use apiserver::tls::Tls;
 use apiserver::tokens::TokenKeys;
 use apiserver::{ProxyClient, RequestHeader};
-use component::Context;
-use component::identity::Identity;
-use component::reload::Reloading;
+use api_client::Context;
+use api_client::identity::Identity;
+use api_client::reload::Reloading;
 use controllers::certificates::Authority;
 use data_dir::admin_kubeconfig;
 use data_dir::layout::AgentFiles;
@@ -118,7 +118,7 @@ impl ServerCertificates {
                 .context("--write-kubeconfig")?;
         }
         let pods =
-            component::connect::any_certificate().context("cannot configure TLS for proxying to pods")?;
+            api_client::connect::any_certificate().context("cannot configure TLS for proxying to pods")?;
         let kubelets =
             TlsKubelets::from_pki(&pki, pods).context("cannot configure TLS for connections to kubelets")?;
         let kubelet_client = Arc::new(Identity::default());

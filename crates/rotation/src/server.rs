@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use apiserver::ApiServer;
-use component::Context;
+use api_client::Context;
 use data_dir::layout::{CA, ENCRYPTION_KEYS};
 use pki::{Pki, Stage};
 use store::{Store, StoreError};

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use pod_rules::ports::HostPort;
 use pod_rules::resources;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 
 use crate::cache::SchedulerCache;
 use crate::filter::{feasible_nodes, first_reject};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use pod_rules::partial::PartialPod;
 use pod_rules::ports::{HostPort, host_ports};

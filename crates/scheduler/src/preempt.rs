@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use api_machinery::selector::LabelSelector;
-use component::ObjectKey;
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use pod_rules::labels;
 use small_code::StableSort;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ impl Backoff {
     /// When a pod's backoff expires.
     fn ends(self, entry: &Entry, now: Instant) -> Instant {
         let doublings = entry.attempts.saturating_sub(1).min(16);
-        let delay = retry::Backoff::new(self.first, self.last).delay(doublings);
+        let delay = transport::retry::Backoff::new(self.first, self.last).delay(doublings);
         entry.attempted.map_or(now, |attempted| attempted + delay)
     }
 }

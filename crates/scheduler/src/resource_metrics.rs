@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::informer::Informer;
+use api_client::informer::Informer;
 use instrumentation::{Collector, Kind, Page};
 use pod_rules::partial::PartialPod;
 use pod_rules::resources::{self, Resources};

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::api::Object;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use api_client::api::Object;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use instrumentation::{Collector, POD_RESOURCES};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PodCondition};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use pod_rules::labels::Labels;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use api_machinery::selector::{LabelSelector, Operator, Requirement};
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::labels::{self, Labels};
 use small_code::CollectBTree;

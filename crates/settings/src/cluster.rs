@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::range::Range;
 use clap::Args;
-use component::{Api, Context};
+use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 

@@ -8,11 +8,11 @@ use std::net::IpAddr;
 
 use api_machinery::names::{is_qualified_name, is_valid_label_value};
 use clap::Args;
-use component::informer::{Change, Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use api_client::informer::{Change, Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Taint};
 use kube::api::{Patch, PatchParams};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

@@ -10,7 +10,7 @@ use apiserver::exchange::Exchanged;
 use apiserver::proxy::{KubeletAddress, KubeletError, Kubelets};
 use apiserver::types::RequestBody;
 use bytes::Bytes;
-use component::informer::Informer;
+use api_client::informer::Informer;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use k8s_openapi::api::core::v1::Pod;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, ClusterError};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use component::identity::Identity;
-use component::options::BaseContext;
+use api_client::identity::Identity;
+use api_client::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use host::nft::NftProgram;
@@ -95,7 +95,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     outcome
 }
 
-async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: component::Context) -> Result<()> {
+async fn run_proxy(node: Recorded<NodeFlags>, ranges: Ranges, context: api_client::Context) -> Result<()> {
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
     if node.disable_kube_proxy {
         return kube_proxy::run_without_services(context, ranges, nft).await.context("pod masquerading");

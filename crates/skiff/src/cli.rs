@@ -33,7 +33,7 @@ use crate::flags::{AgentFlags, ServerFlags};
 #[command(version = api_machinery::VERSION)]
 pub struct Flags {
     #[command(flatten)]
-    pub logging: logging::LoggingFlags,
+    pub logging: crate::logging::LoggingFlags,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -175,7 +175,7 @@ pub enum Command {
     /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
     #[command(flatten)]
-    Tool(cli_tools::Tool),
+    Tool(crate::cli_tools::Tool),
 }
 
 /// Parses the command line of a systemd unit, for `install` and `upgrade`.

@@ -44,7 +44,7 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub addons: addons::options::AddonFlags,
     #[command(flatten)]
-    pub components: component_args::ComponentArgs,
+    pub components: crate::component_args::ComponentArgs,
     /// Do not run an agent on this server
     #[arg(long)]
     pub disable_agent: bool,

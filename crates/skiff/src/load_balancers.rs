@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use cloud::service_lb::{Mode, Settings};
-use component::Context;
+use api_client::Context;
 use host::arp::{ArpSocket, PacketSocket};
 
 use crate::flags::ServerFlags;
@@ -46,7 +46,7 @@ pub fn service_lb(flags: &ServerFlags) -> Settings {
 /// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.
 pub async fn announce(context: Context, node_name: String, link: String) -> Result<()> {
     let open = || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn ArpSocket>);
-    announcer::run(context, announcer::Config { node_name }, open).await;
+    kube_proxy::announcer::run(context, kube_proxy::announcer::Config { node_name }, open).await;
     Ok(())
 }
 

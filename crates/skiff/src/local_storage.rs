@@ -4,10 +4,10 @@
 //! `--disable local-storage`.
 
 use anyhow::{Context as _, Result};
-use component::Api;
+use api_client::Api;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio_util::sync::CancellationToken;
 
 const RETRY: Backoff = Backoff::from_millis(1000, 60_000);

@@ -1,6 +1,9 @@
 //! The binary: flags and wiring only. Each component is in a crate of its own.
 
 mod agent;
+mod component_args;
+mod cli_tools;
+mod logging;
 mod bench;
 mod checks;
 mod cli;
@@ -35,13 +38,13 @@ static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 fn main() -> ExitCode {
     let (line, sources) = cli::stock_command_line(std::env::args_os());
     let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
-    logging::init(&flags.logging, &line);
+    crate::logging::init(&flags.logging, &line);
     host::memory::settle();
     host::nss::without_plugins();
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            logging::fatal(&sources.locate(error));
+            crate::logging::fatal(&sources.locate(error));
             ExitCode::FAILURE
         }
     }

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use component::options::log_format;
+use api_client::options::log_format;
 use host::process::Daemon;
 use k8s_openapi::api::core::v1::Node;
-use retry::Backoff;
+use transport::retry::Backoff;
 use settings::supervised;
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +86,7 @@ fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path
     let daemon = Daemon::new(program, directory.join(LOG)).args(flags.to_arguments()).stdin(lock);
     let daemon =
         daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
-    let daemon = daemon.env(logging::FORMAT_VARIABLE, log_format().as_str());
+    let daemon = daemon.env(crate::logging::FORMAT_VARIABLE, log_format().as_str());
     let identity = daemon.spawn().context("cannot start the agent")?;
     tracing::info!(pid = identity.pid, "started the agent");
     Ok(())
@@ -95,7 +95,7 @@ fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path
 /// Stops an agent whose Node was deleted. The agent outlives the server, and a restart of the server is expected to register the
 /// node again.
 pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &Path) -> Result<()> {
-    match component::Api::<Node>::all(client.clone()).get_opt(node).await {
+    match api_client::Api::<Node>::all(client.clone()).get_opt(node).await {
         Ok(Some(_)) => {}
         Ok(None) => {
             installer::processes::stop_outdated_agent(&data_dir.join("agent/agent.lock"), "none").await?

@@ -13,8 +13,8 @@ use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
-use component::Context;
-use component::options::{BaseContext, refuse_url_credentials};
+use api_client::Context;
+use api_client::options::{BaseContext, refuse_url_credentials};
 use controllers::certificates::ApiServers;
 use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
@@ -147,7 +147,7 @@ struct ServerConfig {
     listen: SocketAddr,
     names: Names,
     config: apiserver::Config,
-    components: component_args::ComponentSettings,
+    components: crate::component_args::ComponentSettings,
     /// Assigns the addresses of LoadBalancer Services.
     addresses: Option<Arc<BareMetal>>,
     service_lb: service_lb::Settings,

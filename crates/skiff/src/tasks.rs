@@ -1,8 +1,8 @@
 //! Runs the components of a process until shutdown, with or without leader election.
 
 use anyhow::{Context as _, Result, anyhow};
-use component::Context;
-use component::options::Embedded;
+use api_client::Context;
+use api_client::options::Embedded;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

@@ -64,7 +64,7 @@ impl ConnectionLimit {
 }
 
 pub(crate) async fn retrying<L: Listener>(listener: &L) -> (L::Stream, L::Address) {
-    let mut backoff = retry::ACCEPT;
+    let mut backoff = crate::retry::ACCEPT;
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,

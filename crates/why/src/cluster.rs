@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::clock::Clock;
-use component::problem::{self, Problem};
+use api_client::problem::{self, Problem};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::{decode, names};
 use clap::Args;
-use component::kubeconfig::Kubeconfig;
+use api_client::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -51,7 +51,7 @@ impl KubeconfigFlags {
     pub fn connect(&self, namespace: Option<String>, data_dir: fn() -> Result<PathBuf>) -> Result<Session> {
         let local = || Ok(data_dir()?.join("server/cred/admin.kubeconfig"));
         let (config, of_context) = self.load(|name| std::env::var_os(name), local)?;
-        let client = component::connect::from_parsed(&config)?;
+        let client = api_client::connect::from_parsed(&config)?;
         let given = namespace.filter(|namespace| !namespace.is_empty());
         let namespace = given.or(of_context).unwrap_or_else(|| "default".to_owned());
         if let Some(problem) = names::is_dns1123_label(&namespace).first() {

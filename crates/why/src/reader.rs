@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use component::Api;
-use component::api::Object;
+use api_client::Api;
+use api_client::api::Object;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::ListParams;

@@ -1,6 +1,6 @@
 //! Why a pod waits for a ResourceClaim or for its devices.
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::resource_claims::{self, ClaimReference};
 use scheduler::dra::{DynamicResources, Shortfall};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::quantity::{Notation, Quantity};
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};

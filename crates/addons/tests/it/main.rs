@@ -11,7 +11,7 @@ use apiserver::limits::Limits;
 use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
-use component::Context;
+use api_client::Context;
 use serde_json::Value;
 use store::simdisk::SimDisk;
 use store::{EmbeddedStore, Options};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::meta;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;

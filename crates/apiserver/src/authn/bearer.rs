@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
-use sign_in::authn::intersection;
+use auth::authn::intersection;
 use streaming::upgrade::WEBSOCKET_TOKEN;
 
 use super::{Authenticator, bootstrap_token, service_account};
@@ -150,8 +150,8 @@ async fn check(
     })
 }
 
-fn user_info(user: &sign_in::User) -> UserInfo {
-    let sign_in::User { name, uid, groups, extra } = user.clone();
+fn user_info(user: &auth::User) -> UserInfo {
+    let auth::User { name, uid, groups, extra } = user.clone();
     UserInfo { name, uid, groups, extra }
 }
 

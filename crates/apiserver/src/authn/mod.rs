@@ -18,8 +18,8 @@ use api_machinery::clock::Clock;
 use api_machinery::status::ApiError;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use sign_in::SignIn;
-use sign_in::authn::Anonymous;
+use auth::SignIn;
+use auth::authn::Anonymous;
 use tokio::time::Instant;
 
 use self::bearer::Origin;

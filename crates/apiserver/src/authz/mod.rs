@@ -12,7 +12,7 @@ pub mod rules;
 use std::sync::Arc;
 
 use api_machinery::status::ApiError;
-use sign_in::authz::{Attributes, Authorizers, Mode, WebhookDecision};
+use auth::authz::{Attributes, Authorizers, Mode, WebhookDecision};
 
 pub use self::enforce::{forbidden, require};
 use self::node::NodeAuthorizer;

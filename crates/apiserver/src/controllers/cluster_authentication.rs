@@ -8,7 +8,7 @@ use std::sync::Arc;
 use api_machinery::meta;
 use http::StatusCode;
 use jiff::Timestamp;
-use retry::Backoff;
+use transport::retry::Backoff;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;

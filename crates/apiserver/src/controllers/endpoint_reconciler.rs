@@ -131,7 +131,7 @@ impl EndpointReconciler {
 
     async fn reconcile_forever(&mut self) {
         let (all, one) = (Selection::all("kube-system"), Selection::one("default", "kubernetes"));
-        let mut backoff = retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
+        let mut backoff = transport::retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
         loop {
             // Any later change wakes the wait below.
             let (leases, mut changed) = self.leases.list_and_subscribe(&all);

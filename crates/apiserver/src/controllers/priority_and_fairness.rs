@@ -12,7 +12,7 @@ use futures::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::Notify;

@@ -67,7 +67,7 @@ pub struct ApiserverSettings {
     pub shutdown_delay_duration: Duration,
     /// Authentication and authorization.
     #[command(flatten)]
-    pub sign_in: sign_in::SignInFlags,
+    pub sign_in: auth::SignInFlags,
     /// Issuer of service account tokens; if repeated, the first issues tokens and all are accepted
     #[arg(long)]
     pub service_account_issuer: Vec<String>,
@@ -191,7 +191,7 @@ impl ApiserverSettings {
     /// Loads the methods of authentication and authorization.
     pub fn methods(&self, bootstrap_tokens: bool) -> Result<Methods> {
         let sign_in = self.sign_in.load(&self.service_account_issuer).map_err(anyhow::Error::msg)?;
-        let anonymous = sign_in.authentication.anonymous != sign_in::authn::Anonymous::Disabled;
+        let anonymous = sign_in.authentication.anonymous != auth::authn::Anonymous::Disabled;
         Ok(Methods { anonymous, bootstrap_tokens, sign_in })
     }
 
@@ -277,8 +277,8 @@ fn check_runtime_config(entry: &str) -> Result<()> {
     Ok(())
 }
 
-fn read_tracing(path: &Path) -> Result<traces::TracingConfig> {
-    traces::TracingConfig::read(path)
+fn read_tracing(path: &Path) -> Result<crate::traces::TracingConfig> {
+    crate::traces::TracingConfig::read(path)
         .map_err(|error| anyhow!("--tracing-config-file: {}: {error}", path.display()))
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
 use bytes::Bytes;
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::Value;
 use store::{ListOptions, Packer, Store, StoreError};
 use tokio::sync::watch;

@@ -1,8 +1,8 @@
 //! How a component's event recorder handles a burst of Events, against a real server.
 
 use api_machinery::entropy::Entropy;
-use component::Context;
-use component::events::{EventType, Recorder};
+use api_client::Context;
+use api_client::events::{EventType, Recorder};
 use serde_json::json;
 
 use crate::fixture::{Fixture, tester};

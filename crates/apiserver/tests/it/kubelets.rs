@@ -144,7 +144,7 @@ async fn cluster(authority: &Authority, config: Config, address: (&str, u16), no
 /// A client for kubelets whose certificates `authority` signed.
 pub fn way(authority: &Authority) -> TlsKubelets {
     let (chain, key) = authority.sign("apiserver");
-    let pods = component::connect::any_certificate().expect("TLS");
+    let pods = api_client::connect::any_certificate().expect("TLS");
     TlsKubelets::new(Some(std::slice::from_ref(&authority.certificate)), chain, key, pods).expect("TLS")
 }
 
@@ -249,7 +249,7 @@ async fn without_a_ca_the_kubelet_is_not_verified() {
     let authority = Authority::new();
     let kubelet = Kubelet::start(&authority, "somebody").await;
     let (chain, key) = authority.sign("apiserver");
-    let pods = component::connect::any_certificate().expect("TLS");
+    let pods = api_client::connect::any_certificate().expect("TLS");
     let way = TlsKubelets::new(None, chain, key, pods).expect("TLS");
     let types = ["Hostname", "ExternalIP", "InternalIP"].map(str::to_owned).into();
     let config = Config { kubelet_address_types: types, ..local() };

@@ -416,6 +416,6 @@ fn a_stored_pki_configures_tls_and_gives_the_same_token_keys() {
     });
     assert_eq!(keys[0], keys[1]);
     Tls::from_pki(&first).expect("a listener's TLS");
-    let pods = component::connect::any_certificate().expect("TLS");
+    let pods = api_client::connect::any_certificate().expect("TLS");
     apiserver::kubelets::TlsKubelets::from_pki(&first, pods).expect("a client's TLS");
 }

@@ -296,7 +296,7 @@ impl LoadBalancers for Aws {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use component::ObjectKey;
+    use api_client::ObjectKey;
 
     fn port(protocol: &str, port: u16) -> LoadBalancerPort {
         LoadBalancerPort { protocol: protocol.to_owned(), port, node_port: 30080, name: String::new() }

@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::Api;
-use component::controller::{self, Next};
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::Api;
+use api_client::controller::{self, Next};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use tokio::time::Instant;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
-use component::Context;
-use component::options::{LeaderElection, SecureServing, interval, read_yaml};
+use api_client::Context;
+use api_client::options::{LeaderElection, SecureServing, interval, read_yaml};
 use field_support::flags::Program;
 
 use crate::environment::Environment;

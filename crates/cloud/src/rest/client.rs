@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::Value;
 use tokio::time::Instant;
 

@@ -11,12 +11,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Api;
-use component::Context;
-use component::controller::{self, Next};
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
+use api_client::Api;
+use api_client::Context;
+use api_client::controller::{self, Next};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde_json::{Value, json};
 

@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Index, Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Index, Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
 use pod_rules::node_services::{has_service_lb_condition, ingress, is_serving};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::Value;
 use small_code::CollectBTree;
 use tokio::sync::Notify;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use pod_rules::node_services::{ingress, is_on_node_addresses};
 use small_code::{CollectBTree, StableSort};

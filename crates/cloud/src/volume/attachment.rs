@@ -1,9 +1,9 @@
 //! Attaches and detaches volumes as VolumeAttachments are created and deleted.
 
-use component::Api;
-use component::ObjectKey;
-use component::controller::Next;
-use component::events::{EventType, reference};
+use api_client::Api;
+use api_client::ObjectKey;
+use api_client::controller::Next;
+use api_client::events::{EventType, reference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};

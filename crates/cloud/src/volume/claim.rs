@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use component::Api;
-use component::ObjectKey;
-use component::api::Decode;
-use component::controller::Next;
-use component::events::{EventType, reference};
+use api_client::Api;
+use api_client::ObjectKey;
+use api_client::api::Decode;
+use api_client::controller::Next;
+use api_client::events::{EventType, reference};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};

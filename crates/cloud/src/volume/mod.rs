@@ -17,12 +17,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::controller::{self, Next};
-use component::events::Recorder;
-use component::freshness::Freshness;
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::controller::{self, Next};
+use api_client::events::Recorder;
+use api_client::freshness::Freshness;
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 

@@ -1,9 +1,9 @@
 //! Applies the reclaim policy to provisioned PersistentVolumes whose PVC is deleted.
 
-use component::Api;
-use component::ObjectKey;
-use component::controller::Next;
-use component::events::{EventType, reference};
+use api_client::Api;
+use api_client::ObjectKey;
+use api_client::controller::Next;
+use api_client::events::{EventType, reference};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::{DeleteParams, Preconditions};
 use serde_json::json;

@@ -12,7 +12,7 @@ use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Config, Dependencies};
 use cloud::provider::Provider;
-use component::Context;
+use api_client::Context;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Event, Node, Service};
 use kube::Api;

@@ -16,7 +16,7 @@ use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, Route, ServiceId,
     VolumeSpec,
 };
-use component::ObjectKey;
+use api_client::ObjectKey;
 use http::{Request, Response};
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress, ProviderError, ProviderResult,
     Route, Routes, ServiceId, VolumeSpec, Volumes,
 };
-use component::ObjectKey;
+use api_client::ObjectKey;
 
 use crate::moto::{Fault, Moto, error, settle, values};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use component::ObjectKey;
-use component::events::{EventType, reference};
-use component::informer::Change;
+use api_client::ObjectKey;
+use api_client::events::{EventType, reference};
+use api_client::informer::Change;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;

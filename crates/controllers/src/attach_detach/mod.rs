@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::controller::Next;
-use component::events::Recorder;
-use component::freshness::Freshness;
-use component::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::Recorder;
+use api_client::freshness::Freshness;
+use api_client::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use component::controller::Next;
-use component::{Api, ObjectKey};
+use api_client::controller::Next;
+use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};

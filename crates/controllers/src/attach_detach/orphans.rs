@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use component::ObjectKey;
-use component::controller::Next;
-use component::informer::UNREADABLE_RECHECK;
+use api_client::ObjectKey;
+use api_client::controller::Next;
+use api_client::informer::UNREADABLE_RECHECK;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pod_rules::attachments;

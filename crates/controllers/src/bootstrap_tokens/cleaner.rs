@@ -1,9 +1,9 @@
 //! The token cleaner: deletes expired bootstrap tokens. Triggered by changes of tokens and by each one's expiry.
 
-use component::controller::Next;
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Preconditions};

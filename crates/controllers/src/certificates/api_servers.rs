@@ -79,7 +79,7 @@ fn sockets(endpoints: &Endpoints) -> Vec<SocketAddr> {
 
 /// The subject alternative names of a server's verified certificate.
 async fn certified_names(url: &str, ca: &[u8]) -> Result<Vec<String>, String> {
-    let connected = component::connect::dedicated(url, ca, &Arc::default()).await;
+    let connected = api_client::connect::dedicated(url, ca, &Arc::default()).await;
     let (stream, _) = connected.map_err(|error| error.to_string())?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let leaf = chain.first().ok_or("no certificate")?;

@@ -1,11 +1,11 @@
 //! The CSR cleaner: deletes issued, denied and failed CSRs after an hour, others after a day, those with an expired certificate at
 //! once, and PodCertificateRequests after 15 minutes. Triggered by changes and by each request's deadline.
 
-use component::api::Object;
-use component::controller::Next;
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::api::Object;
+use api_client::controller::Next;
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition, PodCertificateRequest,

@@ -9,11 +9,11 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::controller::Next;
-use component::freshness::Freshness;
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::freshness::Freshness;
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use component::events::{EventType, reference};
+use api_client::events::{EventType, reference};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::events::reference;
+use api_client::events::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
 use super::revision::{self, NOT_COPIED, ROLLBACK_TO};

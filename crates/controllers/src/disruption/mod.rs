@@ -19,12 +19,12 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::SelectorError;
-use component::api::Object;
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::api::Object;
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};

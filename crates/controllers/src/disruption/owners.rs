@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use component::ObjectKey;
-use component::api::Object;
-use component::informer::Informer;
+use api_client::ObjectKey;
+use api_client::api::Object;
+use api_client::informer::Informer;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::{Clock, rfc3339};
-use component::controller::Next;
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;

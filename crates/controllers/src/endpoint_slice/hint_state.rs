@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use component::ObjectKey;
-use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
+use api_client::ObjectKey;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use super::plan::HintOutcome;

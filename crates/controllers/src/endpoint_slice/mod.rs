@@ -14,11 +14,11 @@ mod trigger_time;
 
 use std::sync::Arc;
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::partial::PartialPod;

@@ -13,11 +13,11 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Informer, UNREADABLE_RECHECK};
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Informer, UNREADABLE_RECHECK};
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 
 use crate::expectations::AWAIT_CACHE;

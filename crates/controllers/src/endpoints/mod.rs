@@ -12,11 +12,11 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer, UNREADABLE_RECHECK};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer, UNREADABLE_RECHECK};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, Preconditions};
 use pod_rules::partial::PartialPod;

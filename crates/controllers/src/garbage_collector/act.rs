@@ -1,9 +1,9 @@
 //! The garbage collector's reconcile: reads one object live, decides and acts. Every write has preconditions, so a
 //! stale view is rejected.
 
-use component::controller::Next;
-use component::informer::UNREADABLE_RECHECK;
-use component::metadata_api::MetadataApi;
+use api_client::controller::Next;
+use api_client::informer::UNREADABLE_RECHECK;
+use api_client::metadata_api::MetadataApi;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::core::ObjectMeta;

@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::events::Recorder;
-use component::informer::Change;
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::events::Recorder;
+use api_client::informer::Change;
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 

@@ -1,6 +1,6 @@
 //! The graph and the decisions, as tables.
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use kube::core::ObjectMeta;
 use serde_json::{Value, json};
 

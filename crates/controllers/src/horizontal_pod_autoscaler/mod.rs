@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::LabelSelector;
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use futures::future::join_all;
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::patch::merge;
-use component::ObjectKey;
+use api_client::ObjectKey;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use component::controller::Next;
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;
 use serde_json::json;

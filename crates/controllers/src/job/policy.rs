@@ -1,6 +1,6 @@
 //! Evaluates `podFailurePolicy` and `successPolicy`. Pure.
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::batch::v1::{
     Job, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern, SuccessPolicyRule,
 };

@@ -12,11 +12,11 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -199,7 +199,7 @@ impl Provisioner {
     async fn volume(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(volume) = self.volumes.get(key) else { return self.forget(&key.name).await };
         if plan::leaves(&volume).is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node))) {
-            return Ok(Next::After(component::informer::UNREADABLE_RECHECK));
+            return Ok(Next::After(api_client::informer::UNREADABLE_RECHECK));
         }
         let node = self.node(plan::leaves(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());

@@ -17,9 +17,9 @@ mod zones;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::informer::Change;
-use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use api_client::informer::Change;
+use api_client::workqueue::WorkQueue;
+use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_ready, node_name};

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
-use component::options::interval;
+use api_client::options::interval;
 
 use crate::node_ipam::{Allocations, NODE_PREFIXES};
 use crate::tuning::Tuning;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};

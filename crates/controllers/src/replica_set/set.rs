@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use component::api::Object;
+use api_client::api::Object;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::{

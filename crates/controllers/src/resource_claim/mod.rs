@@ -8,11 +8,11 @@ mod plan;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::controller::Next;
-use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Index, Informer};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Index, Informer};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PodResourceClaim, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -100,7 +100,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// Queues the pods that refer to an object which changed.
-fn wake_users<K: component::api::Object>(
+fn wake_users<K: api_client::api::Object>(
     queue: &WorkQueue<ObjectKey>,
     users: &Index<PartialPod>,
     objects: &Informer<K>,

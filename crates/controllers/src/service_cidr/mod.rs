@@ -11,10 +11,10 @@ mod tests;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use component::controller::Next;
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
 

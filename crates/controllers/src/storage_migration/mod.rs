@@ -8,10 +8,10 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use component::Context;
-use component::controller::Next;
-use component::metadata_api::MetadataApi;
-use component::workqueue::WorkQueue;
+use api_client::Context;
+use api_client::controller::Next;
+use api_client::metadata_api::MetadataApi;
+use api_client::workqueue::WorkQueue;
 use kube::Api;
 use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::core::DynamicObject;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use component::controller::Next;
-use component::informer::{Index, Informer, UNREADABLE_RECHECK};
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::{Index, Informer, UNREADABLE_RECHECK};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ListParams, PostParams};
 use pod_rules::partial::PartialPod;

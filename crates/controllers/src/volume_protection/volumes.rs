@@ -1,9 +1,9 @@
 //! PV protection: a PV is kept while its status is `Bound`. Triggered by PVs.
 
-use component::controller::Next;
-use component::informer::Informer;
-use component::workqueue::WorkQueue;
-use component::{Api, Context, ObjectKey};
+use api_client::controller::Next;
+use api_client::informer::Informer;
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::PostParams;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use component::Context;
+use api_client::Context;
 use controllers::Informers;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -18,7 +18,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cel::types::{Schema, Type};
 use cel::value::Value as CelValue;
 use cel::{Environment, PER_CALL_LIMIT, Variables};
-use component::kubeconfig::Kubeconfig;
+use api_client::kubeconfig::Kubeconfig;
 use dns::answer::{self, Transport, Verdict};
 use dns::zone::Zone;
 use jiff::{Timestamp, Zoned};
@@ -27,7 +27,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
-use traces::TraceContext;
+use apiserver::traces::TraceContext;
 
 fn text(input: &[u8]) -> Option<&str> {
     std::str::from_utf8(input).ok()

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use component::options::{ClientConnection, ConfigFile, Logging, optional_duration};
+use api_client::options::{ClientConnection, ConfigFile, Logging, optional_duration};
 use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

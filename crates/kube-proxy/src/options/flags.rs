@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
-use component::options::{ConfigFile, extend_log_filter};
+use api_client::options::{ConfigFile, extend_log_filter};
 use field_support::flags::Program;
 
 use super::config_file::{Conntrack, KubeProxyConfiguration, NodePortAddress, network, socket_address};

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context as _, Result};
-use component::{Api, Context};
+use api_client::{Api, Context};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::net::TcpListener;
 
 use super::config_file::NodePortAddress;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
-use component::options::ConfigFile;
+use api_client::options::ConfigFile;
 
 use super::config_file::NodePortAddress;
 use super::settings::Listen;

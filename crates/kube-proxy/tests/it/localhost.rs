@@ -51,7 +51,7 @@ fn node_ports_are_served_on_localhost_and_loopback_stays_closed() {
         process::run("nft", &["delete", "table", "ip", "skiff-localnet"]).await.unwrap();
         assert!(is_loopback_open(&site, TIMEOUT).await, "the table is what closes it");
         let restored = async {
-            let mut backoff = retry::Backoff::from_millis(10, 200);
+            let mut backoff = transport::retry::Backoff::from_millis(10, 200);
             while sysctl(ROUTE_LOCALNET).unwrap() == 0 || is_loopback_open(&site, SILENCE).await {
                 backoff.wait().await;
             }

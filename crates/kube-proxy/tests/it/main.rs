@@ -24,6 +24,7 @@ macro_rules! every_mode {
     };
 }
 
+mod announcer;
 mod health;
 mod ipvs;
 mod localhost;

@@ -8,7 +8,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use async_trait::async_trait;
 use bytes::Bytes;
-use component::Context;
+use api_client::Context;
 use host::process;
 use http_body_util::{BodyExt, Full, StreamBody};
 use kube_proxy::ipvs::Settings;

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::informer::Informer;
-use component::{Api, ObjectKey};
+use api_client::informer::Informer;
+use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::{CollectBTree, StableSort};
 use tokio::task::JoinSet;
 

@@ -11,12 +11,12 @@ mod node;
 use std::path::Path;
 use std::sync::Arc;
 
-use component::{Api, Context};
+use api_client::{Api, Context};
 use grpc::{Service, Status};
 use host::mount::Mounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Node;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use component::identity::Identity;
+use api_client::identity::Identity;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 

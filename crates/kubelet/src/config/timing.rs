@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use component::rate_limit::Rate;
+use api_client::rate_limit::Rate;
 
 /// Intervals, timeouts and rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! the archives in the images directory.
 
 use host::process::{Identity, LinuxRunner};
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use cri::messages::{ImageSpec, ImageStatusRequest, StatusRequest, VersionRequest};
 use host::cgroup::Driver;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner};
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use component::{Api, Context};
+use api_client::{Api, Context};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;

@@ -26,7 +26,7 @@ mod testing {
     //! Fixtures on a fake API server.
 
     use api_machinery::clock::Clock;
-    use component::Context;
+    use api_client::Context;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api_machinery::duration::nanoseconds;
 use api_machinery::field::aggregate;
-use component::Context;
+use api_client::Context;
 use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use api_machinery::quantity::Quantity;
-use component::Api;
-use component::events::{EventType, reference};
+use api_client::Api;
+use api_client::events::{EventType, reference};
 use grpc::Error;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
@@ -257,7 +257,7 @@ impl CsiManager {
         claim: &PersistentVolumeClaim,
         status: &Value,
     ) -> Result<Option<PersistentVolumeClaim>, String> {
-        let key = component::ObjectKey::of(claim);
+        let key = api_client::ObjectKey::of(claim);
         let api = Api::<PersistentVolumeClaim>::namespaced(self.context.client.clone(), &key.namespace);
         let metadata = json!({"resourceVersion": claim.metadata.resource_version});
         let patch = Patch::Strategic(json!({"metadata": metadata, "status": status}));

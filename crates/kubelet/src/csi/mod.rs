@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::Context;
+use api_client::Context;
 use grpc::{Connection, Error};
 use host::mount::Mounts;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use component::informer::{Change, Informer};
-use component::{Api, ObjectKey};
+use api_client::informer::{Change, Informer};
+use api_client::{Api, ObjectKey};
 use grpc::Connection;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::json;
 use small_code::CollectBTree;
 use tokio::sync::watch;

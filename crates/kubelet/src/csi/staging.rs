@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 
 use super::calls::{VolumeLock, is_final};

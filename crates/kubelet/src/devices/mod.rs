@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::Context;
+use api_client::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use pod_rules::resources::{Resources, is_extended};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use tokio::sync::watch;

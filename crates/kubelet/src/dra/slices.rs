@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use component::Api;
+use api_client::Api;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, ListParams, Preconditions};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::CollectBTree;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};

@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::events::EventType;
-use component::informer::Informer;
+use api_client::events::EventType;
+use api_client::informer::Informer;
 use futures::future::join_all;
 use host::disk_usage::DiskUsage;
 use host::system::Disk;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use component::events::EventType;
+use api_client::events::EventType;
 use host::notify::Watch;
 use host::process::{LinuxRunner, Output, Runner as _};
-use retry::Backoff;
+use transport::retry::Backoff;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;

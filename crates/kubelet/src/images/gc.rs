@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::Image;
 use host::system::Disk;
 use jiff::Timestamp;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Context;
-use component::events::EventType;
-use component::rate_limit::RateLimiter;
+use api_client::Context;
+use api_client::events::EventType;
+use api_client::rate_limit::RateLimiter;
 use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};

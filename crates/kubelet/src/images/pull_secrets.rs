@@ -1,6 +1,6 @@
 //! Registry credentials for a pod's image pulls.
 
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Pod;
 use prost::Message as _;

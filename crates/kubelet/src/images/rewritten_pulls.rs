@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cri::messages::{Image, PullImageRequest};
 use host::process::{Command, LinuxRunner, Runner as _};
-use retry::Backoff;
+use transport::retry::Backoff;
 
 use super::ImageManager;
 use crate::config::Config;

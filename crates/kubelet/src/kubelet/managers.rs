@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use component::informer::{Informer, Selection};
-use component::{Api, Context};
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context};
 use host::cgroup::Groups;
 use host::mount::Mounts;
 

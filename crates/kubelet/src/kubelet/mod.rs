@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use component::Context;
-use component::freshness::Freshness;
-use component::informer::Informer;
+use api_client::Context;
+use api_client::freshness::Freshness;
+use api_client::informer::Informer;
 use futures::future::BoxFuture;
 use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::system::Machine;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 
@@ -113,7 +113,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
 
 /// The server's listener and TLS acceptor, and the clients that are always authorized.
 type Bound =
-    ((tokio::net::TcpListener, component::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
+    ((tokio::net::TcpListener, api_client::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
 
 impl Kubelet {
     async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! Enforces Node Allocatable: limits the `kubepods` cgroup to what is not reserved, and the cgroups of system daemons to
 //! their reservations.
 
-use component::events::EventType;
+use api_client::events::EventType;
 use host::cgroup::{Groups, Hierarchy, Limits};
 use host::system::Machine;
 

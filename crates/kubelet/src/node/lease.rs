@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use api_machinery::clock::rfc3339_micro;
-use component::{Api, Context};
+use api_client::{Api, Context};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;

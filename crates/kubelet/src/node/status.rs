@@ -352,7 +352,7 @@ pub(super) fn withdrawn<'a>(shown: &'a NodeStatus, wanted: &NodeStatus) -> Vec<&
 
 /// The strategic merge patch that brings the status about, other writers' conditions aside.
 pub(super) fn patch(wanted: &NodeStatus) -> Value {
-    let mut status = component::api::to_json_value(wanted).unwrap_or_default();
+    let mut status = api_client::api::to_json_value(wanted).unwrap_or_default();
     // Addresses are merged by their kind, of which there may be two: replace the list.
     if let Some(addresses) = status.get_mut("addresses").and_then(Value::as_array_mut) {
         addresses.push(json!({"$patch": "replace"}));

@@ -22,7 +22,7 @@ impl KubeletArgs {
             let (flags, warnings) =
                 PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
             warnings.iter().for_each(|warning| tracing::warn!("--kubelet-arg: {warning}"));
-            component::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
+            api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
             let file = flags.configuration()?;
             file.apply_inside(config)?;
             flags.apply(&file, config)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
-use component::options::{ConfigFile, Logging, read_text};
+use api_client::options::{ConfigFile, Logging, read_text};
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;

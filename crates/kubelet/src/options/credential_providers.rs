@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use component::options::{ConfigFile, read_yaml};
+use api_client::options::{ConfigFile, read_yaml};
 use serde::Deserialize;
 use small_code::StableSort;
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use clap::builder::PossibleValue;
-use component::identity::Identity;
-use component::options::read;
+use api_client::identity::Identity;
+use api_client::options::read;
 
 use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;

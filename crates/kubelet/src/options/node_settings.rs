@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use component::rate_limit::Rate;
+use api_client::rate_limit::Rate;
 use transport::tls::TlsOptions;
 
 use super::config_file::KubeletConfiguration;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use component::identity::Identity;
+use api_client::identity::Identity;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, SanType};
 
 /// Loads the certificate in this directory, or creates one. It never expires, since no client verifies it.

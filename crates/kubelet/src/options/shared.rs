@@ -65,7 +65,7 @@ impl SharedFlags {
         let file =
             super::layers::load(self.config.as_deref(), self.config_dir.as_deref(), self.fields.overrides())?;
         let verbosity = format!("v={}", file.logging.verbosity);
-        component::options::extend_log_filter(&PROGRAM.log_directives(&[verbosity]));
+        api_client::options::extend_log_filter(&PROGRAM.log_directives(&[verbosity]));
         Ok(file)
     }
 

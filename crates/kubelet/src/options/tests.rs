@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use component::rate_limit::Rate;
+use api_client::rate_limit::Rate;
 
 use super::KubeletArgs;
 use crate::Config;

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use host::cgroup::Limits;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
@@ -91,7 +91,7 @@ impl Operations {
     fn failed(&mut self, op: &Op) -> Duration {
         let failures = self.failures.entry(op.clone()).or_default();
         *failures += 1;
-        retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(*failures - 1)
+        transport::retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(*failures - 1)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use pod_rules::resources::{Resources, spec_requests};
 

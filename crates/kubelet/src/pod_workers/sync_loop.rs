@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::events::EventType;
-use component::informer::{Change, Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use api_client::events::EventType;
+use api_client::informer::{Change, Informer, Selection};
+use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use api_machinery::clock::Clock;
-use component::Context;
+use api_client::Context;
 use host::cgroup::{Driver, Groups, Hierarchy};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use component::http_connection::{self, ClientConnection};
+use api_client::http_connection::{self, ClientConnection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Uri};

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 pub(super) fn unauthenticated_config() -> Result<ClientConfig, Error> {
-    let mut config = component::connect::any_certificate()?;
+    let mut config = api_client::connect::any_certificate()?;
     config.dangerous().set_certificate_verifier(Arc::new(AnyServer));
     Ok(config)
 }

@@ -11,7 +11,7 @@ use cri::Error;
 use cri::messages::{ProcessRequest, SubscribeRequest, TaskExit};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use retry::Backoff;
+use transport::retry::Backoff;
 
 /// The delay before the first check. Nothing signals that a pipe was closed, so it doubles after each check.
 const CHECK_INITIAL: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@
 //! minutes to apply, and every pod would pay for running it.
 
 use api_machinery::quantity::Quantity;
-use component::events::EventType;
+use api_client::events::EventType;
 use host::process::{Command, LinuxRunner, Runner};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 

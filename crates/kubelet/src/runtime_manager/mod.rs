@@ -16,7 +16,7 @@ mod start_guard;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
 use k8s_openapi::api::core::v1::Pod;
 

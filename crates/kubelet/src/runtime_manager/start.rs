@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
 use k8s_openapi::api::core::v1::{Container, Pod};
 

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use component::http_connection::{self, Body, Handler};
-use component::informer::Informer;
-use component::reload::Reloading;
-use component::{Context, ObjectKey};
+use api_client::http_connection::{self, Body, Handler};
+use api_client::informer::Informer;
+use api_client::reload::Reloading;
+use api_client::{Context, ObjectKey};
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -172,7 +172,7 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerStat
         Err(_) => return tracing::debug!("TLS handshake timed out"),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let client = certificate.map(|certificate| Arc::new(component::clients::holder(certificate)));
+    let client = certificate.map(|certificate| Arc::new(api_client::clients::holder(certificate)));
     let handler: Handler = Box::new(move |request| {
         let source = source.clone();
         let client = client.clone();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use component::http_connection::{self, ClientConnection};
+use api_client::http_connection::{self, ClientConnection};
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::FutureExt;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, UPGRADE};
@@ -260,7 +260,7 @@ async fn connect(
     if !tls {
         return Ok(Box::new(stream));
     }
-    let config = component::connect::any_certificate().map_err(|error| error.to_string())?;
+    let config = api_client::connect::any_certificate().map_err(|error| error.to_string())?;
     let name = ServerName::try_from(host.to_owned())?;
     Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
 }

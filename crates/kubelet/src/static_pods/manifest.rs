@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use api_machinery::decode::{self, Decoded};
 use api_machinery::names;
-use component::ObjectKey;
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
 use sha2::{Digest, Sha256};
@@ -119,7 +119,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
         return Err(ManifestError::NotAPod);
     }
     let written = decode_pod(&value)?;
-    let mut value = component::api::to_json_value(&written)?;
+    let mut value = api_client::api::to_json_value(&written)?;
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));
     (config.default_pod)(&mut value);
@@ -186,7 +186,7 @@ fn has_claims_or_tokens(pod: &Pod) -> bool {
 }
 
 fn decode_pod(value: &serde_json::Value) -> Result<Pod, ManifestError> {
-    Ok(component::api::decode_pod_strictly(&value.to_string())?)
+    Ok(api_client::api::decode_pod_strictly(&value.to_string())?)
 }
 
 #[cfg(test)]

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::{Api, Context, ObjectKey};
+use api_client::{Api, Context, ObjectKey};
 use host::notify::Watch;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
 use kube::api::PostParams;
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::{SpawnBoxed, SpawnBoxedInSet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Context;
-use component::informer::Informer;
+use api_client::Context;
+use api_client::informer::Informer;
 use host::cgroup::{Hierarchy, Usage};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use component::events::EventType;
+use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{VolumeError, VolumeManager, pvc};

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use component::events::EventType;
+use api_client::events::EventType;
 use host::process::{LinuxRunner, Runner};
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod, Volume};
 

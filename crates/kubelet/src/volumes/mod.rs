@@ -21,7 +21,7 @@ mod projected;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use component::Context;
+use api_client::Context;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::Context;
+use api_client::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Pod, PodCertificateProjection, ProjectedVolumeSource, Volume, VolumeProjection,

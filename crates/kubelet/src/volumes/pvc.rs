@@ -7,8 +7,8 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-use component::Api;
-use component::events::EventType;
+use api_client::Api;
+use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };

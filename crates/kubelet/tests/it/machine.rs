@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use component::Context;
+use api_client::Context;
 use kubelet::Config;
 use kubelet::archive::{Content, Image, ImageFile};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component::identity::Identity;
+use api_client::identity::Identity;
 use kubelet::config::ServerTls;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject;

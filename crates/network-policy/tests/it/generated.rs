@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
-use component::api::Decode;
+use api_client::api::Decode;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
 use kube_proxy::ProxyMode;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use component::api::Decode;
+use api_client::api::Decode;
 use k8s_openapi::api::core::v1::Pod;
 use network_policy::{Config, Controller, StartGate, TABLE};
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::informer::{Informer, Selection};
-use component::{Api, Context, ObjectKey, discovery};
+use api_client::informer::{Informer, Selection};
+use api_client::{Api, Context, ObjectKey, discovery};
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimStatus, ResourceSlice,
 };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims::{allocation, results};
 use small_code::CollectBTree;

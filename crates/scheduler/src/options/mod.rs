@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use component::options::{
+use api_client::options::{
     ClientConnection, ConfigFile, LeaderElection, SecureServing, interval, optional_duration,
 };
 use field_support::flags::Program;

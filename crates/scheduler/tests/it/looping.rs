@@ -2,7 +2,7 @@
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use component::Context;
+use api_client::Context;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

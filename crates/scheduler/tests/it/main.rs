@@ -20,7 +20,7 @@ mod world;
 
 use std::sync::Arc;
 
-use component::ObjectKey;
+use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use scheduler::cache::SchedulerCache;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use component::ObjectKey;
-use component::api::Decode;
+use api_client::ObjectKey;
+use api_client::api::Decode;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
 use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide, refusals};

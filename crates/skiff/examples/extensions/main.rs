@@ -43,5 +43,5 @@ fn connect(config: &Config) -> Result<Client> {
     let server = format!("https://{}:{}", url.host().context("a host")?, url.port_u16().unwrap_or(443));
     let authority = config.root_cert_file.as_ref().context("an authority")?;
     let token = std::fs::read_to_string(config.auth_info.token_file.as_ref().context("a token")?)?;
-    Ok(component::connect::with_token(&server, &std::fs::read(authority)?, &token)?)
+    Ok(api_client::connect::with_token(&server, &std::fs::read(authority)?, &token)?)
 }

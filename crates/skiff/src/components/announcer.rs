@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 

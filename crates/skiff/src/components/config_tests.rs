@@ -1,6 +1,6 @@
 //! Checks that the configuration structs agree with the field table.
 
-use component::options::ConfigFile;
+use api_client::options::ConfigFile;
 use field_support::table::{CONFIG, Support};
 use kube_proxy::options::KubeProxyConfiguration;
 use kubelet::options::KubeletConfiguration;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
 use cloud::options::CloudControllerManagerFlags;
-use component::Context;
-use component::health::HealthError;
-use component::kubeconfig::Kubeconfig;
-use component::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
-use component::service_account::Accounts;
+use api_client::Context;
+use api_client::health::HealthError;
+use api_client::kubeconfig::Kubeconfig;
+use api_client::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
+use api_client::service_account::Accounts;
 use controllers::options::KubeControllerManagerFlags;
 use instrumentation::Component;
 use scheduler::options::KubeSchedulerFlags;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;

@@ -10,8 +10,8 @@ use apiserver::catalog::Catalog;
 use apiserver::gate::{self, GateConfig};
 use apiserver::options::KubeApiserverFlags;
 use apiserver::{ApiServer, Dependencies, ProxyClient};
-use component::identity::Identity;
-use component::reload::Reloading;
+use api_client::identity::Identity;
+use api_client::reload::Reloading;
 use datastore::DatastoreFlags;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     }
     config.explain = Some(Arc::new(Explainer));
     config.memory_limit = host::memory::limit();
-    let kubelets = flags.kubelets(component::connect::any_certificate()?)?;
+    let kubelets = flags.kubelets(api_client::connect::any_certificate()?)?;
     let identity = Identity::from_files(&flags.kubelet_client_certificate, &flags.kubelet_client_key);
     let kubelets =
         Arc::new(kubelets.with_certificate_resolver(identity.context("--kubelet-client-certificate")?));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use component::Api;
-use component::options::BaseContext;
+use api_client::Api;
+use api_client::options::BaseContext;
 use host::nft::NftProgram;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;

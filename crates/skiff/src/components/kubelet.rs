@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use component::Context;
-use component::health::Server;
-use component::identity::Identity;
-use component::options::BaseContext;
+use api_client::Context;
+use api_client::health::Server;
+use api_client::identity::Identity;
+use api_client::options::BaseContext;
 use instrumentation::Component;
 use join::tls_bootstrap::bootstrap;
 use kubelet::options::{KubeletConfiguration, KubeletFlags, node_name};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::BaseContext;
+use api_client::options::BaseContext;
 use kubelet::options::node_name;
 use pod_network::firewall;
 use pod_network::options::PodNetwork;
@@ -41,7 +41,7 @@ pub struct PodNetworkFlags {
 /// Runs until shutdown. The routes remain.
 pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
-    let own = component::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
+    let own = api_client::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let config = pod_network::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use clap::{Args, Command};
-use component_args::ComponentArgs;
+use skiff::component_args::ComponentArgs;
 use field_support::flags::table::{FlagClass, FlagEntry};
 use field_support::flags::{COMMON_FLAGS, Program};
 use field_support::gates;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use retry::Backoff;
+use transport::retry::Backoff;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
-use retry::Backoff;
+use transport::retry::Backoff;
 use tokio::time::Instant;
 
 use super::Inner;

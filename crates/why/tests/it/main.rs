@@ -6,7 +6,7 @@ mod terminal;
 
 use std::sync::Arc;
 
-use component::api::Decode;
+use api_client::api::Decode;
 use serde::Deserialize;
 use serde_json::Value;
 use why::{ClusterSnapshot, DraView, NetworkView, explain};

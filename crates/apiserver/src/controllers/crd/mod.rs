@@ -14,7 +14,7 @@ use api_machinery::clock::rfc3339;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use http::{HeaderMap, Method, Uri};
-use retry::Backoff;
+use transport::retry::Backoff;
 use serde_json::Value;
 use small_code::CollectBTree;
 use tokio::time::Instant;

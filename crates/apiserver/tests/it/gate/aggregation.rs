@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use apiserver::RequestHeader;
 use apiserver::tls::TlsError;
 use bytes::Bytes;
-use component::identity::Identity;
+use api_client::identity::Identity;
 use http::{Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};

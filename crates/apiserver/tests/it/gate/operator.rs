@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::connect;
+use api_client::connect;
 use futures::StreamExt;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;

@@ -1,7 +1,7 @@
 //! exec, attach and port-forward, from a client over TLS to an echoing kubelet: authorization, and the requests that
 //! the kubelet gets.
 
-use component::connect;
+use api_client::connect;
 use http::Method;
 use hyper_util::rt::TokioIo;
 use jiff::SignedDuration;

@@ -8,7 +8,7 @@ use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderError, ProviderResult, Route,
     ServiceId, Volume, VolumeSpec,
 };
-use component::ObjectKey;
+use api_client::ObjectKey;
 
 use super::TestCloud;
 

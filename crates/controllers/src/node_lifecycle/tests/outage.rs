@@ -7,7 +7,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use component::Context;
+use api_client::Context;
 use futures::stream;
 use http::{Method, Request, Response};
 use http_body::Frame;

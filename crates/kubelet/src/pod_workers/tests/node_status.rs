@@ -1,6 +1,6 @@
 //! The node status manager, when others change or delete its Node.
 
-use component::freshness::Freshness;
+use api_client::freshness::Freshness;
 
 use super::*;
 use crate::node::NodeStatusManager;

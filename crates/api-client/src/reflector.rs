@@ -1,0 +1,386 @@
+//! The part of an informer that is the same for every kind: it lists and watches, keeps the cache and calls the handlers.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use kube::api::{ListParams, WatchParams};
+use kube::core::WatchEvent;
+use transport::retry::Backoff;
+use small_code::SpawnBoxed;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::ObjectKey;
+use crate::api::ListWatch;
+use crate::cache::{Cache, Values};
+use crate::packing::{Packer, Packing, Stored};
+use crate::undecodable::{Received, Undecodable};
+use crate::untyped::Untyped;
+
+const PAGE_SIZE: u32 = 500;
+/// Seconds after which the server ends a watch, which is then resumed.
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The selectors of an informer. The default selects all objects.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// Label selector, in string form.
+    pub labels: Option<String>,
+    /// Field selector, in string form.
+    pub fields: Option<String>,
+}
+
+/// Receives the old and the new state of an object.
+type Handler = Box<dyn Fn(Option<&Arc<dyn Untyped>>, Option<&Arc<dyn Untyped>>) + Send + Sync>;
+
+/// The cache of an informer, which its reflector writes and its handles read.
+pub(crate) struct Shared {
+    /// The objects' Rust type, for logs.
+    kind: &'static str,
+    cache: RwLock<Cache>,
+    packer: Packer,
+    /// Held while a change is stored and delivered, so that all handlers see all changes in one order.
+    handlers: Mutex<Vec<Handler>>,
+    /// Objects that exist but have no decoded state in the cache.
+    pub(crate) unreadable: watch::Sender<BTreeSet<ObjectKey>>,
+    pub(crate) synced: watch::Sender<bool>,
+    pub(crate) revision: watch::Sender<u64>,
+}
+
+/// The objects in the pages of a list so far.
+#[derive(Default)]
+struct Listing {
+    seen: BTreeSet<ObjectKey>,
+    undecodable: BTreeSet<ObjectKey>,
+    /// The objects that differ from the cache's.
+    changed: Vec<(ObjectKey, Arc<Stored>)>,
+}
+
+/// Starts a reflector that runs on `tasks` until shutdown, and returns its cache.
+pub(crate) fn start(
+    tasks: &TaskTracker,
+    shutdown: CancellationToken,
+    source: ListWatch,
+    selection: Selection,
+    kind: &'static str,
+    packing: Option<Packing>,
+) -> Arc<Shared> {
+    let shared = Arc::new(Shared {
+        kind,
+        cache: RwLock::default(),
+        packer: Packer::new(packing),
+        handlers: Mutex::default(),
+        unreadable: watch::Sender::default(),
+        synced: watch::Sender::new(false),
+        revision: watch::Sender::new(0),
+    });
+    let reflector = Reflector { shared: shared.clone(), source, selection };
+    tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
+        tokio::join!(Box::pin(reflector.run()), reflector.shared.packer.sweep());
+    }));
+    shared
+}
+
+impl Shared {
+    pub(crate) fn cache(&self) -> RwLockReadGuard<'_, Cache> {
+        self.cache.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn cache_mut(&self) -> RwLockWriteGuard<'_, Cache> {
+        self.cache.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn handlers(&self) -> MutexGuard<'_, Vec<Handler>> {
+        self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    // Objects are unpacked after the cache's lock is released.
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<dyn Untyped>> {
+        let stored = self.cache().get(key)?;
+        Some(self.packer.get_and_keep(&stored))
+    }
+
+    fn all(&self) -> Vec<Arc<Stored>> {
+        self.cache().range(ObjectKey::default(), |_| true)
+    }
+
+    pub(crate) fn list(&self) -> Vec<Arc<dyn Untyped>> {
+        self.all().iter().map(|stored| stored.get()).collect()
+    }
+
+    pub(crate) fn stored_in(&self, namespace: &str) -> Vec<Arc<Stored>> {
+        self.cache().range(ObjectKey::new(namespace, ""), |key| key.namespace == namespace)
+    }
+
+    pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<dyn Untyped>> {
+        self.stored_in(namespace).iter().map(|stored| self.packer.get_and_keep(stored)).collect()
+    }
+
+    pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<dyn Untyped>> {
+        let found = self.cache().indexed(index, value);
+        found.iter().map(|stored| self.packer.get_and_keep(stored)).collect()
+    }
+
+    /// Adds an index and returns its number.
+    pub(crate) fn add_index(&self, values: Values) -> usize {
+        self.cache_mut().index(values)
+    }
+
+    /// Calls `handler` for every cached object, as new, and then for every change.
+    pub(crate) fn add_handler(&self, handler: Handler) {
+        let mut handlers = self.handlers();
+        for stored in self.all() {
+            handler(None, Some(&stored.get()));
+        }
+        handlers.push(handler);
+    }
+
+    /// Inserts or removes an object, and returns its old and its new state.
+    fn store(&self, key: &ObjectKey, new: Option<Arc<Stored>>) -> [Option<Arc<dyn Untyped>>; 2] {
+        let Some(stored) = new else { return [self.cache_mut().remove(key), None] };
+        let old = self.cache_mut().insert(key, stored.clone());
+        let new = stored.get();
+        self.packer.track(&stored);
+        [old, Some(new)]
+    }
+
+    /// Stores one change, notes its revision, then delivers it.
+    fn apply(&self, key: &ObjectKey, new: Option<Arc<Stored>>, revision: u64) {
+        let handlers = self.handlers();
+        let [old, new] = self.store(key, new);
+        self.unreadable.send_if_modified(|keys| keys.remove(key));
+        self.see(revision);
+        deliver(&handlers, old.as_ref(), new.as_ref());
+    }
+
+    /// Logs an object that does not decode, and remembers that it exists.
+    fn isolate(&self, Undecodable { key, reason, .. }: &Undecodable) {
+        tracing::error!(
+            kind = self.kind,
+            object = key.to_string(),
+            reason,
+            "failed to decode an object; keeping its last known state"
+        );
+        if self.cache().get(key).is_none() {
+            self.unreadable.send_if_modified(|keys| keys.insert(key.clone()));
+        }
+    }
+
+    /// Compares one page of a list with the cache.
+    fn compare(&self, listing: &mut Listing, page: Vec<Received>) {
+        for item in page {
+            let stored = match item {
+                Ok(stored) => stored,
+                Err(object) => {
+                    self.isolate(&object);
+                    listing.seen.insert(object.key.clone());
+                    listing.undecodable.insert(object.key);
+                    continue;
+                }
+            };
+            let object = stored.get();
+            let key = object.key();
+            let known = self.cache().get(&key);
+            let same = known.map(|known| known.get()).is_some_and(|known| {
+                known.object_meta().resource_version == object.object_meta().resource_version
+                    && known.object_meta().uid == object.object_meta().uid
+            });
+            // A list of a numerous kind is never decoded all at once. Nothing acts on the first before it is complete.
+            if !same && self.packer.packs() && !*self.synced.borrow() {
+                self.apply(&key, Some(stored), 0);
+            } else if !same {
+                self.packer.track(&stored);
+                listing.changed.push((key.clone(), stored));
+            }
+            listing.seen.insert(key);
+        }
+    }
+
+    /// Replaces the cache with a list, and delivers the additions, updates and deletions.
+    fn replace(&self, Listing { seen, undecodable, changed }: Listing, revision: u64) {
+        let handlers = self.handlers();
+        let gone: Vec<ObjectKey> = self.cache().keys().filter(|key| !seen.contains(*key)).cloned().collect();
+        let changed = changed.into_iter().map(|(key, stored)| (key, Some(stored)));
+        let mut changes = Vec::new();
+        for (key, new) in changed.chain(gone.into_iter().map(|key| (key, None))) {
+            let old = self.cache().get(&key);
+            self.store(&key, new.clone());
+            changes.push([old, new]);
+        }
+        self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
+        self.see(revision);
+        for change in changes {
+            let [old, new] = change.map(|stored| stored.map(|stored| stored.get()));
+            deliver(&handlers, old.as_ref(), new.as_ref());
+        }
+    }
+
+    /// Records a revision. Call it after storing the change, so that a reader who sees the revision sees the change,
+    /// and before delivering it, so that a woken reconciler sees the revision.
+    fn see(&self, revision: u64) {
+        self.revision.send_if_modified(|seen| {
+            let newer = revision > *seen;
+            *seen = revision.max(*seen);
+            newer
+        });
+    }
+}
+
+fn deliver(handlers: &[Handler], old: Option<&Arc<dyn Untyped>>, new: Option<&Arc<dyn Untyped>>) {
+    if old.is_none() && new.is_none() {
+        return;
+    }
+    for handler in handlers {
+        handler(old, new);
+    }
+}
+
+/// A resourceVersion as a number. Skiff's are numbers; another server's may only be compared for equality.
+fn revision(version: Option<&str>) -> u64 {
+    version.and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
+struct Reflector {
+    shared: Arc<Shared>,
+    source: ListWatch,
+    selection: Selection,
+}
+
+/// Why a watch ended.
+enum WatchEnd {
+    /// The resourceVersion is too old: list again.
+    Expired,
+    /// The connection or the server failed: resume the watch.
+    Failed(kube::Error),
+    /// The server closed it normally.
+    Ended,
+}
+
+impl Reflector {
+    async fn run(&self) {
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        // A successful list does not reset this one: its watch may expire at once again.
+        let mut relist = backoff.clone();
+        loop {
+            let mut version = self.list_until_done(&mut backoff).await;
+            loop {
+                let began = Instant::now();
+                let watch_end = self.watch(&mut version).await;
+                match watch_end {
+                    WatchEnd::Expired => break relist.wait().await,
+                    WatchEnd::Ended if began.elapsed() > Duration::from_secs(1) => {}
+                    WatchEnd::Ended => backoff.wait().await,
+                    // Resuming would meet the same event again.
+                    WatchEnd::Failed(
+                        error @ (kube::Error::SerdeError(_) | kube::Error::LinesCodecMaxLineLengthExceeded),
+                    ) => {
+                        tracing::error!(kind = self.shared.kind, %error, "invalid watch event; listing again");
+                        backoff.wait().await;
+                        break;
+                    }
+                    WatchEnd::Failed(error) => {
+                        tracing::debug!(kind = self.shared.kind, %error, "watch failed; resuming");
+                        backoff.wait().await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn list_until_done(&self, backoff: &mut Backoff) -> String {
+        loop {
+            match self.list().await {
+                Ok(version) => {
+                    backoff.reset();
+                    self.shared.synced.send_replace(true);
+                    return version;
+                }
+                Err(error) => {
+                    tracing::warn!(kind = self.shared.kind, %error, "list failed; retrying");
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Lists page by page and replaces the cache; returns the resourceVersion to watch from.
+    async fn list(&self) -> kube::Result<String> {
+        let mut parameters = ListParams::default().limit(PAGE_SIZE);
+        parameters.label_selector.clone_from(&self.selection.labels);
+        parameters.field_selector.clone_from(&self.selection.fields);
+        let mut listing = Listing::default();
+        loop {
+            let page = self.source.list(&parameters).await?;
+            self.shared.compare(&mut listing, page.items);
+            match page.metadata.continue_.filter(|token| !token.is_empty()) {
+                Some(token) => parameters.continue_token = Some(token),
+                None => {
+                    let version = page.metadata.resource_version.unwrap_or_default();
+                    self.shared.replace(listing, revision(Some(&version)));
+                    return Ok(version);
+                }
+            }
+        }
+    }
+
+    /// Watches from `version`, and advances it.
+    async fn watch(&self, version: &mut String) -> WatchEnd {
+        let mut parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
+        parameters.label_selector.clone_from(&self.selection.labels);
+        parameters.field_selector.clone_from(&self.selection.fields);
+        let mut events = match self.source.watch(&parameters, version).await {
+            Ok(events) => events,
+            Err(error) => return watch_end(error),
+        };
+        loop {
+            match events.try_next().await {
+                Ok(Some(WatchEvent::Added(Ok(stored)) | WatchEvent::Modified(Ok(stored)))) => {
+                    let object = stored.get();
+                    let seen = advance(version, object.object_meta().resource_version.as_deref());
+                    self.shared.apply(&object.key(), Some(stored), seen);
+                }
+                Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
+                    self.shared.isolate(&object);
+                    self.shared.see(advance(version, object.resource_version.as_deref()));
+                }
+                Ok(Some(WatchEvent::Deleted(object))) => {
+                    let (key, last) = match object {
+                        Ok(stored) => {
+                            (stored.get().key(), stored.get().object_meta().resource_version.clone())
+                        }
+                        Err(object) => (object.key, object.resource_version),
+                    };
+                    self.shared.apply(&key, None, advance(version, last.as_deref()));
+                }
+                Ok(Some(WatchEvent::Bookmark(bookmark))) => {
+                    let seen = advance(version, Some(&bookmark.metadata.resource_version));
+                    self.shared.see(seen);
+                }
+                Ok(Some(WatchEvent::Error(status))) => return watch_end(kube::Error::Api(status)),
+                Ok(None) => return WatchEnd::Ended,
+                Err(error) => return watch_end(error),
+            }
+        }
+    }
+}
+
+/// Advances the version to watch from, and returns it as a number.
+fn advance(version: &mut String, to: Option<&str>) -> u64 {
+    if let Some(to) = to.filter(|to| !to.is_empty()) {
+        to.clone_into(version);
+    }
+    revision(Some(version))
+}
+
+fn watch_end(error: kube::Error) -> WatchEnd {
+    match &error {
+        kube::Error::Api(status) if status.code == 410 => WatchEnd::Expired,
+        _ => WatchEnd::Failed(error),
+    }
+}

@@ -1,0 +1,120 @@
+//! Reverse tunnels from a node to the API servers, so that a server can reach the kubelet and pods of a node that is
+//! behind NAT or in another network.
+//!
+//! The node keeps one connection to each server, and reconnects with jittered exponential backoff. [`targets`]
+//! restricts what a server may reach. The caller supplies the list of servers.
+
+mod connection;
+pub mod targets;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::entropy::Entropy;
+use transport::retry::Backoff;
+use small_code::{CollectBTree, SpawnBoxed};
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::targets::Targets;
+use crate::Context;
+use crate::identity::Identity;
+
+/// The reconnect backoff.
+const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(250, 15_000);
+/// The most servers that a node connects to.
+const MAX_SERVERS: usize = 16;
+
+/// The node's credentials and allowed targets.
+#[derive(Clone)]
+pub struct Config {
+    /// The node's name.
+    pub node: String,
+    /// The PEM CA bundle for the servers' certificates.
+    pub authority: Arc<[u8]>,
+    /// The node's certificate.
+    pub identity: Arc<Identity>,
+    /// The allowed targets.
+    pub targets: Arc<Targets>,
+}
+
+/// Keeps a tunnel to every server, such as `https://192.0.2.1:6443`, until shutdown.
+pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver<BTreeSet<String>>) {
+    let mut open: BTreeMap<String, DropGuard> = BTreeMap::new();
+    loop {
+        let wanted: BTreeSet<String> =
+            servers.borrow_and_update().iter().take(MAX_SERVERS).cloned().collect_btree();
+        open.retain(|server, _| wanted.contains(server));
+        for server in wanted {
+            open.entry(server.clone()).or_insert_with(|| {
+                let end = context.shutdown.child_token();
+                let to = to(context.clone(), config.clone(), server, end.clone());
+                drop(context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(to)));
+                end.drop_guard()
+            });
+        }
+        let changed = context.shutdown.run_until_cancelled(servers.changed()).await;
+        match changed {
+            Some(Ok(())) => {}
+            // The sender was dropped: keep the current servers.
+            Some(Err(_)) => context.shutdown.cancelled().await,
+            None => return,
+        }
+    }
+}
+
+/// Keeps a tunnel to one server, until `end` is cancelled.
+async fn to(context: Context, config: Config, server: String, end: CancellationToken) {
+    let mut backoff = RECONNECT_BACKOFF;
+    let mut reported = String::new();
+    loop {
+        let version = config.identity.version();
+        let why = match connection::open(&config, &server).await {
+            Ok(upgraded) => {
+                tracing::info!(server, "opened a tunnel to the API server");
+                reported.clear();
+                let (targets, tasks, stop) = (config.targets.clone(), context.tasks.clone(), end.clone());
+                let mut serving =
+                    Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
+                tokio::select! {
+                    why = &mut serving => why,
+                    // The successor opens before the old certificate expires; the server drains this one then.
+                    () = config.identity.replaced(version) => {
+                        let draining = async move {
+                            let why = serving.await;
+                            tracing::debug!(why, "the tunnel with the old certificate closed");
+                        };
+                        context.tasks.spawn_boxed(end.clone().run_until_cancelled_owned(draining));
+                        continue;
+                    }
+                }
+            }
+            Err(error) => error.to_string(),
+        };
+        if why != reported {
+            tracing::warn!(server, why, "the tunnel to the API server failed; retrying");
+            reported = why;
+        }
+        tokio::time::sleep(jittered(backoff.next_delay(), &context.entropy)).await;
+    }
+}
+
+/// A random duration between half of `pause` and all of it.
+fn jittered(pause: Duration, entropy: &Entropy) -> Duration {
+    pause.mul_f64(0.5 + 0.5 * entropy.unit_f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reconnects_are_jittered() {
+        let longest = RECONNECT_BACKOFF.delay(u32::MAX);
+        let entropy = Entropy::seeded(1);
+        let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(longest, &entropy)).collect();
+        assert!(pauses.len() > 15, "{pauses:?}");
+        assert!(pauses.iter().all(|pause| *pause >= longest / 2 && *pause <= longest), "{pauses:?}");
+    }
+}

@@ -1,0 +1,376 @@
+//! A deduplicating, delaying, rate-limited workqueue, as in client-go. A key is queued at most once and processed by
+//! one worker at a time; a key added during processing is queued again afterwards. Failed keys back off exponentially.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use instrumentation::{Backlog, Component, Queue, QueueMetrics};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Delay after the first failure; it doubles with each further one.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(1000);
+
+/// A handle to a workqueue. Cheaply cloned.
+pub struct WorkQueue<T> {
+    shared: Arc<Shared<T>>,
+}
+
+impl<T> Clone for WorkQueue<T> {
+    fn clone(&self) -> Self {
+        Self { shared: self.shared.clone() }
+    }
+}
+
+struct Shared<T> {
+    state: Mutex<State<T>>,
+    changed: Notify,
+}
+
+struct State<T> {
+    ready: VecDeque<T>,
+    /// The keys in `ready` or `again`, and when they were added.
+    queued: BTreeMap<T, Instant>,
+    /// The keys that are being processed, and since when.
+    working: BTreeMap<T, Instant>,
+    /// Keys that were added during processing.
+    again: BTreeSet<T>,
+    delayed: BTreeSet<(Instant, T)>,
+    due: BTreeMap<T, Instant>,
+    /// Keys that are not processed before a time.
+    resting: BTreeMap<T, Instant>,
+    failures: BTreeMap<T, u32>,
+    max_backoff: Duration,
+    closed: bool,
+    metrics: Option<QueueMetrics>,
+}
+
+impl<T: Send> Queue for Shared<T> {
+    fn backlog(&self) -> Backlog {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.closed {
+            return Backlog::default();
+        }
+        let ages = || state.working.values().map(Instant::elapsed);
+        Backlog {
+            depth: state.queued.len(),
+            unfinished: ages().sum(),
+            longest: ages().max().unwrap_or_default(),
+        }
+    }
+}
+
+impl<T: Ord + Clone> Default for WorkQueue<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T: Ord + Clone> WorkQueue<T> {
+    /// An empty queue.
+    pub fn new() -> Self {
+        Self::with_max_backoff(MAX_BACKOFF)
+    }
+
+    /// An empty queue that retries a failing key at least this often.
+    pub fn with_max_backoff(max_backoff: Duration) -> Self {
+        let state = State {
+            ready: VecDeque::new(),
+            queued: BTreeMap::new(),
+            working: BTreeMap::new(),
+            again: BTreeSet::new(),
+            delayed: BTreeSet::new(),
+            due: BTreeMap::new(),
+            resting: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            max_backoff,
+            closed: false,
+            metrics: None,
+        };
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }) }
+    }
+
+    /// Reports the queue in the `workqueue_*` metrics of a component.
+    pub fn report_as(&self, component: Component, name: &str)
+    where
+        T: Send + 'static,
+    {
+        let shared: Arc<dyn Queue> = self.shared.clone();
+        let metrics = component.register_queue(name, Arc::downgrade(&shared));
+        let mut state = self.state();
+        metrics.adds.add(state.queued.len() as u64);
+        state.metrics = Some(metrics);
+    }
+
+    fn state(&self) -> MutexGuard<'_, State<T>> {
+        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a key now.
+    pub fn add(&self, key: T) {
+        let wake = self.state().add(key);
+        if wake {
+            self.shared.changed.notify_one();
+        }
+    }
+
+    /// Holds a key back for a time: if it is added meanwhile, it is queued when the time is over.
+    pub fn rest(&self, key: &T, time: Duration) {
+        let (mut state, now) = (self.state(), Instant::now());
+        state.resting.retain(|_, until| *until > now);
+        state.resting.insert(key.clone(), now + time);
+    }
+
+    /// Queues a key after a delay, unless it is due earlier already.
+    pub fn add_after(&self, key: T, delay: Duration) {
+        if delay.is_zero() {
+            return self.add(key);
+        }
+        let wake = self.state().delay(key, Instant::now() + delay);
+        if wake {
+            self.shared.changed.notify_one();
+        }
+    }
+
+    /// Queues a failed key, with a backoff that grows with its consecutive failures.
+    pub fn add_rate_limited(&self, key: T) {
+        let delay = {
+            let mut state = self.state();
+            if let Some(metrics) = state.metrics {
+                metrics.retries.inc();
+            }
+            let backoff = transport::retry::Backoff::new(INITIAL_BACKOFF, state.max_backoff);
+            let failures = state.failures.entry(key.clone()).or_default();
+            let delay = backoff.delay(*failures);
+            *failures += 1;
+            delay
+        };
+        self.add_after(key, delay);
+    }
+
+    /// Whether the key has failed since its backoff was last reset.
+    pub(crate) fn is_retry(&self, key: &T) -> bool {
+        self.state().failures.contains_key(key)
+    }
+
+    /// Resets a key's backoff.
+    pub fn forget(&self, key: &T) {
+        self.state().failures.remove(key);
+    }
+
+    /// How many keys are ready.
+    pub fn len(&self) -> usize {
+        self.state().ready.len()
+    }
+
+    /// Whether no key is ready.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The next key, which must be passed to [`WorkQueue::done`] afterwards; `None` after [`WorkQueue::close`].
+    pub async fn get(&self) -> Option<T> {
+        loop {
+            let changed = self.shared.changed.notified();
+            let next_due = {
+                let mut state = self.state();
+                state.promote(Instant::now());
+                if state.closed {
+                    return None;
+                }
+                if let Some(key) = state.take() {
+                    if !state.ready.is_empty() || !state.delayed.is_empty() {
+                        self.shared.changed.notify_one();
+                    }
+                    return Some(key);
+                }
+                state.delayed.first().map(|(due, _)| *due)
+            };
+            match next_due {
+                Some(due) => tokio::select! {
+                    biased;
+                    () = changed => {}
+                    () = tokio::time::sleep_until(due) => {}
+                },
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Finishes processing a key, and requeues it if it was added meanwhile.
+    pub fn done(&self, key: &T) {
+        let mut state = self.state();
+        if let (Some(started), Some(metrics)) = (state.working.remove(key), state.metrics) {
+            metrics.work_duration.observe_duration(started.elapsed());
+        }
+        if let Some(key) = state.again.take(key) {
+            state.ready.push_back(key);
+            drop(state);
+            self.shared.changed.notify_one();
+        }
+    }
+
+    /// Shuts the queue down: every [`WorkQueue::get`] returns `None`.
+    pub fn close(&self) {
+        self.state().closed = true;
+        self.shared.changed.notify_waiters();
+        self.shared.changed.notify_one();
+    }
+}
+
+impl<T: Ord + Clone> State<T> {
+    /// Returns whether a worker must be woken.
+    fn add(&mut self, key: T) -> bool {
+        if let Some(until) = self.resting.get(&key).copied().filter(|until| *until > Instant::now()) {
+            return self.delay(key, until);
+        }
+        if let Some(due) = self.due.remove(&key) {
+            self.delayed.remove(&(due, key.clone()));
+        }
+        if self.queued.contains_key(&key) {
+            return false;
+        }
+        self.queued.insert(key.clone(), Instant::now());
+        if let Some(metrics) = self.metrics {
+            metrics.adds.inc();
+        }
+        if self.working.contains_key(&key) {
+            self.again.insert(key);
+            return false;
+        }
+        self.ready.push_back(key);
+        true
+    }
+
+    /// Returns whether a worker must be woken: no other key is due before this one.
+    fn delay(&mut self, key: T, due: Instant) -> bool {
+        if self.queued.contains_key(&key) {
+            return false;
+        }
+        match self.due.get(&key) {
+            Some(earlier) if *earlier <= due => return false,
+            Some(later) => self.delayed.remove(&(*later, key.clone())),
+            None => false,
+        };
+        self.due.insert(key.clone(), due);
+        self.delayed.insert((due, key));
+        self.delayed.first().is_some_and(|(first, _)| *first == due)
+    }
+
+    fn promote(&mut self, now: Instant) {
+        while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
+            if let Some((_, key)) = self.delayed.pop_first() {
+                self.due.remove(&key);
+                self.add(key);
+            }
+        }
+    }
+
+    fn take(&mut self) -> Option<T> {
+        let key = self.ready.pop_front()?;
+        let now = Instant::now();
+        if let (Some(added), Some(metrics)) = (self.queued.remove(&key), self.metrics) {
+            metrics.queue_duration.observe_duration(now - added);
+        }
+        self.working.insert(key.clone(), now);
+        Some(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn metrics_follow_the_keys() {
+        let queue = WorkQueue::new();
+        queue.add("a");
+        queue.report_as(Component::ControllerManager, "test");
+        ["a", "b", "c"].into_iter().for_each(|key| queue.add(key));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert_eq!((queue.get().await, queue.get().await), (Some("a"), Some("b")));
+        tokio::time::advance(Duration::from_secs(3)).await;
+        queue.add_rate_limited("a");
+        queue.done(&"a");
+        let page = || Component::ControllerManager.page("").text();
+        for (name, value) in [
+            ("adds_total", 3),
+            ("depth", 1),
+            ("retries_total", 1),
+            ("queue_duration_seconds_count", 2),
+            ("work_duration_seconds_count", 1),
+            ("unfinished_work_seconds", 3),
+            ("longest_running_processor_seconds", 3),
+        ] {
+            assert!(
+                page().contains(&format!("workqueue_{name}{{name=\"test\"}} {value}\n")),
+                "{name}: {}",
+                page()
+            );
+        }
+        assert!(page().contains("workqueue_queue_duration_seconds_sum{name=\"test\"} 4"));
+        assert!(page().contains("workqueue_work_duration_seconds_sum{name=\"test\"} 3"));
+        drop(queue);
+        assert!(!page().contains("workqueue_depth{name=\"test\"}"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_is_queued_once_and_requeued_if_added_while_processed() {
+        let queue = WorkQueue::new();
+        queue.add("a");
+        queue.add("a");
+        assert_eq!(queue.get().await, Some("a"));
+        assert!(queue.is_empty());
+        queue.add("a");
+        assert!(queue.is_empty(), "one worker at a time");
+        queue.done(&"a");
+        assert_eq!(queue.get().await, Some("a"));
+        queue.close();
+        assert_eq!(queue.get().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delays_are_kept_and_the_earlier_one_wins() {
+        let queue = WorkQueue::new();
+        let start = Instant::now();
+        queue.add_after("late", Duration::from_secs(60));
+        queue.add_after("late", Duration::from_secs(10));
+        queue.add_after("late", Duration::from_secs(30));
+        assert_eq!(queue.get().await, Some("late"));
+        assert_eq!(start.elapsed().as_secs(), 10);
+        assert!(queue.state().delayed.is_empty(), "only once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resting_key_waits_and_holds_up_no_other() {
+        let (queue, start) = (WorkQueue::new(), Instant::now());
+        queue.rest(&"large", Duration::from_secs(2));
+        queue.add_after("large", Duration::from_secs(1));
+        ["large", "small", "large"].into_iter().for_each(|key| queue.add(key));
+        assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("small"), 0));
+        assert_eq!((queue.get().await, start.elapsed().as_secs()), (Some("large"), 2));
+        queue.done(&"large");
+        assert!(queue.is_empty() && queue.state().delayed.is_empty(), "only once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_back_off_until_one_succeeds() {
+        let queue = WorkQueue::new();
+        let mut waits = Vec::new();
+        for _ in 0..4 {
+            let start = Instant::now();
+            queue.add_rate_limited("a");
+            queue.get().await;
+            queue.done(&"a");
+            waits.push(start.elapsed().as_millis());
+        }
+        assert_eq!(waits, [5, 10, 20, 40]);
+        queue.forget(&"a");
+        let start = Instant::now();
+        queue.add_rate_limited("a");
+        queue.get().await;
+        assert_eq!(start.elapsed().as_millis(), 5);
+    }
+}

@@ -1,0 +1,213 @@
+//! Decides which requests are sampled, and records their spans.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use jiff::Timestamp;
+use small_code::SpawnBoxedInSet;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::traces::config::{Endpoint, MILLION, TracingConfig};
+use crate::traces::context::TraceContext;
+use crate::traces::exporter::{Exporter, SPANS};
+use crate::traces::messages::{KeyValue, Link, Resource, STATUS_ERROR, SpanData, SpanKind, Status};
+
+/// Further spans are dropped while this many wait for the collector.
+const MAX_QUEUED_SPANS: usize = 2048;
+/// The limit on a span's name and on each of its attributes.
+const MAX_TEXT_BYTES: usize = 1024;
+/// How long a stopping server waits for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The sampler and the exporter of a server.
+pub struct Tracer {
+    rate_per_million: u64,
+    queue: mpsc::Sender<SpanData>,
+    clock: Clock,
+    entropy: Entropy,
+    closing: CancellationToken,
+    exporter: Mutex<JoinSet<()>>,
+}
+
+impl Tracer {
+    /// Starts the exporter, which connects when it has spans. `instance` is the `service.instance.id`.
+    pub fn start(config: &TracingConfig, instance: &str, clock: Clock, entropy: Entropy) -> Arc<Tracer> {
+        let collector = match &config.endpoint {
+            Endpoint::Tcp(address) => grpc::Connection::tcp(address),
+            Endpoint::Unix(socket) => grpc::Connection::new(socket),
+        };
+        let attributes = vec![
+            KeyValue::text("service.name", "apiserver"),
+            KeyValue::text("service.instance.id", instance),
+        ];
+        let ((queue, spans), closing) = (mpsc::channel(MAX_QUEUED_SPANS), CancellationToken::new());
+        let mut exporter = JoinSet::new();
+        exporter.spawn_boxed(
+            Exporter { collector, resource: Resource { attributes }, queue: spans, closing: closing.clone() }
+                .run(),
+        );
+        let (rate_per_million, exporter) = (config.rate_per_million, Mutex::new(exporter));
+        Arc::new(Tracer { rate_per_million, queue, clock, entropy, closing, exporter })
+    }
+
+    /// The span of a request that arrived at `start`, if it is sampled.
+    ///
+    /// As upstream, the context of a trusted client is the parent and decides the sampling. That of any other client is
+    /// only linked to a new trace, so such a client cannot force traces.
+    pub fn sample(
+        self: &Arc<Self>,
+        client: Option<TraceContext>,
+        is_trusted: bool,
+        start: Timestamp,
+    ) -> Option<Span> {
+        if let Some(parent) = client.filter(|_| is_trusted) {
+            return parent
+                .is_sampled
+                .then(|| self.span(parent.trace_id, Some(parent.span_id), SpanKind::Server, start));
+        }
+        if self.entropy.below(MILLION) >= self.rate_per_million {
+            return None;
+        }
+        let trace_id = (u128::from(self.entropy.u64()) << 64) | u128::from(self.entropy.u64().max(1));
+        let span = self.span(trace_id, None, SpanKind::Server, start);
+        span.update(|data| {
+            data.links.extend(client.map(|client| Link {
+                trace_id: client.trace_id.to_be_bytes().into(),
+                span_id: client.span_id.to_be_bytes().into(),
+            }));
+        });
+        Some(span)
+    }
+
+    fn span(self: &Arc<Self>, trace_id: u128, parent: Option<u64>, kind: SpanKind, start: Timestamp) -> Span {
+        let context = TraceContext { trace_id, span_id: self.entropy.u64().max(1), is_sampled: true };
+        let data = SpanData {
+            trace_id: trace_id.to_be_bytes().into(),
+            span_id: context.span_id.to_be_bytes().into(),
+            parent_span_id: parent.map(|parent| parent.to_be_bytes().into()).unwrap_or_default(),
+            kind: kind as i32,
+            start_time_unix_nano: nanoseconds(start),
+            ..SpanData::default()
+        };
+        Span(Box::new(OpenSpan { tracer: self.clone(), context, data: Mutex::new(data) }))
+    }
+
+    /// Exports the queued spans of a server that stops.
+    pub async fn flush(&self) {
+        self.closing.cancel();
+        let mut exporter = std::mem::take(&mut *self.exporter.lock().unwrap_or_else(PoisonError::into_inner));
+        if tokio::time::timeout(FLUSH_TIMEOUT, exporter.join_next()).await.is_err() {
+            tracing::warn!("spans were lost: the collector did not take them at shutdown");
+        }
+    }
+}
+
+fn nanoseconds(time: Timestamp) -> u64 {
+    u64::try_from(time.as_nanosecond()).unwrap_or_default()
+}
+
+fn shorten(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
+}
+
+/// A sampled operation, which lasts until this is dropped. It is boxed, since futures hold one whether or not they are traced.
+pub struct Span(Box<OpenSpan>);
+
+struct OpenSpan {
+    tracer: Arc<Tracer>,
+    context: TraceContext,
+    data: Mutex<SpanData>,
+}
+
+impl Span {
+    fn update(&self, change: impl FnOnce(&mut SpanData)) {
+        change(&mut self.0.data.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// The context to send to a server that this operation calls.
+    pub fn context(&self) -> TraceContext {
+        self.0.context
+    }
+
+    /// Starts a part of this operation.
+    pub fn child(&self, name: &str, kind: SpanKind) -> Span {
+        let OpenSpan { tracer, context, .. } = &*self.0;
+        let child = tracer.span(context.trace_id, Some(context.span_id), kind, tracer.clock.now());
+        child.set_name(name);
+        child
+    }
+
+    /// Sets the name.
+    pub fn set_name(&self, name: &str) {
+        self.update(|data| data.name = shorten(name).to_owned());
+    }
+
+    /// Adds an attribute, unless it is empty.
+    pub fn set_text(&self, key: &str, value: &str) {
+        if !value.is_empty() {
+            self.update(|data| data.attributes.push(KeyValue::text(key, shorten(value))));
+        }
+    }
+
+    /// Adds a numeric attribute.
+    pub fn set_number(&self, key: &str, value: i64) {
+        self.update(|data| data.attributes.push(KeyValue::number(key, value)));
+    }
+
+    /// Marks the operation as failed.
+    pub fn set_error(&self, message: &str) {
+        self.update(|data| {
+            data.status = Some(Status { message: shorten(message).to_owned(), code: STATUS_ERROR })
+        });
+    }
+}
+
+impl Drop for OpenSpan {
+    fn drop(&mut self) {
+        let mut data = std::mem::take(self.data.get_mut().unwrap_or_else(PoisonError::into_inner));
+        data.end_time_unix_nano = nanoseconds(self.tracer.clock.now()).max(data.start_time_unix_nano);
+        if self.tracer.queue.try_send(data).is_err() {
+            SPANS.with(["dropped"]).inc();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tracer(rate_per_million: u64) -> (Arc<Tracer>, mpsc::Receiver<SpanData>) {
+        let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
+        let (clock, entropy, closing) = (Clock::system(), Entropy::seeded(1), CancellationToken::new());
+        (
+            Arc::new(Tracer { rate_per_million, queue, clock, entropy, closing, exporter: Mutex::default() }),
+            spans,
+        )
+    }
+
+    #[test]
+    fn only_a_trusted_client_decides_the_sampling() {
+        let client = |is_sampled| Some(TraceContext { trace_id: 7, span_id: 8, is_sampled });
+        let (never, (always, mut spans)) = (tracer(0).0, tracer(MILLION));
+        let start = Timestamp::UNIX_EPOCH;
+        assert_eq!(never.sample(client(true), true, start).map(|span| span.context().trace_id), Some(7));
+        assert!(never.sample(client(true), false, start).is_none());
+        assert!(always.sample(client(false), true, start).is_none());
+        drop(always.sample(client(false), false, start));
+        let span = spans.try_recv().expect("a span");
+        assert!(span.parent_span_id.is_empty() && span.trace_id != span.links[0].trace_id);
+        assert_eq!(span.links[0].span_id, 8_u64.to_be_bytes());
+    }
+
+    #[test]
+    fn the_rate_is_kept_and_the_queue_is_bounded() {
+        let (tracer, spans) = tracer(MILLION / 4);
+        let sampled = (0..10_000).filter_map(|_| tracer.sample(None, true, Timestamp::UNIX_EPOCH)).count();
+        assert!((2300..2700).contains(&sampled), "{sampled}");
+        assert_eq!(spans.len(), MAX_QUEUED_SPANS);
+    }
+}

@@ -1,0 +1,211 @@
+//! Layer 2 load balancers without a cloud. The nodes elect one of themselves to announce each LoadBalancer address by
+//! ARP; kube-proxy, which has rules for the address on every node, forwards the traffic.
+//!
+//! An address moves only when its node dies (see [`election::TIMING`]) or is no longer eligible. Nothing changes while
+//! the API server is down.
+//!
+//! Deliberately absent: address allocation (the cloud controller manager's job), IPv6, and routing protocols.
+
+pub mod announcements;
+pub mod election;
+pub mod plan;
+pub mod responder;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use api_client::api::Object;
+use api_client::events::Recorder;
+use api_client::informer::{Informer, Selection};
+use api_client::lease::Candidate;
+use api_client::{Api, Context, ObjectKey};
+use host::arp::{ArpSocket, Packet};
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use transport::retry::Backoff;
+use small_code::SpawnBoxedInSet;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use announcements::AnnouncementTable;
+use election::{Election, TIMING};
+use responder::Reaction;
+
+/// The namespace of the Leases, each named after its address. It holds nothing else, so write access to it grants no
+/// other Lease.
+pub const NAMESPACE: &str = "skiff-load-balancers";
+const LINK_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+
+/// The announcer's configuration.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The node's name.
+    pub node_name: String,
+}
+
+/// Runs until shutdown, then releases all addresses. `open` opens the ARP socket.
+pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) {
+    let changed = Arc::new(Notify::new());
+    let selection = Selection { fields: Some("spec.type=LoadBalancer".to_owned()), ..Selection::default() };
+    let services = follow(&context, &context.shutdown, Api::all(context.client.clone()), selection, &changed);
+    let recorder = Recorder::new(&context, "announcer", Some(config.node_name.clone()));
+    let mut announcer = Announcer {
+        context,
+        node_name: config.node_name,
+        services,
+        nodes: None,
+        slices: BTreeMap::new(),
+        changed,
+        recorder,
+        table: AnnouncementTable::default(),
+    };
+    let mut backoff = LINK_BACKOFF;
+    while !announcer.context.shutdown.is_cancelled() {
+        let Err(error) = announcer.serve(&open).await else { return };
+        tracing::warn!(%error, "the network interface failed; no address is announced until it recovers");
+        announcer.context.shutdown.run_until_cancelled(backoff.wait()).await;
+    }
+}
+
+struct Announcer {
+    context: Context,
+    node_name: String,
+    services: Informer<Service>,
+    /// Started with the first address to announce, since most clusters have none.
+    nodes: Option<Informer<Node>>,
+    /// For Services with `externalTrafficPolicy: Local`.
+    slices: BTreeMap<ObjectKey, (Informer<EndpointSlice>, CancellationToken)>,
+    changed: Arc<Notify>,
+    recorder: Recorder,
+    table: AnnouncementTable,
+}
+
+#[derive(Default)]
+struct Elections {
+    running: BTreeMap<Ipv4Addr, CancellationToken>,
+    tasks: JoinSet<()>,
+}
+
+impl Announcer {
+    /// Serves a link until shutdown, or until it fails.
+    async fn serve(&mut self, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) -> io::Result<()> {
+        let wire = open()?;
+        let mut elections = Elections::default();
+        self.reconcile(&mut elections, &wire);
+        let outcome = loop {
+            tokio::select! {
+                () = self.context.shutdown.cancelled() => break Ok(()),
+                () = self.changed.notified() => self.reconcile(&mut elections, &wire),
+                Some(_) = elections.tasks.join_next() => {}
+                packet = wire.receive() => {
+                    if let Err(error) = packet.and_then(|packet| self.handle_packet(&packet, &*wire)) {
+                        break Err(error);
+                    }
+                }
+            }
+        };
+        for (address, stop) in std::mem::take(&mut elections.running) {
+            self.table.leave(address);
+            stop.cancel();
+        }
+        while elections.tasks.join_next().await.is_some() {}
+        outcome
+    }
+
+    fn handle_packet(&self, packet: &Packet, wire: &dyn ArpSocket) -> io::Result<()> {
+        match responder::react(packet, wire.hardware_address()?, |address| self.table.announces(address)) {
+            Reaction::None => {}
+            Reaction::Contested(address) => self.table.contest(address, packet.sender.mac, Instant::now()),
+            Reaction::Respond(reply) => {
+                if let Err(error) = wire.send(packet.sender.mac, &reply) {
+                    tracing::warn!(%error, "failed to send an ARP reply");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn reconcile(&mut self, elections: &mut Elections, wire: &Arc<dyn ArpSocket>) {
+        let services = self.services.list();
+        self.follow_slices(&services);
+        let nodes = match services.iter().any(|service| plan::is_announced(service)) {
+            true => self.nodes().list(),
+            false => Vec::new(),
+        };
+        let slices =
+            |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
+        let held = |address| self.table.announces(address);
+        let mut plan = plan::plan(&services, slices, &nodes, &self.node_name, held);
+        elections.running.retain(|address, stop| {
+            let stays = plan.remove(address).is_some();
+            if !stays {
+                self.table.leave(*address);
+                stop.cancel();
+            }
+            stays
+        });
+        for (address, candidacy) in plan {
+            let (name, own) = (address.to_string(), self.node_name.clone());
+            let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, own).timing(TIMING);
+            let election = Election {
+                address,
+                candidacy,
+                candidate,
+                table: self.table.clone(),
+                wire: wire.clone(),
+                recorder: self.recorder.clone(),
+                node_name: self.node_name.clone(),
+            };
+            let stop = CancellationToken::new();
+            elections.tasks.spawn_boxed(election.run(self.table.enter(address), stop.clone()));
+            elections.running.insert(address, stop);
+        }
+    }
+
+    /// Watches the EndpointSlices of only those Services that need them.
+    fn follow_slices(&mut self, services: &[Arc<Service>]) {
+        let wanted = |service: &&Arc<Service>| plan::is_announced(service) && plan::is_local(service);
+        let mut before = std::mem::take(&mut self.slices);
+        for key in services.iter().filter(wanted).map(|service| ObjectKey::of(&**service)) {
+            let followed = before.remove(&key).unwrap_or_else(|| self.slices_of(&key));
+            self.slices.insert(key, followed);
+        }
+        for (_, stop) in before.into_values() {
+            stop.cancel();
+        }
+    }
+
+    fn nodes(&mut self) -> &Informer<Node> {
+        let Self { context, changed, nodes, .. } = self;
+        let all = || Api::all(context.client.clone());
+        nodes.get_or_insert_with(|| follow(context, &context.shutdown, all(), Selection::default(), changed))
+    }
+
+    fn slices_of(&self, key: &ObjectKey) -> (Informer<EndpointSlice>, CancellationToken) {
+        let stop = self.context.shutdown.child_token();
+        let labels = Some(format!("kubernetes.io/service-name={}", key.name));
+        let api = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let selection = Selection { labels, ..Selection::default() };
+        (follow(&self.context, &stop, api, selection, &self.changed), stop)
+    }
+}
+
+/// Starts an informer that notifies of changes.
+fn follow<K: Object>(
+    context: &Context,
+    stop: &CancellationToken,
+    api: Api<K>,
+    selection: Selection,
+    changed: &Arc<Notify>,
+) -> Informer<K> {
+    let informer = Informer::start(&context.tasks, stop.clone(), api, selection);
+    let notify = changed.clone();
+    informer.on_change(move |_| notify.notify_one());
+    informer
+}

@@ -1,0 +1,133 @@
+//! Computes the addresses that this node is a candidate for from Services, EndpointSlices and Nodes. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::ops::Deref;
+
+use api_client::ObjectKey;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use sha2::{Digest, Sha256};
+use small_code::{CollectBTree, StableSort};
+
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The finalizer of Services whose addresses come from a cloud controller manager, Skiff's or another. Other
+/// implementations announce their own addresses.
+const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
+/// Only this many top-ranked nodes run for an address: enough for failover within seconds, without every node of a
+/// large cluster polling the API server.
+const MAX_CANDIDATES: usize = 3;
+
+/// This node's candidacy for an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidacy {
+    /// The Service that has the address.
+    pub service: ObjectKey,
+    /// Its UID.
+    pub uid: String,
+    /// This node's rank among the candidates. Rank 0 attempts without delay.
+    pub rank: usize,
+}
+
+/// Whether the Service has addresses that nodes announce.
+#[must_use]
+pub fn is_announced(service: &Service) -> bool {
+    let plain = service.spec.as_ref().is_some_and(|spec| {
+        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
+    });
+    let leaves = service.metadata.deletion_timestamp.is_some();
+    plain && !leaves && service.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
+}
+
+/// Whether the Service has `externalTrafficPolicy: Local`.
+#[must_use]
+pub fn is_local(service: &Service) -> bool {
+    service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
+}
+
+/// The Service's ingress IPs with `ipMode: VIP`.
+fn addresses(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let all = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
+    let direct = all.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
+    direct.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok())
+}
+
+/// The candidacies of the node `own`. `slices` is called only for Services that need endpoints. A node stays a
+/// candidate for an address that it announces (`held`) whatever its rank, so addresses do not move needlessly.
+pub fn plan<S: Deref<Target = EndpointSlice>>(
+    services: &[impl Deref<Target = Service>],
+    slices: impl Fn(&ObjectKey) -> Vec<S>,
+    nodes: &[impl Deref<Target = Node>],
+    own: &str,
+    held: impl Fn(Ipv4Addr) -> bool,
+) -> BTreeMap<Ipv4Addr, Candidacy> {
+    let nodes: Vec<&Node> = nodes.iter().map(Deref::deref).collect();
+    let taken = taken(&nodes);
+    let mut plan = BTreeMap::new();
+    for service in services.iter().map(Deref::deref).filter(|service| is_announced(service)) {
+        let key = ObjectKey::of(service);
+        let with_endpoints = is_local(service).then(|| hosts(&slices(&key)));
+        for address in addresses(service) {
+            if taken.contains(&address) {
+                tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
+                continue;
+            }
+            let line = ranked(address, &nodes, with_endpoints.as_ref());
+            let rank = line.iter().position(|name| *name == own);
+            let Some(rank) = rank.filter(|rank| *rank < MAX_CANDIDATES || held(address)) else { continue };
+            let uid = service.metadata.uid.clone().unwrap_or_default();
+            // If two Services have one address the first wins, as in kube-proxy.
+            plan.entry(address).or_insert_with(|| Candidacy { service: key.clone(), uid, rank });
+        }
+    }
+    plan
+}
+
+/// The nodes' own addresses.
+fn taken(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
+    let all = nodes.iter().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
+    all.flatten().filter_map(|address| address.address.parse().ok()).collect_btree()
+}
+
+/// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
+fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], within: Option<&BTreeSet<String>>) -> Vec<&'a str> {
+    let mut line = Vec::new();
+    for node in nodes {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
+        if !excluded && within.is_none_or(|within| within.contains(name)) {
+            let order = Sha256::digest(format!("{address} {name}"));
+            line.push((!is_ready(node), order, name));
+        }
+    }
+    line.stable_sort();
+    line.into_iter().map(|(.., name)| name).collect()
+}
+
+fn is_ready(node: &Node) -> bool {
+    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// The nodes with ready endpoints; if there is none anywhere, those whose endpoints still serve while they terminate.
+fn hosts(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
+    let endpoints: Vec<&Endpoint> =
+        slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default()).collect();
+    let with = |fine: fn(&Endpoint) -> bool| -> BTreeSet<String> {
+        endpoints
+            .iter()
+            .filter(|endpoint| fine(endpoint))
+            .filter_map(|one| one.node_name.clone())
+            .collect_btree()
+    };
+    let ready = with(|endpoint| condition(endpoint).0);
+    if ready.is_empty() { with(|endpoint| condition(endpoint).1) } else { ready }
+}
+
+/// Ready, and serving. Conditions that are not set count as ready (EndpointSlice API documentation).
+fn condition(endpoint: &Endpoint) -> (bool, bool) {
+    let conditions = endpoint.conditions.as_ref();
+    let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
+    (ready, conditions.and_then(|conditions| conditions.serving).unwrap_or(ready))
+}

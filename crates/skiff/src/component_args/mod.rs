@@ -1,0 +1,179 @@
+//! `--kube-apiserver-arg` and its siblings: upstream's flags for the control plane components inside `skiff server`.
+//!
+//! The arguments are parsed into the same structs as the standalone components' flags, and validated before anything starts.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use api_machinery::range::Range;
+use apiserver::ApiServer;
+use apiserver::gate::{self, AdmissionSettings, GateConfig, Methods};
+use apiserver::limits::Limits;
+use apiserver::options::ApiserverSettings;
+use apiserver::tokens::{TokenKeys, TokenOptions, Tokens};
+use apiserver::types::{Gate, Lookup};
+use clap::Args;
+use cloud::options::CloudSettings;
+use api_client::options::{Embedded, parse_args};
+use api_client::service_account::Accounts;
+use controllers::options::ControllerSettings;
+use scheduler::options::SchedulerSettings;
+
+/// The issuer of service account tokens, unless `service-account-issuer` names another.
+const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+
+/// The `--kube-*-arg` flags of `skiff server`.
+#[derive(Args, Clone, Debug, Default)]
+pub struct ComponentArgs {
+    /// Flag for the API server, such as tls-min-version=VersionTLS13; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_apiserver_arg: Vec<String>,
+    /// Flag for the controller manager, such as terminated-pod-gc-threshold=100; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_controller_manager_arg: Vec<String>,
+    /// Flag for the scheduler, such as config=FILE; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_scheduler_arg: Vec<String>,
+    /// Flag for the cloud controller manager, which runs with --load-balancer-pool; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_cloud_controller_manager_arg: Vec<String>,
+}
+
+/// The validated settings of the control plane components.
+pub struct ComponentSettings {
+    /// The API server's gate.
+    pub gate: GateSettings,
+    /// The scheduler.
+    pub scheduler: (scheduler::Settings, Embedded),
+    /// The cloud controllers.
+    pub cloud: (cloud::Selection, Embedded),
+    controllers: (controllers::Config, Embedded),
+    service_account_credentials: bool,
+}
+
+/// The settings of authentication, flow control and admission.
+pub struct GateSettings {
+    methods: Methods,
+    limits: Limits,
+    tokens: TokenOptions,
+    admission: Arc<AdmissionSettings>,
+}
+
+impl ComponentArgs {
+    /// Validates all arguments, and applies the API server's to `config`. `has_pool` says whether the cloud controllers run.
+    pub fn parse(
+        &self,
+        config: &mut apiserver::Config,
+        cluster_cidrs: &[Range],
+        has_pool: bool,
+    ) -> Result<ComponentSettings> {
+        let elects = config.shared_store;
+        if !has_pool && !self.kube_cloud_controller_manager_arg.is_empty() {
+            tracing::warn!("--kube-cloud-controller-manager-arg has no effect without --load-balancer-pool");
+        }
+        let (flags, embedded) = self.controllers(elects).context("--kube-controller-manager-arg")?;
+        let node_ranges = Some(flags.node_ranges(cluster_cidrs)?);
+        let controllers =
+            controllers::Config { node_ranges, ..flags.config().context("--kube-controller-manager-arg")? };
+        Ok(ComponentSettings {
+            gate: self.apiserver(config).context("--kube-apiserver-arg")?,
+            scheduler: self.scheduler(elects).context("--kube-scheduler-arg")?,
+            cloud: self.cloud(elects).context("--kube-cloud-controller-manager-arg")?,
+            controllers: (controllers, embedded),
+            service_account_credentials: flags.use_service_account_credentials,
+        })
+    }
+
+    fn apiserver(&self, config: &mut apiserver::Config) -> Result<GateSettings> {
+        let mut args = self.kube_apiserver_arg.clone();
+        if !args.iter().any(|arg| arg.replace('_', "-").contains("kubelet-preferred-address-types=")) {
+            args.push(format!("kubelet-preferred-address-types={}", config.kubelet_address_types.join(",")));
+        }
+        let mut flags: ApiserverSettings = parse_args(&apiserver::options::PROGRAM, &args)?;
+        // Always accepted, so that the tokens of running pods stay valid when another issuer is set.
+        if !flags.service_account_issuer.iter().any(|issuer| issuer == ISSUER) {
+            flags.service_account_issuer.push(ISSUER.to_owned());
+        }
+        let methods = flags.methods(true)?;
+        warn_about_nodes(&methods);
+        *config = flags.apply(config.clone())?;
+        Ok(GateSettings {
+            methods,
+            limits: flags.limits(),
+            tokens: flags.token_options()?,
+            admission: flags.admission()?,
+        })
+    }
+
+    fn controllers(&self, elects: bool) -> Result<(ControllerSettings, Embedded)> {
+        use controllers::options::{PORT, PROGRAM};
+        Embedded::parse(&PROGRAM, &self.kube_controller_manager_arg, PORT, elects)
+    }
+
+    fn scheduler(&self, elects: bool) -> Result<(scheduler::Settings, Embedded)> {
+        use scheduler::options::{PORT, PROGRAM};
+        let (flags, embedded) =
+            Embedded::parse::<SchedulerSettings>(&PROGRAM, &self.kube_scheduler_arg, PORT, elects)?;
+        Ok((flags.apply(flags.file()?.settings_inside()?), embedded))
+    }
+
+    fn cloud(&self, elects: bool) -> Result<(cloud::Selection, Embedded)> {
+        use cloud::options::{PORT, PROGRAM};
+        let (flags, embedded) = Embedded::parse::<CloudSettings>(
+            &PROGRAM,
+            &self.kube_cloud_controller_manager_arg,
+            PORT,
+            elects,
+        )?;
+        Ok((flags.selection()?, embedded))
+    }
+}
+
+/// Warns of settings that keep nodes or the built-in components from working.
+fn warn_about_nodes(methods: &Methods) {
+    if !methods.allows_discovery() {
+        tracing::warn!(
+            "--kube-apiserver-arg: with anonymous-auth=false new nodes cannot join unless the server has a token (--token or --cluster-init)"
+        );
+    }
+    let authorizers = &methods.sign_in.authorizers;
+    for (kind, users) in [("Node", "nodes"), ("RBAC", "the scheduler, the controllers and joining nodes")] {
+        if !authorizers.has(kind) && !authorizers.has("AlwaysAllow") {
+            tracing::warn!(
+                "--kube-apiserver-arg: without the {kind} authorizer, {users} work only if another authorizer allows them"
+            );
+        }
+    }
+}
+
+impl ComponentSettings {
+    /// The controllers' configuration, without the server's certificates and addresses.
+    pub fn controllers(&self, server: &Arc<ApiServer>) -> (controllers::Config, Embedded) {
+        let ((config, embedded), server) = (self.controllers.clone(), server.clone());
+        let accounts = Accounts::in_process(move |name| server.client(gate::controller(name)));
+        (
+            controllers::Config { accounts: self.service_account_credentials.then_some(accounts), ..config },
+            embedded,
+        )
+    }
+}
+
+impl GateSettings {
+    /// The gate constructor for `ApiServer::start`. `keys` sign service account tokens.
+    pub fn build(
+        &self,
+        keys: Arc<TokenKeys>,
+        clock: Clock,
+        entropy: Entropy,
+    ) -> Result<impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> + use<>> {
+        let tokens = Tokens::with_keys(keys, ISSUER, entropy.clone()).with_options(&self.tokens);
+        let tokens = Arc::new(tokens.context("invalid service account signing key")?);
+        let config = GateConfig { clock, entropy, tokens, limits: self.limits };
+        Ok(gate::gate_with(config, self.methods.clone(), self.admission.clone()))
+    }
+}

@@ -1,0 +1,143 @@
+//! The log of a Skiff process: its filter, and its records as text or JSON on standard error.
+//!
+//! Control characters are escaped in both formats. Text from objects can then neither drive a terminal nor forge a
+//! record, whichever component logs it.
+
+mod json;
+mod moved_targets;
+
+use std::ffi::OsString;
+use std::fmt;
+use std::io::{self, Write};
+
+use api_machinery::clock::Clock;
+use api_machinery::terminal::escape;
+use clap::Args;
+use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
+use field_support::flags::CommandLine;
+use tracing::Event;
+use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent};
+use tracing_subscriber::{EnvFilter, Registry};
+
+/// The environment variable of `--logging-format`.
+pub const FORMAT_VARIABLE: &str = "SKIFF_LOGGING_FORMAT";
+
+/// The logging flags of every command.
+#[derive(Args, Clone, Debug)]
+pub struct LoggingFlags {
+    /// Log level (error, warn, info, debug, trace), or a filter such as `info,kubelet=debug`
+    #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
+    pub log_level: String,
+    /// Format of the log: text (the default) or json
+    #[arg(long, global = true, env = FORMAT_VARIABLE, value_enum, hide_possible_values = true)]
+    pub logging_format: Option<LogFormat>,
+}
+
+/// Installs the process's log, and logs the warnings of its command line.
+pub fn init(flags: &LoggingFlags, line: &CommandLine) {
+    let filter = EnvFilter::try_new(moved_targets::extend(&flags.log_level));
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new("info")))
+        .event_format(SelectedFormat { text: Format::default(), clock: Clock::system() })
+        .with_writer(|| EscapedStderr)
+        .with_filter_reloading();
+    let handle = log.reload_handle();
+    log.init();
+    on_log_directives(move |directives| {
+        let added = directives.split(',').skip(1).filter_map(|directive| directive.parse().ok());
+        let extend =
+            |filter: &mut EnvFilter| *filter = added.fold(std::mem::take(filter), EnvFilter::add_directive);
+        handle.modify(extend).expect("the subscriber is global");
+    });
+    let stock = line.json_log.map(|is_json| if is_json { LogFormat::Json } else { LogFormat::Text });
+    stock.or(flags.logging_format).into_iter().chain(component_formats(&line.words)).for_each(set_log_format);
+    extend_log_filter(&line.log_directives);
+    log_panics_as_records();
+    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+}
+
+/// The formats that flags such as `--kubelet-arg logging-format=json` select. They are applied before the components parse
+/// their arguments, so that the first record has the format too.
+fn component_formats(words: &[OsString]) -> Vec<LogFormat> {
+    let format = |word: &OsString| {
+        let word = word.to_str()?;
+        let argument = word.split_once("-arg=").map_or(word, |(_, argument)| argument);
+        match argument.trim_start_matches('-').replace('_', "-").strip_prefix("logging-format=")? {
+            "json" => Some(LogFormat::Json),
+            "text" => Some(LogFormat::Text),
+            _ => None,
+        }
+    };
+    words.iter().filter_map(format).collect()
+}
+
+/// The default hook prints plain text, which would break a JSON log.
+fn log_panics_as_records() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| match log_format() {
+        LogFormat::Json => tracing::error!(target: "skiff", "{panic}"),
+        LogFormat::Text => default(panic),
+    }));
+}
+
+/// Logs the error that terminates the process. In text, further lines such as a YAML excerpt are indented below the record.
+pub fn fatal(error: &anyhow::Error) {
+    let text = format!("{error:#}");
+    if log_format() == LogFormat::Json {
+        return tracing::error!(target: "skiff", "{text}");
+    }
+    let mut lines = text.lines();
+    tracing::error!(target: "skiff", "{}", lines.next().unwrap_or_default());
+    lines.for_each(|line| eprintln!("    {}", escape(line)));
+}
+
+/// Chooses the format for each record, since a configuration file may select it after the log was installed.
+struct SelectedFormat {
+    text: Format,
+    clock: Clock,
+}
+
+impl FormatEvent<Registry, DefaultFields> for SelectedFormat {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, Registry, DefaultFields>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        match log_format() {
+            LogFormat::Text => self.text.format_event(context, writer, event),
+            LogFormat::Json => json::write(&mut writer, event, self.clock.now().as_microsecond()),
+        }
+    }
+}
+
+/// Standard error for `tracing_subscriber`, which writes each record with one call.
+struct EscapedStderr;
+
+impl Write for EscapedStderr {
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(record);
+        let line = escape(text.strip_suffix('\n').unwrap_or(&text)) + "\n";
+        io::stderr().write_all(line.as_bytes())?;
+        Ok(record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn component_arguments_select_the_format() {
+        let formats =
+            |line: &str| component_formats(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        assert_eq!(formats("server --kubelet-arg logging-format=json"), [LogFormat::Json]);
+        assert_eq!(formats("server --kube-apiserver-arg=--logging_format=text"), [LogFormat::Text]);
+        assert!(formats("server --node-label a/logging-format=json --kubelet-arg v=2").is_empty());
+    }
+}

@@ -13,7 +13,7 @@ pub fn check(repository: &Path, packages: &[String]) -> Result<Vec<String>> {
         missing.extend(libraries(repository, &format!("--package={package}"))?.difference(&whole).cloned());
     }
     let finding =
-        |library| format!("crates/workspace-hack/Cargo.toml: too few features, some crate alone has {library}");
+        |library| format!("crates/testing/workspace-hack/Cargo.toml: too few features, some crate alone has {library}");
     Ok(missing.into_iter().map(finding).collect())
 }
 

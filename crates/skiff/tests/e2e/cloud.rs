@@ -1,5 +1,5 @@
 //! A cloud from end to end: kubelets with an external provider, `skiff cloud-controller-manager` with only its own
-//! permissions, and moto, a simulated AWS, on loopback. Cloud failures are tested in `crates/cloud`.
+//! permissions, and moto, a simulated AWS, on loopback. Cloud failures are tested in `crates/control/cloud`.
 
 use crate::components::{self, ELECTION, Node};
 use crate::machine::{Cluster, Form, NODE, installed, repository, until};

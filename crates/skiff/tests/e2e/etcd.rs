@@ -1,6 +1,6 @@
 //! The etcd of three servers: the loss of one member, two members and the leader, a corrupted member, and a server of
 //! another cluster. The history of clients of all servers must be linearizable throughout. Also an external etcd with a
-//! password. `crates/store` tests the same without servers.
+//! password. `crates/server/store` tests the same without servers.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test lives in real time")]
 

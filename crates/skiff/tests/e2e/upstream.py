@@ -3,7 +3,7 @@
     upstream.py KNOWN THEIRS OURS INVALID REQUESTS
 
 THEIRS and OURS are kubeconfigs. INVALID is a folder of objects that are not valid, with the errors that they get:
-crates/api-catalog/tests/it/invalid.rs says how it is written and holds Skiff to it, so only the stock server is asked
+crates/api/catalog/tests/it/invalid.rs says how it is written and holds Skiff to it, so only the stock server is asked
 here. REQUESTS is a folder of objects and requests that both get. KNOWN has the differences that are meant to be, each
 below its reason. Anything else that differs is printed, as is what is in KNOWN and no longer differs.
 """

@@ -98,7 +98,7 @@ fn nothing_differs_from_the_stock_server_without_a_reason() {
     let Some((cluster, ours)) = start_both("upstream", FEATURE_GATES) else { return };
     let said = cluster.inside(&format!(
         "out/clients/bin/python {DIRECTORY}/upstream.py {DIRECTORY}/upstream.txt {} {} \
-         crates/api-catalog/tests/fixtures/invalid {DIRECTORY}/upstream",
+         crates/api/catalog/tests/fixtures/invalid {DIRECTORY}/upstream",
         cluster.kubeconfig().display(),
         ours.display()
     ));

@@ -16,7 +16,7 @@ from .schemas import discover
 from .sequence import Outcome, Sequence, Session, poll, run_custom
 
 E2E = Path(__file__).resolve().parent.parent
-FIXTURES = E2E.parents[2] / "api-catalog/tests/fixtures/invalid"
+FIXTURES = E2E.parents[2] / "api/catalog/tests/fixtures/invalid"
 CUSTOM = ("", "CustomResource")
 CRD = ("apiextensions.k8s.io/v1", "CustomResourceDefinition")
 # How many sequences a kind gets in each round; other kinds get one.

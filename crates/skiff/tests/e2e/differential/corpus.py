@@ -63,7 +63,7 @@ def conforms(schema: Json, value: Json) -> bool:
 
 
 def parse_edit(pointer: str, text: str) -> Edit:
-    """An assignment of crates/api-catalog/tests/it/invalid.rs."""
+    """An assignment of crates/api/catalog/tests/it/invalid.rs."""
     past_the_end = 1 << 30
     names = [name.replace("~1", "/").replace("~0", "~") for name in pointer.split("/")[1:]]
     location = tuple(past_the_end if name == "-" else int(name) if name.isdigit() else name for name in names)

@@ -1,0 +1,222 @@
+//! Tests of configuration files and relative paths, with a small program.
+
+use clap::{Args, CommandFactory, Parser};
+
+use super::*;
+use crate::config_file::ConfigFileFlags;
+
+#[derive(Parser, Debug)]
+struct Program {
+    #[arg(long, global = true, default_value = "info")]
+    log_level: String,
+    #[command(subcommand)]
+    role: Role,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Role {
+    Server {
+        #[arg(long)]
+        port: Option<u16>,
+        #[command(flatten)]
+        node: Node,
+    },
+    Agent(Node),
+    Token {
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Node {
+    #[command(flatten)]
+    config: ConfigFileFlags,
+    #[arg(long, short = 'd', env = "TEST_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+    #[arg(long, value_delimiter = ',')]
+    label: Vec<String>,
+    #[arg(long, value_parser = ["vxlan", "none"])]
+    backend: Option<String>,
+    #[arg(long)]
+    mode: Option<String>,
+    #[arg(long)]
+    quiet: bool,
+    #[arg(long)]
+    token: Option<String>,
+    #[arg(long, conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    #[arg(long)]
+    kubelet_arg: Vec<String>,
+}
+
+/// Completes a line in `/home`, with these files below `/etc/skiff`. Words such as `A=b` before the command are variables.
+fn complete(files: &[(&str, &str)], line: &str) -> Result<(String, Vec<String>), String> {
+    let root = tempfile::tempdir().expect("a directory");
+    let directory = root.path().join("etc/skiff");
+    std::fs::create_dir_all(directory.join("config.yaml.d")).expect("created");
+    for (name, text) in files {
+        std::fs::write(directory.join(name), text).expect("written");
+    }
+    let variables = line.split(' ').map_while(|word| word.split_once('=').filter(|_| !word.starts_with('-')));
+    let environment: BTreeMap<OsString, OsString> =
+        variables.map(|(name, value)| (name.into(), value.into())).collect();
+    let words =
+        ["skiff"].into_iter().chain(line.split(' ').skip(environment.len())).map(OsString::from).collect();
+    let origin = Origin { environment, directory: "/home".into(), root: root.path().to_owned() };
+    let short = |text: &str| text.replace(&format!("{}/", directory.display()), "");
+    let line = CommandLine::complete(Program::command(), words, &origin)
+        .map_err(|error| short(&format!("{error:#}")))?;
+    Program::try_parse_from(line.words()).expect("a valid command line");
+    let words = line.words()[1..].join(OsStr::new(" ")).into_string().expect("text");
+    Ok((words, line.warnings.iter().map(|warning| short(warning)).collect()))
+}
+
+fn words(files: &[(&str, &str)], line: &str) -> String {
+    complete(files, line).expect(line).0
+}
+
+#[test]
+fn drop_ins_replace_or_append_in_the_order_of_their_names() {
+    let files = [
+        ("config.yaml", "label: [a]\nport: 1\nmode: 0644\nquiet: yes\nbackend: none\nlog-level: debug\n"),
+        ("config.yaml.d/20.yml", "label+: d\nquiet: \"false\"\nbackend: ''\n"),
+        ("config.yaml.d/10.yaml", "label+:\n- b\n- c\nport: 2\n"),
+        ("config.yaml.d/30.yaml.bak", "nonsense"),
+        ("config.yaml.d/40.yaml", "# empty\n"),
+    ];
+    assert_eq!(
+        words(&files, "server"),
+        "server --label=a --label=b --label=c --label=d --log-level=debug --mode=0644 --port=2"
+    );
+    assert_eq!(words(&[("config.yaml.d/a.yaml", "quiet: true")], "agent"), "agent --quiet");
+    assert_eq!(words(&[], "agent"), "agent");
+}
+
+#[test]
+fn the_command_line_wins_and_then_the_environment() {
+    let files = [("config.yaml", "label: [a, b]\ndata-dir: /file\ntoken: secret\nlog-level: debug")];
+    assert_eq!(
+        words(&files, "TEST_DATA_DIR=env --log-level warn agent --label c --token-file /t"),
+        "--log-level warn agent --data-dir=/home/env --label c --token-file /t"
+    );
+    assert!(words(&files, "TEST_DATA_DIR=env agent -d/typed").ends_with("--token=secret -d/typed"));
+    assert_eq!(words(&files, "token"), "token --data-dir=/file");
+    assert_eq!(words(&files, &format!("{}=1 agent", supervised::VARIABLE)), "agent");
+}
+
+#[test]
+fn paths_become_absolute() {
+    assert_eq!(
+        words(
+            &[("config.yaml", "token-file: ./t")],
+            "agent -d=../data --mode x --kubelet-arg config=k.yaml --kubelet-arg=max-pods=9 --kubelet-arg=log-file=-"
+        ),
+        "agent --token-file=/home/t -d=/data --mode x --kubelet-arg config=/home/k.yaml --kubelet-arg=max-pods=9 \
+         --kubelet-arg=log-file=-"
+    );
+}
+
+#[test]
+fn an_agent_skips_the_settings_of_a_server() {
+    let warning = "config.yaml: line 1: port: skipped, since only `skiff server` has this flag";
+    assert_eq!(
+        complete(&[("config.yaml", "port: 1")], "agent"),
+        Ok(("agent".to_owned(), vec![warning.to_owned()]))
+    );
+}
+
+#[test]
+fn a_later_error_is_traced_to_its_line() {
+    let root = tempfile::tempdir().expect("a directory");
+    std::fs::write(root.path().join("c.yaml"), "kubelet-arg:\n- max-pods=1\n- foo=2\n").expect("written");
+    let origin = Origin { environment: BTreeMap::new(), directory: root.path().to_owned(), root: "/".into() };
+    let words = ["skiff", "agent", "-c", "c.yaml"].map(OsString::from).to_vec();
+    let line = CommandLine::complete(Program::command(), words, &origin).expect("valid");
+    let locate = |message: &'static str| format!("{:#}", line.locate(anyhow::anyhow!(message)));
+    assert!(locate("--kubelet-arg: no flag foo").contains("c.yaml: line 3: kubelet-arg: --kubelet-arg"));
+    assert_eq!(locate("--label: invalid"), "--label: invalid");
+}
+
+#[test]
+fn errors_name_the_file_the_line_and_the_key() {
+    for (text, expected) in [
+        ("quiet: true\nlabels:\n- a", "config.yaml: line 2: labels: unknown setting; did you mean label?"),
+        ("data_dir: /d", "line 1: data_dir: unknown setting; did you mean data-dir?"),
+        ("config: /other", "line 1: config: unknown setting"),
+        ("\n\nport: many", "config.yaml: line 3: port: invalid digit"),
+        ("port: [1, 2]", "line 1: port: takes a single value"),
+        ("quiet: maybe", "line 1: quiet: must be true or false"),
+        ("backend: x", "line 1: backend: must be one of vxlan, none"),
+        ("label:\n- a\n- b: c", "config.yaml: yaml: line 3: label: expected a value or a list"),
+        ("port: 1\nport: 2", "config.yaml: yaml: line 2"),
+        ("- port", "expected lines of the form"),
+    ] {
+        let error = complete(&[("config.yaml", text)], "server").expect_err(text);
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    assert!(
+        complete(&[], "server -c none.yaml").expect_err("missing").contains("cannot read /home/none.yaml")
+    );
+}
+
+#[test]
+fn k3s_flags_are_classed_by_their_last_value() {
+    let files = [
+        (
+            "config.yaml",
+            "secrets-encryption: yes\nrootless: true\nprotect-kernel-defaults: true\ndebug: true\ndocker: true",
+        ),
+        (
+            "config.yaml.d/a.yaml",
+            "rootless: false\nkubelet-arg: [max-pods=9]\npause-image: a\nagent-token: ''",
+        ),
+    ];
+    let (words, warnings) =
+        complete(&files, "server --docker=false --snapshotter overlayfs --quiet=true -v 0").expect("valid");
+    assert_eq!(
+        words,
+        "server --log-level=debug --kubelet-arg=protect-kernel-defaults=true --kubelet-arg=max-pods=9 --quiet"
+    );
+    assert_eq!(
+        warnings,
+        [
+            "config.yaml.d/a.yaml: line 3: pause-image: has no effect: the sandbox image is built in, and never pulled"
+        ]
+    );
+    let (words, _) = complete(&[], "agent --debug --log-level warn --quiet=false").expect("valid");
+    assert_eq!(words, "agent --log-level warn");
+}
+
+#[test]
+fn all_problems_are_reported_at_once_and_quote_no_token() {
+    let files =
+        [("config.yaml", "agent-token: sesame\nport: x\nlabels: a\nselinux: maybe\nwith_node_id: true")];
+    let error =
+        complete(&files, "server --rootless --vpn-auth joinKey=sesame --etcd-arg").expect_err("refused");
+    for expected in [
+        "line 1: agent-token: not supported: agents join with bootstrap tokens",
+        "line 2: port: invalid digit",
+        "line 3: labels: unknown setting",
+        "line 4: selinux: must be true or false",
+        "line 5: with_node_id: unknown setting; did you mean with-node-id?",
+        "--rootless: not supported",
+        "--vpn-auth: not supported",
+        "--etcd-arg: needs a value",
+    ] {
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+    assert!(!error.contains("sesame"), "{error}");
+    let (_, warnings) = complete(&[("config.yaml", "agent-token: a")], "agent").expect("skipped");
+    assert_eq!(warnings, ["config.yaml: line 1: agent-token: skipped, since only a server has this flag"]);
+}
+
+#[test]
+fn the_manual_names_every_k3s_flag() {
+    let page = include_str!("../../../../../docs/coming-from-k3s.md");
+    let names: Vec<&str> = k3s::flags().map(|flag| flag.name).collect();
+    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "a flag is listed twice");
+    for name in names {
+        assert!(page.contains(&format!("`{name}`")), "{name}");
+    }
+}

@@ -1,0 +1,138 @@
+//! Which PersistentVolume each PVC volume of each pod has. The records are in the pods' directories, so a restarted kubelet
+//! knows a volume's users before it has set any of them up, and without the API server.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use pod_rules::volumes::annotation;
+use serde::{Deserialize, Serialize};
+
+use super::VolumeManager;
+use crate::files;
+use crate::pod::uid;
+
+const VERSION: u32 = 1;
+/// Below a pod's directory. Has each volume's link, and beside it the record.
+const CLAIMS_DIR: &str = "volumes/kubernetes.io~claim";
+const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
+
+/// Volumes that earlier releases set up have none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ClaimRecord {
+    version: u32,
+    pub persistent_volume: String,
+    /// The path of a `local` PersistentVolume.
+    pub local_path: Option<PathBuf>,
+    /// The group that the PersistentVolume's annotation adds to the pod's containers.
+    pub gid: Option<i64>,
+}
+
+impl ClaimRecord {
+    pub fn of(volume: &PersistentVolume) -> Self {
+        let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+        Self {
+            version: VERSION,
+            persistent_volume: volume.metadata.name.clone().unwrap_or_default(),
+            local_path: local.map(|local| PathBuf::from(&local.path)),
+            gid: annotation(&volume.metadata, GID_ANNOTATION).and_then(|gid| gid.parse().ok()),
+        }
+    }
+
+    pub fn read(pod_dir: &Path, volume: &str) -> io::Result<Option<Self>> {
+        Self::read_file(&record_file(pod_dir, volume))
+    }
+
+    fn read_file(file: &Path) -> io::Result<Option<Self>> {
+        match std::fs::read(file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Some(serde_json::from_slice(&text?)?)),
+        }
+    }
+
+    pub fn write(&self, pod_dir: &Path, volume: &str) -> io::Result<()> {
+        if Self::read(pod_dir, volume)?.as_ref() == Some(self) {
+            return Ok(());
+        }
+        host::files::make_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
+        host::files::write_atomic(&record_file(pod_dir, volume), &serde_json::to_vec(self)?, 0o600)
+    }
+}
+
+/// Volume names have no dots, so this is never the name of a link.
+fn record_file(pod_dir: &Path, volume: &str) -> PathBuf {
+    pod_dir.join(CLAIMS_DIR).join(format!("{volume}.json"))
+}
+
+fn is_record(entry: &Path) -> bool {
+    entry.extension().is_some_and(|extension| extension == "json")
+}
+
+impl VolumeManager {
+    /// The groups that the pod's PersistentVolumes add to its containers. NFS provisioners grant access that way.
+    pub fn supplemental_groups(&self, pod: &Pod) -> io::Result<Vec<i64>> {
+        let mut groups = Vec::new();
+        for entry in files::list(&self.paths.pod_dir(uid(pod)).join(CLAIMS_DIR))? {
+            if is_record(&entry) {
+                groups.extend(ClaimRecord::read_file(&entry)?.and_then(|record| record.gid));
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Whether another pod has this PersistentVolume, or is setting it up.
+    pub(super) fn is_claimed_by_another_pod(&self, pod: &Pod, persistent_volume: &str) -> io::Result<bool> {
+        for entry in self.claim_files_of_other_pods(pod)?.iter().filter(|entry| is_record(entry)) {
+            if ClaimRecord::read_file(entry)?
+                .is_some_and(|record| record.persistent_volume == persistent_volume)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether another pod has finished setting up a local volume with this path.
+    pub(super) fn is_mounted_by_another_pod(&self, pod: &Pod, local_path: &Path) -> io::Result<bool> {
+        for link in self.claim_files_of_other_pods(pod)?.iter().filter(|entry| entry.is_symlink()) {
+            let recorded =
+                ClaimRecord::read_file(&link.with_extension("json"))?.and_then(|record| record.local_path);
+            if recorded.or_else(|| std::fs::read_link(link).ok()).as_deref() == Some(local_path) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn claim_files_of_other_pods(&self, pod: &Pod) -> io::Result<Vec<PathBuf>> {
+        let own = self.paths.pod_dir(uid(pod));
+        let mut found = Vec::new();
+        for pod_dir in files::list(&self.paths.pods_dir())? {
+            if pod_dir != own && pod_dir.is_dir() {
+                found.extend(files::list(&pod_dir.join(CLAIMS_DIR))?);
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_version_1_are_read() {
+        let pod_dir = tempfile::tempdir().unwrap();
+        let directory = pod_dir.path().join("volumes/kubernetes.io~claim");
+        std::fs::create_dir_all(&directory).unwrap();
+        let text = include_str!("../../../../skiff/tests/fixtures/node-state/claim.json");
+        std::fs::write(directory.join("data.json"), text).unwrap();
+        let volume = serde_json::json!({
+            "metadata": {"name": "disk", "annotations": {GID_ANNOTATION: "4000"}}, "spec": {"local": {"path": "/mnt"}},
+        });
+        let expected = ClaimRecord::of(&serde_json::from_value(volume).unwrap());
+        assert_eq!(ClaimRecord::read(pod_dir.path(), "data").unwrap(), Some(expected));
+        assert_eq!(ClaimRecord::read(pod_dir.path(), "other").unwrap(), None);
+    }
+}

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::Context;
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use cloud::service_lb::{Mode, Settings};
-use api_client::Context;
 use host::arp::{ArpSocket, PacketSocket};
 
 use crate::flags::ServerFlags;

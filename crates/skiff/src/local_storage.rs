@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 use api_client::Api;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
-use transport::retry::Backoff;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 const RETRY: Backoff = Backoff::from_millis(1000, 60_000);
 

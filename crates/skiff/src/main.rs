@@ -1,12 +1,11 @@
 //! The binary: flags and wiring only. Each component is in a crate of its own.
 
 mod agent;
-mod component_args;
-mod cli_tools;
-mod logging;
 mod bench;
 mod checks;
 mod cli;
+mod cli_tools;
+mod component_args;
 mod components;
 #[cfg(test)]
 mod flag_reference;
@@ -14,6 +13,7 @@ mod flags;
 mod high_availability;
 mod load_balancers;
 mod local_storage;
+mod logging;
 mod node_name;
 mod node_process;
 mod policy_enforcement;

@@ -12,9 +12,9 @@ use anyhow::{Context, Result};
 use api_client::options::log_format;
 use host::process::Daemon;
 use k8s_openapi::api::core::v1::Node;
-use transport::retry::Backoff;
 use settings::supervised;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use crate::flags::AgentFlags;
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use api_client::Context;
+use api_client::options::{BaseContext, refuse_url_credentials};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
@@ -13,8 +15,6 @@ use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
-use api_client::Context;
-use api_client::options::{BaseContext, refuse_url_credentials};
 use controllers::certificates::ApiServers;
 use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;

@@ -12,8 +12,9 @@ pub fn check(repository: &Path, packages: &[String]) -> Result<Vec<String>> {
     for package in packages {
         missing.extend(libraries(repository, &format!("--package={package}"))?.difference(&whole).cloned());
     }
-    let finding =
-        |library| format!("crates/testing/workspace-hack/Cargo.toml: too few features, some crate alone has {library}");
+    let finding = |library| {
+        format!("crates/testing/workspace-hack/Cargo.toml: too few features, some crate alone has {library}")
+    };
     Ok(missing.into_iter().map(finding).collect())
 }
 

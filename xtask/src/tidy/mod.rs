@@ -37,7 +37,7 @@ pub fn run(repository: &Path, bless: bool) -> Result<()> {
 /// Prints only the import cycles, of one crate or of all.
 pub fn print_cycles(repository: &Path, only: Option<&str>) -> Result<()> {
     let mut files = sources(repository)?;
-    files.retain(|file| only.is_none_or(|name| file.iter().take(2).any(|part| part == name)));
+    files.retain(|file| only.is_none_or(|name| file.iter().take(3).any(|part| part == name)));
     let findings = cycles::check(repository, &files)?;
     findings.iter().for_each(|finding| println!("{finding}"));
     ensure!(findings.is_empty(), "{} import cycles", findings.len());

@@ -97,7 +97,9 @@ impl Bucket {
         };
         let connector = match &flags.etcd_s3_endpoint_ca {
             _ if scheme == "http" => Connector::plain(),
-            _ if flags.etcd_s3_skip_ssl_verify => Connector::with_tls(api_client::connect::any_certificate()?),
+            _ if flags.etcd_s3_skip_ssl_verify => {
+                Connector::with_tls(api_client::connect::any_certificate()?)
+            }
             Some(path) => Connector::trusting(path).context("--etcd-s3-endpoint-ca")?,
             None => {
                 let system = SYSTEM_CAS.map(Path::new).into_iter().find(|path| path.exists());

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use api_client::Context;
+use api_client::events::Recorder;
+use api_client::problem::{self, ProblemReporter};
 use api_machinery::clock::Clock;
 use api_machinery::cron::Schedule;
 use apiserver::dump::DumpSource;
 use bytes::Bytes;
-use api_client::Context;
-use api_client::events::Recorder;
-use api_client::problem::{self, ProblemReporter};
 use datastore::Datastore;
 use instrumentation::{API_SERVER, Counter, Gauge};
 use jiff::Timestamp;

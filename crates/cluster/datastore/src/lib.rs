@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::identity::Identity;
+use api_client::options::refuse_url_credentials;
 use apiserver::Foreign;
 use apiserver::catalog::Catalog;
 use clap::{ArgAction, Args};
-use api_client::identity::Identity;
-use api_client::options::refuse_url_credentials;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, EMBEDDED_STORE, ENCRYPTION_KEYS};
 use rustls::pki_types::CertificateDer;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 use api_client::options::refuse_url_credentials;
+use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use settings::command_line::Origin;
 

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use clap::{Args, ValueEnum};
 use api_client::Api;
 use api_client::identity::Identity;
 use api_client::kubeconfig::Endpoint;
 use api_client::options::{BaseContext, refuse_url_credentials};
+use clap::{Args, ValueEnum};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
 use small_code::SpawnBoxed;

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use api_client::identity::Identity;
 use http::header::CONTENT_TYPE;
 use pki::rotation::{CertificateInfo, certificates};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
+use transport::retry::Backoff;
 
 use crate::discovery::JOIN_PATH;
 use crate::token::sha256;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use api_client::Api;
 use api_client::Context;
 use api_client::identity::Identity;
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
 use controllers::certificates::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK};
 use futures::TryStreamExt as _;
 use instrumentation::certificates::{CLIENT_RENEW_ERRORS, SERVER_RENEW_ERRORS};
@@ -22,8 +22,8 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
-use transport::retry::Backoff;
 use tokio::sync::Notify;
+use transport::retry::Backoff;
 use x509_parser::extensions::GeneralName;
 
 use crate::authority::renewal_marker;

@@ -9,8 +9,8 @@ use controllers::bootstrap_tokens::cluster_info::signature;
 use http_body_util::BodyExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
-use transport::retry::Backoff;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use crate::token::{CaPin, JoinToken};
 

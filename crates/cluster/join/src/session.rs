@@ -5,16 +5,16 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use api_machinery::entropy::Entropy;
-use api_machinery::terminal::escape;
 use api_client::failover::API_SERVER_NAME;
 use api_client::kubeconfig::Endpoint;
 use api_client::options::BaseContext;
+use api_machinery::entropy::Entropy;
+use api_machinery::terminal::escape;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 pub use crate::discovery::CLUSTER_INFO_OPERATION as CLUSTER_INFO;
 use crate::discovery::{self, JOIN_PATH};

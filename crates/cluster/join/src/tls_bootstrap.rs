@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use api_client::identity::Identity;
 use api_client::kubeconfig::{Endpoint, Kubeconfig};
 use api_client::options::BaseContext;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use small_code::SpawnBoxed;
 
 use crate::agent::unusable;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::Api;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use api_client::Api;
 use controllers::bootstrap_tokens::{NAMESPACE, TYPE};
 use data_dir::layout::{ADMIN_KUBECONFIG, CA, NODE_TOKEN};
 use jiff::Timestamp;

@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use api_machinery::range::Range;
 use api_client::informer::{Informer, Selection};
 use api_client::tunnel::targets::Targets;
 use api_client::tunnel::{self, Config};
 use api_client::{Api, Context};
+use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;

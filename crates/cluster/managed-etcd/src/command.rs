@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api_client::options::BaseContext;
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
-use api_client::options::BaseContext;
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use small_code::StableSort;

@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 use api_client::options::refuse_url_credentials;
+use clap::Args;
 use data_dir::checks::has_embedded_store;
 use data_dir::layout::MARKER;
 use join::server_token::ServerToken;

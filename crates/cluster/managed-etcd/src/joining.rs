@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use data_dir::layout::{CA, NODE_TOKEN};
 use join::session::Session;
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use store::{EtcdAdmin, EtcdMember, EtcdTls};
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::files::{self, Files, Record};
 use crate::membership::Membership;

@@ -7,10 +7,10 @@ use std::fmt;
 use std::time::Duration;
 
 use api_machinery::terminal::escape;
-use transport::retry::Backoff;
 use small_code::CollectBTree;
 use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::plan::{self, Obstacle};
 use crate::protocol::{Candidate, peer_url};

@@ -12,9 +12,9 @@ use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
+use transport::retry::Backoff;
 
 use crate::membership::{ChangeError, Membership};
 use crate::plan::Obstacle;

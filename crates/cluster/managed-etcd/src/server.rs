@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use apiserver::join::JoinHandler;
 use api_client::options::{BaseContext, refuse_url_credentials};
+use apiserver::join::JoinHandler;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;

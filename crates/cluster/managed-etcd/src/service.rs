@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use api_client::Api;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
 use apiserver::join::JoinHandler;
-use api_client::Api;
 use futures::future::BoxFuture;
 use join::authority::AUTHORITIES;
 use join::server_token::{Prover, TokenKey};

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use api_client::options::BaseContext;
 use host::process::Identity;
-use transport::retry::Backoff;
 use store::EtcdMember;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::files::{Files, Record};
 use crate::joining::CATCH_UP_TIMEOUT;

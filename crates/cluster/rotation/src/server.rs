@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use apiserver::ApiServer;
 use api_client::Context;
+use apiserver::ApiServer;
 use data_dir::layout::{CA, ENCRYPTION_KEYS};
 use pki::{Pki, Stage};
 use store::{Store, StoreError};

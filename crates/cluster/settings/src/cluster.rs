@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::{Api, Context};
 use api_machinery::range::Range;
 use clap::Args;
-use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
+use transport::retry::Backoff;
 
 use crate::addressing::AddressingFlags;
 use crate::recorded::Recorded;

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use api_machinery::names::{is_qualified_name, is_valid_label_value};
-use clap::Args;
 use api_client::informer::{Change, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::names::{is_qualified_name, is_valid_label_value};
+use clap::Args;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use kube::api::{Patch, PatchParams};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The annotations with the labels and taints that flags have set, separated by commas.

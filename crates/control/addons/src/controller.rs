@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result, bail};
 use api_client::Context;
 use api_client::events::{EventType, Recorder};
 use host::notify::Watch;
-use transport::retry::Backoff;
 use small_code::StableSort;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::addon::{Addon, Problem, delete_objects};
 use crate::api::{Location, ObjectClient};

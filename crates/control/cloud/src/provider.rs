@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use api_client::ObjectKey;
+use async_trait::async_trait;
 
 /// A failed provider call, classified by how to retry it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

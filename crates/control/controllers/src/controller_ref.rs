@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use api_machinery::selector::LabelSelector;
 use api_client::Api;
 use api_client::api::Object;
+use api_machinery::selector::LabelSelector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams};
 use pod_rules::labels;

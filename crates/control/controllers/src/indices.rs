@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use api_client::ObjectKey;
 use api_client::api::Object;
 use api_client::informer::{Index, Informer};
+use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, ObjectMeta};
 use pod_rules::labels::{self, Labels};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use api_machinery::selector::SelectorError;
 use api_client::events::{EventType, Recorder};
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::selector::SelectorError;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::DeleteParams;

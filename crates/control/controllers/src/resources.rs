@@ -17,10 +17,10 @@ use api_client::{Context, ObjectKey};
 use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject};
-use transport::retry::Backoff;
 use small_code::{CollectBTree, SpawnBoxed, StableSort};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use crate::any_kind::AnyInformer;
 use crate::informers::Informers;

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_machinery::selector::LabelSelector;
 use api_client::api::{Decode, Object};
 use api_client::informer::Informer;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::selector::LabelSelector;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use api_machinery::selector::LabelSelector;
 use api_client::ObjectKey;
+use api_machinery::selector::LabelSelector;
 use jiff::Timestamp;
 use pod_rules::labels;
 use small_code::StableSort;

@@ -8,8 +8,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use api_client::ObjectKey;
+use api_machinery::selector::{LabelSelector, Operator, Requirement};
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::labels::{self, Labels};
 use small_code::CollectBTree;

@@ -12,9 +12,9 @@ use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use transport::retry::Backoff;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
+use transport::retry::Backoff;
 
 use crate::forward::{Forwarder, Upstreams};
 use crate::namespaces_and_nodes::NamespacesAndNodes;

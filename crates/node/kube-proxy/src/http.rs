@@ -11,12 +11,12 @@ use http_body_util::Full;
 use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
+use transport::retry::Backoff;
 
 /// Limit on concurrent connections per port.
 const MAX_CONNECTIONS: usize = 64;

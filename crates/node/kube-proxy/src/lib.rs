@@ -3,8 +3,8 @@
 //!
 //! Deliberately absent: pods (EndpointSlices have all that matters) and routing to pods (the pod network's job).
 
-pub mod change_tracker;
 pub mod announcer;
+pub mod change_tracker;
 pub mod cleanup;
 pub mod conntrack;
 mod egress_only;
@@ -39,9 +39,9 @@ use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::jiff::Timestamp;
-use transport::retry::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use change_tracker::{ChangeTracker, MAX_TRIGGERS};
 use conntrack::StaleFlow;

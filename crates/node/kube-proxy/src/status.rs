@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::rfc3339_micro;
 use api_client::Context;
+use api_machinery::clock::rfc3339_micro;
 use hyper::StatusCode;
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;

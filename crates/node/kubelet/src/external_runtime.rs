@@ -8,9 +8,9 @@ use std::sync::Arc;
 use api_client::events::EventType;
 use cri::messages::StringMap;
 use host::process::{LinuxRunner, Runner as _};
-use transport::retry::Backoff;
 use serde_json::Value;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::config::Config;

@@ -12,11 +12,11 @@ use cri::messages::PodSandboxState;
 use host::ip_family::IpFamily;
 use host::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
+use transport::retry::Backoff;
 
 use crate::files;
 use crate::network::{CNI_VERSION, NAME};

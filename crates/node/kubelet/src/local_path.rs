@@ -13,9 +13,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, DIRECTORY, Removal, removal_key};
 use pod_rules::volumes;
-use transport::retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::paths::Paths;
 

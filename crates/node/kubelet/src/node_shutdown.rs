@@ -9,8 +9,8 @@ use api_client::events::EventType;
 use futures::future::join_all;
 use host::logind::{Inhibitor, Logind, LogindPaths};
 use k8s_openapi::api::core::v1::Pod;
-use transport::retry::Backoff;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::config::shutdown::Settings;
 use crate::events::EventRecorder;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
-use transport::retry::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::metrics::{PLEG_LAST_SEEN, PLEG_RELIST_DURATION, PLEG_RELIST_INTERVAL};
 use crate::runtime::{Changed, POD_UID, Runtime};

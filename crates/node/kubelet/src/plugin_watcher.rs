@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use api_client::Context;
 use grpc::Connection;
 use host::notify::Watch;
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use transport::retry::Backoff;
 
 use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
 use crate::csi::{CsiManager, INFO_TIMEOUT, registration};

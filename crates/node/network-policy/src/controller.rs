@@ -12,9 +12,9 @@ use api_client::{Api, Context};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
-use transport::retry::Backoff;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
+use transport::retry::Backoff;
 
 use crate::gate::{EnforcementStatus, StartGate};
 use crate::kernel::{self, Error, PolicyTable};

@@ -17,8 +17,8 @@ use host::nft::NftError;
 use host::process::ProcessError;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
-use transport::retry::Backoff;
 use tokio::sync::Notify;
+use transport::retry::Backoff;
 
 const TABLE: &str = "filter";
 const RETRY: Backoff = Backoff::from_millis(500, 60_000);

@@ -23,10 +23,10 @@ use host::links::{self, Change, LinkError, Monitor, Underlay};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
-use transport::retry::Backoff;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use plan::{DEVICE, MAC_ANNOTATION, PROTOCOL};
 pub use plan::{Mode, pod_mtu};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use http::StatusCode;
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::task::{JoinError, JoinSet};
+use transport::retry::Backoff;
 
 use crate::config::Config;
 use crate::error::StartError;

@@ -14,7 +14,6 @@
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
 mod admission;
-pub mod traces;
 mod admission_chain;
 mod aggregation;
 mod allocation;
@@ -62,6 +61,7 @@ pub mod storage_keys;
 mod telemetry;
 pub mod tls;
 pub mod tokens;
+pub mod traces;
 pub mod types;
 pub mod watch;
 mod webhooks;

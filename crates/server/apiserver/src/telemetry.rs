@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use crate::traces::{Span, SpanKind, TraceContext, Tracer, TracingConfig};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use api_machinery::status::ApiError;
@@ -16,7 +17,6 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use jiff::Timestamp;
 use serde_json::Value;
-use crate::traces::{Span, SpanKind, TraceContext, Tracer, TracingConfig};
 
 use crate::types::{Body, Decision, PeerAddress, RequestBody, RequestInfo, UserInfo};
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_client::{CallError, Webhook};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::cache::Digest;
 

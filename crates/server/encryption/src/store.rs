@@ -12,7 +12,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use transport::retry::Backoff;
 use small_code::SpawnBoxedInSet;
 use store::{
     Compare, DATA_KEYS_PREFIX, EncryptionKey, Item, ListOptions, Listing, Op, Outcome, PROVIDER_PREFIX,
@@ -21,6 +20,7 @@ use store::{
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::config::ConfigFile;
 use crate::metrics;

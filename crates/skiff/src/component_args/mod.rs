@@ -8,6 +8,8 @@ mod tests;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use api_client::options::{Embedded, parse_args};
+use api_client::service_account::Accounts;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
@@ -19,8 +21,6 @@ use apiserver::tokens::{TokenKeys, TokenOptions, Tokens};
 use apiserver::types::{Gate, Lookup};
 use clap::Args;
 use cloud::options::CloudSettings;
-use api_client::options::{Embedded, parse_args};
-use api_client::service_account::Accounts;
 use controllers::options::ControllerSettings;
 use scheduler::options::SchedulerSettings;
 

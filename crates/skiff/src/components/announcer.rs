@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 use api_client::options::BaseContext;
+use clap::Args;
 use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
-use cloud::options::CloudControllerManagerFlags;
 use api_client::Context;
 use api_client::health::HealthError;
 use api_client::kubeconfig::Kubeconfig;
 use api_client::options::{BaseContext, LeaderElection, SecureServing, run_as_leader};
 use api_client::service_account::Accounts;
+use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
 use instrumentation::Component;
 use scheduler::options::KubeSchedulerFlags;

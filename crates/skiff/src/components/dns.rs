@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 use api_client::options::BaseContext;
+use clap::Args;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;

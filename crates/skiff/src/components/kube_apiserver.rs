@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use api_client::identity::Identity;
+use api_client::reload::Reloading;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
 use apiserver::gate::{self, GateConfig};
 use apiserver::options::KubeApiserverFlags;
 use apiserver::{ApiServer, Dependencies, ProxyClient};
-use api_client::identity::Identity;
-use api_client::reload::Reloading;
 use datastore::DatastoreFlags;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

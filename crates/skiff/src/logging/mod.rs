@@ -10,10 +10,10 @@ use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, Write};
 
+use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
 use api_machinery::clock::Clock;
 use api_machinery::terminal::escape;
 use clap::Args;
-use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
 use field_support::flags::CommandLine;
 use tracing::Event;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};

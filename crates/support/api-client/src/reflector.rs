@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use kube::api::{ListParams, WatchParams};
 use kube::core::WatchEvent;
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::retry::Backoff;
 
 use crate::ObjectKey;
 use crate::api::ListWatch;

@@ -1,9 +1,9 @@
 //! Byte-stream helpers shared by all servers and clients. Nothing here knows Kubernetes or HTTP.
 
 pub mod accept;
-pub mod retry;
 pub mod cork;
 pub mod fair;
 pub mod relay;
+pub mod retry;
 pub mod stream;
 pub mod tls;

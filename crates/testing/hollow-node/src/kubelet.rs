@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api_machinery::duration;
 use api_client::Api;
 use api_client::controller::{self, Next};
 use api_client::informer::{Informer, Selection};
 use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
+use api_machinery::duration;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use serde_json::{Value, json};

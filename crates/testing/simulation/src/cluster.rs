@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_client::Context;
+use api_client::lease::run_while_leading;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::gate::{GateConfig, cluster_gate};
@@ -13,8 +15,6 @@ use apiserver::limits::Limits;
 use apiserver::tokens::{TokenError, Tokens};
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Config, Dependencies};
-use api_client::Context;
-use api_client::lease::run_while_leading;
 use hollow_node::{HollowNode, NodeScript};
 use http::{Request, StatusCode};
 use store::simdisk::SimDisk;

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api_client::informer::Informer;
 use api_machinery::clock::{Clock, rfc3339};
 use apiserver::egress::Egress;
 use apiserver::exchange::Exchanged;
 use apiserver::proxy::{KubeletAddress, KubeletError, Kubelets};
 use apiserver::types::RequestBody;
 use bytes::Bytes;
-use api_client::informer::Informer;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use k8s_openapi::api::core::v1::Pod;

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 use api_client::informer::{Change, Informer, Selection};
 use api_client::kubeconfig::Kubeconfig;
 use api_client::options::BaseContext;
 use api_client::{Api, Context};
+use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript};
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use api_client::connect;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use api_client::connect;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, Request};
 use http_body_util::BodyExt;

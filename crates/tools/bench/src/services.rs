@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Args;
 use api_client::options::BaseContext;
+use clap::Args;
 use futures::FutureExt;
 use host::links::{self, Change};
 use host::network::NodeRanges;

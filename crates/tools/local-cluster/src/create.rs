@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use clap::Args;
 use api_client::Api;
 use api_client::informer::{Informer, Selection};
+use clap::Args;
 use data_dir::layout::SHARED;
 use k8s_openapi::api::core::v1::Node;
 use pod_network::options::PodNetwork;

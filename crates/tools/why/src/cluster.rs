@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use api_machinery::clock::Clock;
 use api_client::problem::{self, Problem};
+use api_machinery::clock::Clock;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api_client::kubeconfig::Kubeconfig;
 use api_machinery::{decode, names};
 use clap::Args;
-use api_client::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::quantity::{Notation, Quantity};
 use api_client::ObjectKey;
+use api_machinery::quantity::{Notation, Quantity};
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::gate::{GateConfig, cluster_gate};
@@ -11,7 +12,6 @@ use apiserver::limits::Limits;
 use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
-use api_client::Context;
 use serde_json::Value;
 use store::simdisk::SimDisk;
 use store::{EmbeddedStore, Options};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use api_machinery::range::Range;
-use clap::{ArgAction, Args};
 use api_client::Context;
 use api_client::options::{LeaderElection, SecureServing, interval, read_yaml};
+use api_machinery::range::Range;
+use clap::{ArgAction, Args};
 use field_support::flags::Program;
 
 use crate::environment::Environment;

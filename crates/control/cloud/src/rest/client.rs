@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use transport::retry::Backoff;
 use serde_json::Value;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use super::errors::failure;
 use super::token::Identity;

@@ -21,11 +21,11 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
 use pod_rules::node_services::{has_service_lb_condition, ingress, is_serving};
-use transport::retry::Backoff;
 use serde_json::Value;
 use small_code::CollectBTree;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::informers::follow;
 use plan::{Assignment, Cluster, NodeFacts, PORT_CONFLICT, Problem};

@@ -1,7 +1,7 @@
 //! Tests of the volume plan.
 
-use api_machinery::patch::merge;
 use api_client::ObjectKey;
+use api_machinery::patch::merge;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};

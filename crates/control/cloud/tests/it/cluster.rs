@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::gate::{GateConfig, cluster_gate};
@@ -12,7 +13,6 @@ use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Config, Dependencies};
 use cloud::provider::Provider;
-use api_client::Context;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Event, Node, Service};
 use kube::Api;

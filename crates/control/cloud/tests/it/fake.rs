@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api_client::ObjectKey;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cloud::environment::Environment;
@@ -16,7 +17,6 @@ use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderResult, Route, ServiceId,
     VolumeSpec,
 };
-use api_client::ObjectKey;
 use http::{Request, Response};
 use serde_json::{Value, json};
 

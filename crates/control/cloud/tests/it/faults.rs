@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_client::ObjectKey;
 use cloud::aws::client::Parameters;
 use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress, ProviderError, ProviderResult,
     Route, Routes, ServiceId, VolumeSpec, Volumes,
 };
-use api_client::ObjectKey;
 
 use crate::moto::{Fault, Moto, error, settle, values};
 

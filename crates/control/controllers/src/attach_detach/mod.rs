@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::controller::Next;
 use api_client::events::Recorder;
 use api_client::freshness::Freshness;
 use api_client::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{

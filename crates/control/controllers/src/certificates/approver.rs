@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_machinery::LOCAL_CONNECTION_EXTRA;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Index, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::LOCAL_CONNECTION_EXTRA;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Endpoints, Node, Service};

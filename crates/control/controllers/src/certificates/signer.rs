@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::entropy::Entropy;
 use api_client::controller::Next;
 use api_client::informer::Informer;
 use api_client::reload::Reloading;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::entropy::Entropy;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;

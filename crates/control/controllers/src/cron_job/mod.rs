@@ -13,12 +13,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use instrumentation::{CONTROLLER_MANAGER, Histogram, exponential_buckets};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};

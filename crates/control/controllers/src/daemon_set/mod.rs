@@ -16,13 +16,13 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::selector::LabelSelector;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
+use api_machinery::selector::LabelSelector;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -21,13 +21,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::selector::SelectorError;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
+use api_machinery::selector::SelectorError;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use kube::api::{DeleteParams, Preconditions};
 use pod_rules::labels;

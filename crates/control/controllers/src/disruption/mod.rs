@@ -17,14 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::selector::SelectorError;
 use api_client::api::Object;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
+use api_machinery::selector::SelectorError;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};

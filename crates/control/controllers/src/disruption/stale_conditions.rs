@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::{Clock, rfc3339};
 use api_client::controller::Next;
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::{Clock, rfc3339};
 use jiff::{SignedDuration, Timestamp};
 use kube::api::{Patch, PatchParams};
 use pod_rules::partial::PartialPod;

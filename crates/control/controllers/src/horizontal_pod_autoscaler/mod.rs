@@ -17,13 +17,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
-use api_machinery::selector::LabelSelector;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
+use api_machinery::selector::LabelSelector;
 use futures::future::join_all;
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;

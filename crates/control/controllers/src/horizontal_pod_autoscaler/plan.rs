@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use api_machinery::quantity::Quantity;
-use api_machinery::selector::LabelSelector;
 use api_client::ObjectKey;
 use api_client::events::EventType;
+use api_machinery::quantity::Quantity;
+use api_machinery::selector::LabelSelector;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{

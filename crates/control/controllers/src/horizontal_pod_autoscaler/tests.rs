@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use api_client::ObjectKey;
 use api_machinery::clock::rfc3339;
 use api_machinery::patch::merge;
-use api_client::ObjectKey;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;

@@ -22,12 +22,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Index, Informer, UNREADABLE_RECHECK};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};

@@ -11,11 +11,11 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::controller::Next;
 use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use kube::api::{DeleteParams, Preconditions};

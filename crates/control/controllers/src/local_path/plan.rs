@@ -1,7 +1,7 @@
 //! Plans the local-path provisioner's next step for a PVC or a released PV. Pure.
 
-use api_machinery::quantity::Quantity;
 use api_client::events::reference;
+use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pod_rules::local_path::{self, PROVISIONER, Removal, directory_name};

@@ -11,12 +11,12 @@ mod tests;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api_machinery::range::Range;
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder};
 use api_client::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

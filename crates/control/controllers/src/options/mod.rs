@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use api_client::options::{LeaderElection, SecureServing, read_text};
+use api_client::reload::Reloading;
 use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
-use api_client::options::{LeaderElection, SecureServing, read_text};
-use api_client::reload::Reloading;
 use field_support::flags::Program;
 
 pub use self::settings::ControllerSettings;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use api_client::options::interval;
 use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
-use api_client::options::interval;
 
 use crate::node_ipam::{Allocations, NODE_PREFIXES};
 use crate::tuning::Tuning;

@@ -12,12 +12,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::controller::Next;
 use api_client::events::reference;
 use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::ReplicationController;
 use pod_rules::labels;

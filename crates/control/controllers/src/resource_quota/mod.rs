@@ -12,12 +12,12 @@ mod tests;
 
 use std::time::Duration;
 
-use api_machinery::quantity::{Notation, Quantity};
 use api_client::api::Object;
 use api_client::controller::Next;
 use api_client::informer::Informer;
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::quantity::{Notation, Quantity};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, Service};

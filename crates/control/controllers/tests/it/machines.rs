@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use api_client::Context;
 use controllers::Informers;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context, ObjectKey, discovery};
+use api_machinery::clock::Clock;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimStatus, ResourceSlice,
 };

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::Args;
 use api_client::options::{
     ClientConnection, ConfigFile, LeaderElection, SecureServing, interval, optional_duration,
 };
+use clap::Args;
 use field_support::flags::Program;
 use serde::Deserialize;
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_client::ObjectKey;
 use api_machinery::quantity::Quantity;
 use api_machinery::selector::LabelSelector;
-use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass};
 use pod_rules::{labels, volumes};

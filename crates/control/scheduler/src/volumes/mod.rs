@@ -11,8 +11,8 @@ mod zone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_machinery::quantity::Quantity;
 use api_client::ObjectKey;
+use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
 use pod_rules::volumes::{self, annotation};

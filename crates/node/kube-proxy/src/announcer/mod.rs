@@ -26,12 +26,12 @@ use api_client::{Api, Context, ObjectKey};
 use host::arp::{ArpSocket, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use transport::retry::Backoff;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use announcements::AnnouncementTable;
 use election::{Election, TIMING};

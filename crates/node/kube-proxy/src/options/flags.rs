@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_client::options::{ConfigFile, extend_log_filter};
 use api_machinery::duration::parse_setting;
 use clap::Args;
-use api_client::options::{ConfigFile, extend_log_filter};
 use field_support::flags::Program;
 
 use super::config_file::{Conntrack, KubeProxyConfiguration, NodePortAddress, network, socket_address};

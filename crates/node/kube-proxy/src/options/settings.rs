@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use api_client::{Api, Context};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use transport::retry::Backoff;
 use tokio::net::TcpListener;
+use transport::retry::Backoff;
 
 use super::config_file::NodePortAddress;
 use crate::status::{self, STATUS_PORT};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use clap::Parser;
 use api_client::options::ConfigFile;
+use clap::Parser;
 
 use super::config_file::NodePortAddress;
 use super::settings::Listen;

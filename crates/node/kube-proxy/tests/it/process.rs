@@ -4,11 +4,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use async_trait::async_trait;
 use bytes::Bytes;
-use api_client::Context;
 use host::process;
 use http_body_util::{BodyExt, Full, StreamBody};
 use kube_proxy::ipvs::Settings;

@@ -16,9 +16,9 @@ use api_client::informer::Informer;
 use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
-use transport::retry::Backoff;
 use small_code::{CollectBTree, StableSort};
 use tokio::task::JoinSet;
+use transport::retry::Backoff;
 
 use crate::pod::{is_terminal, uid};
 use crate::runtime::Runtime;

@@ -16,9 +16,9 @@ use grpc::{Service, Status};
 use host::mount::Mounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Node;
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
+use transport::retry::Backoff;
 
 use self::device::{Cloud, Devices};
 use self::node::NodePlugin;

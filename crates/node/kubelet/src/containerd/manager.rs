@@ -2,9 +2,9 @@
 //! the archives in the images directory.
 
 use host::process::{Identity, LinuxRunner};
-use transport::retry::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use super::Containerd;
 use crate::events::EventRecorder;

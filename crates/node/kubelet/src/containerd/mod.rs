@@ -14,11 +14,11 @@ use std::time::Duration;
 use cri::messages::{ImageSpec, ImageStatusRequest, StatusRequest, VersionRequest};
 use host::cgroup::Driver;
 use host::process::{Command, Daemon, Identity, LinuxRunner, ProcessError, Runner};
-use transport::retry::Backoff;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use transport::retry::Backoff;
 
 pub use config::{Facts, Layout};
 

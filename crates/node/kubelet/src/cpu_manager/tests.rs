@@ -255,8 +255,8 @@ fn checkpoints_of_the_stock_kubelet_and_of_format_1_are_read_and_written_alike()
         CpuManager::load_with(config, || Ok(machine(1, 1, 1, 2, 1)))
     };
     let config = static_config(data.path());
-    let stock = include_str!("../../../../skiff/tests/fixtures/node-state/cpu_manager_state.stock");
-    for text in [stock, include_str!("../../../../skiff/tests/fixtures/node-state/cpu_manager_state")] {
+    let stock = include_str!("../../../../testing/e2e/fixtures/node-state/cpu_manager_state.stock");
+    for text in [stock, include_str!("../../../../testing/e2e/fixtures/node-state/cpu_manager_state")] {
         let manager = load(&config, text).expect("a checkpoint");
         let mut expected: Value = serde_json::from_str(text).expect("JSON");
         let uid = expected["entries"].as_object().and_then(|pods| pods.keys().next()).expect("a pod");

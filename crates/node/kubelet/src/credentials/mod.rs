@@ -25,8 +25,8 @@ pub(crate) struct Credentials {
 mod testing {
     //! Fixtures on a fake API server.
 
-    use api_machinery::clock::Clock;
     use api_client::Context;
+    use api_machinery::clock::Clock;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 

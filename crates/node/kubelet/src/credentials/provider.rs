@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::duration::nanoseconds;
 use api_machinery::field::aggregate;
-use api_client::Context;
 use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};

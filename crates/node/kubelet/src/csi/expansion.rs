@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use api_machinery::quantity::Quantity;
 use api_client::Api;
 use api_client::events::{EventType, reference};
+use api_machinery::quantity::Quantity;
 use grpc::Error;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;

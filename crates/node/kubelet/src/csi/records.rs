@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn an_unstage_record_of_format_1_is_read_and_written_alike() {
         const NAME: &str = "494d56d135a1281c58c338deb22afb39b59889485d49f5b5268936dd016e010f.json";
-        let text = include_str!("../../../../skiff/tests/fixtures/node-state/csi-unstaging.json");
+        let text = include_str!("../../../../testing/e2e/fixtures/node-state/csi-unstaging.json");
         let data = tempfile::tempdir().unwrap();
         let paths = Config::new("n", data.path()).paths();
         let file = data.path().join("agent/csi-unstaging").join(NAME);

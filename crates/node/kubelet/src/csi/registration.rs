@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
-use transport::retry::Backoff;
 use serde_json::json;
 use small_code::CollectBTree;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};

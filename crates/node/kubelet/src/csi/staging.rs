@@ -8,8 +8,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
+use transport::retry::Backoff;
 
 use super::calls::{VolumeLock, is_final};
 use super::messages::{Empty, NodeStageVolumeRequest, NodeTeardownRequest};

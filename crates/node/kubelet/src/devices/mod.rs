@@ -21,12 +21,12 @@ use api_client::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use pod_rules::resources::{Resources, is_extended};
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
+use transport::retry::Backoff;
 
 use self::allocations::{DeviceAllocations, DeviceRequest, Ids, PodAllocations};
 use self::messages::ContainerDevices;

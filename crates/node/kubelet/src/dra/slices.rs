@@ -7,10 +7,10 @@ use std::time::Duration;
 use api_client::Api;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, ListParams, Preconditions};
-use transport::retry::Backoff;
 use small_code::CollectBTree;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
+use transport::retry::Backoff;
 
 use super::plugins::Plugins;
 

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::events::EventType;
 use api_client::informer::Informer;
+use api_machinery::clock::Clock;
 use futures::future::join_all;
 use host::disk_usage::DiskUsage;
 use host::system::Disk;

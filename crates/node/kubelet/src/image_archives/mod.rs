@@ -14,10 +14,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::events::EventType;
 use host::notify::Watch;
 use host::process::{LinuxRunner, Output, Runner as _};
-use transport::retry::Backoff;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use self::decompress::Compression;
 use crate::events::EventRecorder;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::events::EventType;
+use api_machinery::clock::Clock;
 use cri::messages::Image;
 use host::system::Disk;
 use jiff::Timestamp;

@@ -15,9 +15,9 @@ use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::system::Machine;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::config::Config;
 use crate::containerd::manager::ContainerdManager;

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use api_machinery::clock::rfc3339_micro;
 use api_client::{Api, Context};
+use api_machinery::clock::rfc3339_micro;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
-use transport::retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::api::request;
 

@@ -21,10 +21,10 @@ use host::system::{Disk, Machine};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
-use transport::retry::Backoff;
 use serde_json::json;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, request};
 use crate::config::Config;

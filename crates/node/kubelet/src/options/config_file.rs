@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use api_machinery::duration::parse_setting;
 use api_client::options::{ConfigFile, Logging, read_text};
+use api_machinery::duration::parse_setting;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;

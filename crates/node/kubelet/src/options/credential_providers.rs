@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
-use clap::Args;
 use api_client::options::{ConfigFile, read_yaml};
+use clap::Args;
 use serde::Deserialize;
 use small_code::StableSort;
 

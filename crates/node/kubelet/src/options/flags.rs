@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use clap::Args;
-use clap::builder::PossibleValue;
 use api_client::identity::Identity;
 use api_client::options::read;
+use clap::Args;
+use clap::builder::PossibleValue;
 
 use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;

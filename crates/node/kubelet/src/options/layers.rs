@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use api_client::options::{ConfigFile, read_yaml};
 use api_machinery::decode::yaml;
 use api_machinery::patch::merge;
-use api_client::options::{ConfigFile, read_yaml};
 use serde_json::{Value, json};
 use small_code::StableSort;
 

@@ -10,11 +10,11 @@ use api_client::informer::{Change, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use transport::retry::Backoff;
 use small_code::CollectBTree;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use super::resize::amount;
 use super::{PodWorker, WorkerDeps};

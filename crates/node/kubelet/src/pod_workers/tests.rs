@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use api_machinery::clock::Clock;
 use api_client::Context;
+use api_machinery::clock::Clock;
 use host::cgroup::{Driver, Groups, Hierarchy};
 use serde_json::{Value, json};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api_machinery::entropy::Entropy;
 use api_client::events::EventType;
+use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
 use small_code::SpawnBoxedInSet;

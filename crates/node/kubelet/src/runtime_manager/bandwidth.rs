@@ -3,8 +3,8 @@
 //! Skiff's own network does not use the CNI bandwidth plugin. containerd gives that a burst of 512 MiB, so a limit would take
 //! minutes to apply, and every pod would pay for running it.
 
-use api_machinery::quantity::Quantity;
 use api_client::events::EventType;
+use api_machinery::quantity::Quantity;
 use host::process::{Command, LinuxRunner, Runner};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;

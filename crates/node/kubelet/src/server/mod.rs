@@ -13,11 +13,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use api_client::http_connection::{self, Body, Handler};
 use api_client::informer::Informer;
 use api_client::reload::Reloading;
 use api_client::{Context, ObjectKey};
+use bytes::Bytes;
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, StreamBody};

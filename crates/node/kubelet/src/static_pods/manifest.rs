@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
+use api_client::ObjectKey;
 use api_machinery::decode::{self, Decoded};
 use api_machinery::names;
-use api_client::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
 use sha2::{Digest, Sha256};

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::clock::Clock;
 use api_client::{Api, Context, ObjectKey};
+use api_machinery::clock::Clock;
 use host::notify::Watch;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
 use kube::api::PostParams;
-use transport::retry::Backoff;
 use small_code::{SpawnBoxed, SpawnBoxedInSet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use crate::api::{delete_pod, request};
 use crate::config::Config;

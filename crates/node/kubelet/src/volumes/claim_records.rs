@@ -126,7 +126,7 @@ mod tests {
         let pod_dir = tempfile::tempdir().unwrap();
         let directory = pod_dir.path().join("volumes/kubernetes.io~claim");
         std::fs::create_dir_all(&directory).unwrap();
-        let text = include_str!("../../../../skiff/tests/fixtures/node-state/claim.json");
+        let text = include_str!("../../../../testing/e2e/fixtures/node-state/claim.json");
         std::fs::write(directory.join("data.json"), text).unwrap();
         let volume = serde_json::json!({
             "metadata": {"name": "disk", "annotations": {GID_ANNOTATION: "4000"}}, "spec": {"local": {"path": "/mnt"}},

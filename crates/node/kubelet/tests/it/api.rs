@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use api_client::Context;
 use futures::stream;
 use http::{Method, Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use api_client::Context;
 use kubelet::Config;
 use kubelet::archive::{Content, Image, ImageFile};
 use serde_json::{Value, json};

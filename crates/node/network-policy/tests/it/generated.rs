@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::entropy::Entropy;
 use api_client::api::Decode;
+use api_machinery::entropy::Entropy;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
 use kube_proxy::ProxyMode;

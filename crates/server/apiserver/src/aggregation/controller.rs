@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::meta;
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use transport::retry::Backoff;
 
 use super::availability::{self, Availability};
 use super::client::BackendClient;

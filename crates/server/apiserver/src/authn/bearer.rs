@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use api_machinery::field::aggregate;
 use api_machinery::status::ApiError;
+use auth::authn::intersection;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
-use auth::authn::intersection;
 use streaming::upgrade::WEBSOCKET_TOKEN;
 
 use super::{Authenticator, bootstrap_token, service_account};

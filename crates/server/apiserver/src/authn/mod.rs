@@ -16,10 +16,10 @@ use std::sync::Arc;
 use api_machinery::LOCAL_CONNECTION_EXTRA;
 use api_machinery::clock::Clock;
 use api_machinery::status::ApiError;
-use http::header::AUTHORIZATION;
-use http::request::Parts;
 use auth::SignIn;
 use auth::authn::Anonymous;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
 use tokio::time::Instant;
 
 use self::bearer::Origin;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use api_machinery::meta;
 use http::StatusCode;
 use jiff::Timestamp;
-use transport::retry::Backoff;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
+use transport::retry::Backoff;
 
 use crate::authn::certificate_ends;
 use crate::config::{Authentication, AuthenticationUpdate};

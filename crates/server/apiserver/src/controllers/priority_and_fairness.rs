@@ -12,11 +12,11 @@ use futures::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
-use transport::retry::Backoff;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
+use transport::retry::Backoff;
 
 use crate::loopback::{ControllerContext, send};
 use crate::watch::{Selection, Subscription};

@@ -13,11 +13,11 @@ use std::time::Duration;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
 use bytes::Bytes;
-use transport::retry::Backoff;
 use serde_json::Value;
 use store::{ListOptions, Packer, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use transport::retry::Backoff;
 
 use super::crd_change::CrdChange;
 use super::object::Cached;

@@ -1,8 +1,8 @@
 //! How a component's event recorder handles a burst of Events, against a real server.
 
-use api_machinery::entropy::Entropy;
 use api_client::Context;
 use api_client::events::{EventType, Recorder};
+use api_machinery::entropy::Entropy;
 use serde_json::json;
 
 use crate::fixture::{Fixture, tester};

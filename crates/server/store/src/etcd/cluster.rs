@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use transport::retry::Backoff;
 use small_code::SpawnBoxedInSet;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use transport::retry::Backoff;
 
 use super::failure::Failure;
 use super::messages::{HasHeader, RangeRequest, RangeResponse, ResponseHeader, revision};

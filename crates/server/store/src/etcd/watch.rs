@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
-use transport::retry::Backoff;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use super::Inner;
 use super::cluster::CALL_TIMEOUT;

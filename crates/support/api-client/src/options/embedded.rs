@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, ensure};
 use clap::Args;
 use field_support::flags::Program;
-use transport::retry::Backoff;
 use small_code::SpawnBoxed;
+use transport::retry::Backoff;
 
 use super::leader_election::LeaderElection;
 use super::log_filter::extend_log_filter;

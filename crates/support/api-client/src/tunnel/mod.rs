@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
-use transport::retry::Backoff;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use transport::retry::Backoff;
 
 use self::targets::Targets;
 use crate::Context;

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use api_client::Context;
 use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::combinators::BoxBody;

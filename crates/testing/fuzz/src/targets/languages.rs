@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use api_client::kubeconfig::Kubeconfig;
 use api_machinery::cron::Schedule;
 use api_machinery::entropy::Entropy;
 use api_machinery::field::{Errors, Path as FieldPath};
@@ -13,12 +14,12 @@ use api_machinery::range::Range;
 use api_machinery::selector::{FieldSelector, LabelSelector, validate_label_selector};
 use api_machinery::{duration, table, tunnel};
 use apiserver::tokens::Tokens;
+use apiserver::traces::TraceContext;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cel::types::{Schema, Type};
 use cel::value::Value as CelValue;
 use cel::{Environment, PER_CALL_LIMIT, Variables};
-use api_client::kubeconfig::Kubeconfig;
 use dns::answer::{self, Transport, Verdict};
 use dns::zone::Zone;
 use jiff::{Timestamp, Zoned};
@@ -27,7 +28,6 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
-use apiserver::traces::TraceContext;
 
 fn text(input: &[u8]) -> Option<&str> {
     std::str::from_utf8(input).ok()

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api_client::ObjectKey;
 use cloud::provider::{
     LoadBalancerPort, LoadBalancerSpec, NodeRef, Progress, Provider, ProviderError, ProviderResult, Route,
     ServiceId, Volume, VolumeSpec,
 };
-use api_client::ObjectKey;
 
 use super::TestCloud;
 

@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use bytes::Bytes;
-use api_client::Context;
 use futures::stream;
 use http::{Method, Request, Response};
 use http_body::Frame;

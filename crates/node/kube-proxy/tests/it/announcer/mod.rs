@@ -3,8 +3,8 @@
 
 mod lan;
 
-use kube_proxy::announcer::election::TIMING;
 use host::arp::ArpSocket;
+use kube_proxy::announcer::election::TIMING;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@ use cri::messages::*;
 
 use super::*;
 
-const RUNNING_NODE: &str = include_str!("../../../../../skiff/tests/fixtures/node-state/running-pods.json");
+const RUNNING_NODE: &str = include_str!("../../../../../testing/e2e/fixtures/node-state/running-pods.json");
 
 fn string_map(value: &Value) -> StringMap {
     serde_json::from_value(value.clone()).expect("a map of strings")

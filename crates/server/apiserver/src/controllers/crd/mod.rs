@@ -14,10 +14,10 @@ use api_machinery::clock::rfc3339;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use http::{HeaderMap, Method, Uri};
-use transport::retry::Backoff;
 use serde_json::Value;
 use small_code::CollectBTree;
 use tokio::time::Instant;
+use transport::retry::Backoff;
 
 use self::conditions::CLEANUP_FINALIZER;
 use self::index::CrdIndex;

@@ -6,10 +6,10 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use api_client::identity::Identity;
 use apiserver::RequestHeader;
 use apiserver::tls::TlsError;
 use bytes::Bytes;
-use api_client::identity::Identity;
 use http::{Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};

@@ -6,12 +6,12 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use api_client::connect;
+use api_client::identity::Identity;
 use api_machinery::tunnel::{PATH, PROTOCOL};
 use apiserver::Config;
 use apiserver::egress::service::{ServicePort, Trust};
 use bytes::Bytes;
-use api_client::connect;
-use api_client::identity::Identity;
 use http::{HeaderMap, Method, Request, Response};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};

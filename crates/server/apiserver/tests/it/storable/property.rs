@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use api_client::api::Decode;
 use api_machinery::entropy::Entropy;
 use api_machinery::resource::{Resource, Storage, Verb};
 use api_machinery::{decode, meta};
-use api_client::api::Decode;
 use k8s_openapi::api;
 use kube::core::{DynamicObject, PartialObjectMeta};
 use serde_json::{Value, json};

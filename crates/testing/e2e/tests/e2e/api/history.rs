@@ -1,0 +1,264 @@
+//! `skiff history` against a real server: fields and users, RBAC, Secrets, restarts and reverts.
+
+use crate::harness::machine::{Cluster, Form, binary, until};
+
+const TENANT: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: ann, namespace: shop}
+roleRef: {kind: ClusterRole, name: edit}
+subjects: [{kind: User, name: ann}]
+";
+
+fn start(cluster: &Cluster) {
+    cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
+    cluster.wait_for_server();
+}
+
+fn history(cluster: &Cluster, arguments: &str) -> Result<String, String> {
+    let (program, kubeconfig) = (binary(), cluster.kubeconfig());
+    cluster.try_inside(&format!(
+        "KUBECONFIG={} {} history -n shop {arguments}",
+        kubeconfig.display(),
+        program.display()
+    ))
+}
+
+fn must(cluster: &Cluster, arguments: &str) -> String {
+    history(cluster, arguments).unwrap_or_else(|error| panic!("{arguments}: {error}"))
+}
+
+#[test]
+fn changes_are_recorded_guarded_and_reverted() {
+    let Some(cluster) = Cluster::machine("history", Form::Server) else { return };
+    start(&cluster);
+    cluster.apply(TENANT);
+    until(60, "ann may edit", || {
+        cluster.try_kubectl("--as ann -n shop create deployment web --image=a:1").is_ok()
+    });
+    cluster.kubectl("--as ann -n shop set image deployment/web a=a:2");
+    cluster.kubectl("-n shop scale deployment/web --replicas=3");
+    cluster.kubectl("-n shop create secret generic db --from-literal=password=hunter2");
+    cluster.kubectl(r#"-n shop patch secret db -p '{"stringData":{"password":"hunter3"}}'"#);
+    cluster.kubectl("-n shop delete secret db");
+    let server = cluster.process("skiff server").expect("a server");
+    cluster.inside(&format!("kill {server}"));
+    cluster.wait_for_end(&server);
+    let directory = cluster.data().join("server/history");
+    cluster.inside(&format!(
+        "cd {} && ! grep -r -e aHVudGVy -e a:2 . && printf torn >>$(ls | tail -1)",
+        directory.display()
+    ));
+    start(&cluster);
+    fields_and_users_are_shown(&cluster);
+    secrets_are_hidden_and_come_back(&cluster);
+    permissions_end_with_the_namespace(&cluster);
+}
+
+fn fields_and_users_are_shown(cluster: &Cluster) {
+    let shown = must(cluster, "deploy/web");
+    let image = r#"~ spec.template.spec.containers[name=a].image: "a:1" -> "a:2""#;
+    for expected in
+        ["created by ann (kubectl-create)", "updated by ann (kubectl-set)", image, "~ spec.replicas: 1 -> 3"]
+    {
+        assert!(shown.contains(expected), "{expected} in {shown}");
+    }
+    assert!(!shown.contains("status") && !shown.contains("not recorded"), "{shown}");
+    let created =
+        shown.lines().find(|line| line.contains("created by")).and_then(|line| line.split(' ').next());
+    let revert = format!("deployment web --revert {}", created.expect("a revision"));
+    let state =
+        || cluster.kubectl("-n shop get deployment web -o jsonpath='{.spec.replicas} {.spec..image}'");
+    must(cluster, &format!("{revert} --dry-run"));
+    assert_eq!(state().trim(), "3 a:2");
+    until(60, "a revert", || history(cluster, &revert).is_ok());
+    assert_eq!(state().trim(), "1 a:1");
+    assert!(must(cluster, "deploy/web").contains("(skiff-history)"));
+    for (arguments, expected) in [
+        ("deploy/none", "no change of it is recorded"),
+        ("deploy/web --revert 1", "has no revision 1"),
+        ("lease/any", "no history is kept of leases"),
+    ] {
+        assert!(history(cluster, arguments).expect_err(arguments).contains(expected), "{arguments}");
+    }
+}
+
+fn secrets_are_hidden_and_come_back(cluster: &Cluster) {
+    let shown = must(cluster, "secret/db");
+    assert!(
+        shown.contains("~ data.password: (hidden) -> (hidden)") && shown.contains("deleted by"),
+        "{shown}"
+    );
+    assert!(!must(cluster, "secret/db -o json").contains("aHVudGVy"));
+    assert!(must(cluster, "secret/db --show-secrets").contains(r#""aHVudGVyMg==" -> "aHVudGVyMw==""#));
+    assert!(must(cluster, "secret/db --revert").contains("recreated"));
+    assert_eq!(cluster.get("-n shop secret db")["data"]["password"], "aHVudGVyMw==");
+}
+
+fn permissions_end_with_the_namespace(cluster: &Cluster) {
+    let read = |user: &str| {
+        cluster
+            .try_kubectl(&format!("--as {user} get --raw '/api/v1/namespaces/shop/secrets/db?history=true'"))
+    };
+    assert!(read("ann").expect("allowed").contains("aHVudGVy"));
+    assert!(read("bob").expect_err("not allowed").contains("cannot get resource \"secrets\""));
+    let deletions = |user: &str, query: &str| {
+        cluster.try_kubectl(&format!(
+            "--as {user} get --raw '/api/v1/namespaces/shop/secrets?history=true{query}'"
+        ))
+    };
+    assert!(deletions("ann", "").expect("allowed").contains(r#""after":null"#));
+    assert!(deletions("bob", "").expect_err("not allowed").contains("cannot list resource \"secrets\""));
+    for selector in ["&fieldSelector=metadata.name%3Dother", "&labelSelector=a"] {
+        assert!(deletions("ann", selector).expect_err(selector).contains("does not support selectors"));
+    }
+    cluster.kubectl("delete namespace shop --timeout=120s");
+    cluster.apply(TENANT);
+    until(60, "ann may read again", || read("ann").is_ok());
+    assert!(!read("ann").expect("allowed").contains("aHVudGVy"), "that was another namespace");
+    assert!(!deletions("ann", "").expect("allowed").contains("aHVudGVy"), "that was another namespace");
+    assert!(must(cluster, "secret/db").contains("deleted by"), "an administrator sees all");
+}
+
+#[test]
+fn a_revert_undoes_the_users_change_and_keeps_the_controllers() {
+    let Some(cluster) = Cluster::machine("history-intent", Form::Server) else { return };
+    start(&cluster);
+    cluster.apply(TENANT);
+    let wait_for_rollout = |number: &str| {
+        until(60, "the controller has numbered the rollout", || {
+            cluster.get("-n shop deployment web")["metadata"]["annotations"]["deployment.kubernetes.io/revision"]
+                == number
+        });
+    };
+    let as_controller = "--as system:kube-controller-manager --as-group system:masters -n shop";
+    cluster.kubectl("-n shop create deployment web --image=a:good");
+    wait_for_rollout("1");
+    assert!(
+        history(&cluster, "deploy/web --revert").expect_err("nothing to undo").contains("is its creation")
+    );
+    cluster.kubectl("-n shop set image deployment/web a=a:bad");
+    wait_for_rollout("2");
+    cluster.kubectl(&format!("{as_controller} scale deployment/web --replicas=3"));
+    let output = must(&cluster, "deploy/web --revert");
+    let lines: Vec<&str> = output.lines().collect();
+    assert!(lines.len() == 3 && lines[1].ends_with(r#"image: "a:bad" -> "a:good""#), "{output}");
+    assert_eq!(
+        cluster.kubectl("-n shop get deployment web -o jsonpath='{.spec.replicas} {.spec..image}'"),
+        "3 a:good"
+    );
+
+    cluster.kubectl("-n shop scale deployment/web --replicas=4");
+    cluster.kubectl(&format!("{as_controller} scale deployment/web --replicas=5"));
+    let conflict = history(&cluster, "deploy/web --revert").expect_err("a conflict");
+    assert!(conflict.contains("spec.replicas was changed again later"), "{conflict}");
+    retained_volumes_are_bound_again(&cluster);
+}
+
+const RETAINED: &str = "
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: disk}
+spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Mi}, hostPath: {path: /srv/disk}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, namespace: shop}
+spec: {storageClassName: '', accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+";
+
+fn retained_volumes_are_bound_again(cluster: &Cluster) {
+    let wait_until_bound =
+        || cluster.wait_for(60, "-n shop pvc/data", ".status.phase", |phase| phase == "Bound");
+    cluster.apply(RETAINED);
+    wait_until_bound();
+    cluster.kubectl("-n shop delete pvc data --timeout=60s");
+    let output = must(cluster, "pvc/data --revert 2>&1");
+    let remedy = output.lines().find_map(|line| line.split_once(": kubectl "));
+    cluster.kubectl(remedy.expect("a command that makes the volume available").1);
+    wait_until_bound();
+
+    cluster.kubectl("-n shop delete pvc/data pv/disk --timeout=60s");
+    must(cluster, "pv/disk --revert");
+    must(cluster, "pvc/data --revert");
+    wait_until_bound();
+}
+
+const SHOP: &str = "
+apiVersion: v1
+kind: List
+items:
+- {apiVersion: v1, kind: ServiceAccount, metadata: {name: robot, namespace: shop}}
+- apiVersion: v1
+  kind: Secret
+  type: kubernetes.io/service-account-token
+  metadata: {name: token, namespace: shop, annotations: {kubernetes.io/service-account.name: robot}}
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata: {name: data, namespace: shop}
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: user, namespace: shop}
+  spec:
+    terminationGracePeriodSeconds: 1
+    containers: [{name: c, image: 'skiff.local/busybox:1.35', command: [sleep, '999'], volumeMounts: [{name: d, mountPath: /d}]}]
+    volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]
+";
+
+/// Fills the namespace `shop`, with more ConfigMaps than one page of the history has.
+fn fill_namespace(cluster: &Cluster) {
+    cluster.apply(TENANT);
+    let pull_secret = r#"-n shop patch serviceaccount default -p '{"imagePullSecrets":[{"name":"pull"}]}'"#;
+    until(60, "the default account", || cluster.try_kubectl(pull_secret).is_ok());
+    cluster.apply(SHOP);
+    let map = |number| {
+        format!("---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: m{number}, namespace: shop}}}}\n")
+    };
+    cluster.apply(&(0..105).map(map).collect::<String>());
+    cluster.kubectl("-n shop delete configmap m0");
+    cluster.kubectl("-n shop create deployment web --image=a:1 --replicas=0");
+    cluster.kubectl("-n shop create service nodeport web --tcp=80 --node-port=30080");
+    cluster.kubectl("-n shop create job done --image=skiff.local/busybox:1.35 -- true");
+    cluster.kubectl("-n shop wait --for=condition=Complete job/done --timeout=120s");
+    cluster.kubectl("-n shop wait --for=condition=Ready pod/user --timeout=120s");
+}
+
+#[test]
+fn a_deleted_namespace_comes_back_with_objects_that_work() {
+    let Some(cluster) = Cluster::start("history-contents", Form::Server) else { return };
+    fill_namespace(&cluster);
+    let address = cluster.get("-n shop service web")["spec"]["clusterIP"].as_str().expect("an IP").to_owned();
+    cluster.kubectl("delete namespace shop --timeout=120s");
+    cluster.kubectl(&format!("create service clusterip ip-taker --tcp=80 --clusterip={address}"));
+    cluster.kubectl("create service nodeport port-taker --tcp=80 --node-port=30080");
+
+    let listed = must(&cluster, "namespace/shop --contents");
+    assert_eq!(listed.matches("ConfigMap shop/m").count(), 104, "{listed}");
+    assert!(listed.contains("Job shop/done (finished)") && !listed.contains("ReplicaSet"), "{listed}");
+    assert!(
+        must(&cluster, "namespace/shop --contents --revert --dry-run").contains("Pod shop/user would be")
+    );
+    cluster.try_kubectl("get namespace shop").expect_err("a dry run stores nothing");
+
+    let output = must(&cluster, "namespace/shop --contents --revert 2>&1");
+    for warning in ["a new volume", "a new token", "a new cluster IP", "a new node port"] {
+        assert!(output.contains(warning), "{warning} in {output}");
+    }
+    cluster.kubectl("-n shop wait --for=condition=Ready pod/user --timeout=120s");
+    until(60, "a new token", || cluster.get("-n shop secret token")["data"]["token"].is_string());
+    assert_eq!(cluster.get("-n shop serviceaccount default")["imagePullSecrets"][0]["name"], "pull");
+    assert_eq!(cluster.kubectl("-n shop get deployments,jobs -o name"), "deployment.apps/web");
+    assert!(
+        must(&cluster, "namespace/shop --contents --revert").contains("Pod shop/user exists, and is kept")
+    );
+    assert!(
+        history(&cluster, "pod/user --contents")
+            .expect_err("no namespace")
+            .contains("applies to a namespace")
+    );
+}

@@ -1,0 +1,6 @@
+//! Machines, clusters and load for the other modules.
+
+pub mod driver;
+pub mod load;
+pub mod machine;
+pub mod neighbour;

@@ -1,0 +1,8 @@
+//! Services, DNS, NetworkPolicy and load balancers, with real packets.
+
+pub mod internet;
+pub mod load_balancers;
+pub mod network_policy;
+pub mod node_services;
+pub mod services;
+pub mod shared_network;

@@ -1,0 +1,14 @@
+//! Pods, images, volumes and devices on a real node.
+
+pub mod applications;
+pub mod dra;
+pub mod images;
+pub mod node_args;
+pub mod pods;
+pub mod pressure;
+pub mod registries;
+pub mod running_pods;
+pub mod settings;
+pub mod storage;
+pub mod usage;
+pub mod workloads;

@@ -1,0 +1,167 @@
+//! PVCs of the default StorageClass: data outlives its pod and is deleted with the PVC.
+
+use std::sync::Arc;
+
+use crate::harness::driver::{self, Driver};
+use crate::harness::machine::{Cluster, Form, until};
+
+const SET: &str = r#"
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  serviceName: db
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      securityContext: {runAsUser: 1000}
+      containers:
+        - name: c
+          image: skiff.local/busybox:1.35
+          command: [sh, -c, "date >> /data/starts; touch /part/file && cat /data/starts; sleep 1000"]
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: data, mountPath: /part, subPath: below/here}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: scratch}
+spec:
+  restartPolicy: Never
+  containers:
+    - name: c
+      image: skiff.local/busybox:1.35
+      command: [sh, -c, "echo it works > /tmp/v/file && cat /tmp/v/file"]
+      volumeMounts: [{name: v, mountPath: /tmp/v}]
+  volumes:
+    - name: v
+      ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}}
+"#;
+
+/// A disk of a driver that has an attacher of its own.
+const DISK: &str = r#"
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: disks.example.com}
+spec: {attachRequired: true}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: disk}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  storageClassName: disks
+  csi: {driver: disks.example.com, volumeHandle: d-1, fsType: ext4}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: disk}
+spec: {accessModes: [ReadWriteOnce], storageClassName: disks, resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: reader}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: c
+      image: skiff.local/busybox:1.35
+      command: [sh, -c, "cat /v/words; sleep 1000"]
+      volumeMounts: [{name: v, mountPath: /v}]
+  volumes: [{name: v, persistentVolumeClaim: {claimName: disk}}]
+"#;
+
+#[test]
+fn data_outlives_its_pod_and_goes_with_its_claim() {
+    let Some(cluster) = Cluster::machine("storage", Form::Server) else { return };
+    cluster.inside(&format!("cd {} && mkdir disk && ln -s disk data", cluster.state().display()));
+    cluster.begin();
+    let class = cluster.kubectl("get storageclass");
+    assert!(class.contains("local-path (default)") && class.contains("rancher.io/local-path"), "{class}");
+    cluster.apply(SET);
+    cluster.kubectl("wait --for=condition=Ready pod/db-0 --timeout=60s");
+    assert!(cluster.kubectl("get pvc data-db-0").contains("Bound"));
+    let volume = cluster.kubectl("get pvc data-db-0 -o jsonpath='{.spec.volumeName}'");
+    let path = cluster.kubectl(&format!("get pv {volume} -o jsonpath='{{.spec.hostPath.path}}'"));
+    assert!(path.ends_with(&format!("/storage/{volume}_default_data-db-0")), "{path}");
+    let starts = || cluster.inside(&format!("wc -l < {path}/starts"));
+    until(30, "the pod writes", || starts() == "1");
+    until(30, "the pod writes to its subPath", || {
+        cluster.try_inside(&format!("test -f {path}/below/here/file")).is_ok()
+    });
+    cluster.inside(&format!("touch {path}/below/here/kept"));
+    for (page, expected) in
+        [("metrics", r#"persistentvolumeclaim="data-db-0""#), ("stats/summary", "data-db-0")]
+    {
+        let request = format!("get --raw /api/v1/nodes/skiff-node/proxy/{page}");
+        until(60, "the PVC has statistics", || cluster.kubectl(&request).contains(expected));
+    }
+
+    let first = cluster.kubectl("get pod db-0 -o jsonpath='{.metadata.uid}'");
+    cluster.kubectl("delete pod db-0");
+    until(60, "another pod has its name", || {
+        let found = cluster.try_kubectl("get pod db-0 -o jsonpath='{.metadata.uid}'");
+        found.is_ok_and(|uid| uid != first)
+    });
+    cluster.kubectl("wait --for=condition=Ready pod/db-0 --timeout=60s");
+    until(30, "what the first pod wrote is there", || cluster.kubectl("logs db-0").lines().count() == 2);
+    cluster.inside(&format!("test -f {path}/below/here/kept"));
+
+    cluster.wait_for(60, "pod/scratch", ".status.phase", |phase| phase == "Succeeded");
+    assert_eq!(cluster.kubectl("logs scratch"), "it works");
+
+    // A volume with a mount in it waits until that is unmounted, and does not hold up another one.
+    let user = cluster.state().join("user").display().to_string();
+    cluster.inside(&format!(
+        "mkdir {user} {path}/mounted && touch {user}/kept && mount --bind {user} {path}/mounted"
+    ));
+    cluster.kubectl("delete statefulset db");
+    cluster.kubectl("delete pvc data-db-0 --timeout=60s");
+    let refused = format!("grep 'is a mount point' {}/agent/agent.log", cluster.data().display());
+    until(60, "the kubelet refuses the removal", || cluster.try_inside(&refused).is_ok());
+    cluster.kubectl("delete pod scratch");
+    until(60, "its claim goes with it", || !cluster.kubectl("get pvc,pv").contains("scratch-v"));
+    cluster.inside(&format!("test -f {user}/kept && umount {path}/mounted"));
+    until(60, "nothing is left", || cluster.kubectl("get pv -o name").is_empty());
+    cluster.inside(&format!("test ! -e {path}"));
+    a_disk_is_attached_where_its_pod_is(&Arc::new(cluster));
+}
+
+fn a_disk_is_attached_where_its_pod_is(cluster: &Arc<Cluster>) {
+    cluster.apply(DISK);
+    let wanted = "disks.example.com skiff-node disk";
+    let paths =
+        "{.items[*].spec.attacher} {.items[*].spec.nodeName} {.items[*].spec.source.persistentVolumeName}";
+    let attachments = || cluster.kubectl(&format!("get volumeattachments -o jsonpath='{paths}'"));
+    until(30, "the attachment", || attachments() == wanted);
+    let words = "driver name disks.example.com not found in the list of registered CSI drivers";
+    until(30, "the kubelet says what is missing", || cluster.kubectl("get events").contains(words));
+
+    let labels = || cluster.get("node skiff-node")["metadata"]["labels"].clone();
+    let mut expected = labels();
+    expected["topology.disks.example.com/rack"] = "r1".into();
+    let _driver = Driver::start(cluster, "disks.example.com");
+    cluster.wait_for(30, "csinode/skiff-node", ".spec.drivers[*].nodeID", |id| id == "machine-1");
+    let attachment = cluster.kubectl("get volumeattachments -o name");
+    let attached = r#"{"status": {"attached": true}}"#;
+    cluster.kubectl(&format!("patch {attachment} --subresource=status --type=merge -p '{attached}'"));
+    cluster.kubectl("wait --for=condition=Ready pod/reader --timeout=60s");
+    until(30, "the pod reads its disk", || cluster.kubectl("logs reader") == driver::WORDS);
+    let in_use = cluster.kubectl("get node skiff-node -o jsonpath='{.status.volumesInUse[*]}'");
+    assert_eq!(in_use, "kubernetes.io/csi/disks.example.com^d-1");
+
+    cluster.kubectl("delete pod reader --timeout=30s");
+    until(30, "it is detached", || attachments().trim().is_empty());
+    cluster.kubectl("delete pvc/disk pv/disk csidriver/disks.example.com --timeout=30s");
+
+    assert_eq!(labels(), expected);
+    cluster.inside(&format!("rm {}/agent/plugins_registry/*", cluster.data().display()));
+    cluster.wait_for(30, "csinode/skiff-node", ".spec.drivers[*].nodeID", str::is_empty);
+    assert_eq!(labels(), expected, "a driver that goes away changes no label");
+}

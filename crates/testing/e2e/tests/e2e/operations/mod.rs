@@ -1,0 +1,15 @@
+//! Failures, recovery and the duties of a long-lived cluster.
+
+pub mod etcd;
+pub mod failures;
+pub mod kills;
+pub mod longevity;
+pub mod managed_etcd;
+pub mod mishaps;
+pub mod monitoring;
+pub mod outages;
+pub mod renewal;
+pub mod rollouts;
+pub mod rotation;
+pub mod servers;
+pub mod snapshots;

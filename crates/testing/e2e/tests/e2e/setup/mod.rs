@@ -1,0 +1,15 @@
+//! Installing, configuring, joining and upgrading.
+
+pub mod bootstrap;
+pub mod checks;
+pub mod cluster;
+pub mod compatibility;
+pub mod components;
+pub mod configuration;
+pub mod home_server;
+pub mod join;
+pub mod package;
+pub mod refusals;
+pub mod server_args;
+pub mod system;
+pub mod versions;

@@ -1,0 +1,75 @@
+//! The packages of `make package`, and the small commands that come with them.
+
+use api_machinery::VERSION;
+
+use crate::harness::machine::{Cluster, Form, NODE, binary, repository, until};
+
+/// Gives the machine writable system directories of its own.
+fn overlay_system(cluster: &Cluster) {
+    let layers = cluster.state().join("layers");
+    cluster.inside(&format!(
+        "for directory in /usr /etc /var/lib/dpkg; do layer={}$directory; mkdir -p $layer/upper $layer/work && \
+         mount -t overlay -o lowerdir=$directory,upperdir=$layer/upper,workdir=$layer/work overlay $directory || exit; done; \
+         mkdir -p /run/systemd; mount -t tmpfs skiff-test /run/systemd",
+        layers.display()
+    ));
+}
+
+fn check_small_commands(cluster: &Cluster) {
+    assert!(cluster.inside("/usr/bin/skiff version").starts_with(&format!("skiff {VERSION}\n")));
+    assert!(
+        cluster.inside("/usr/bin/skiff version -o json").contains(&format!("\"gitVersion\": \"{VERSION}\""))
+    );
+    let build = cluster.inside("sha256sum /usr/bin/skiff | cut -c 1-12");
+    assert!(cluster.inside("/usr/bin/skiff version").ends_with(&format!("Build: {build}")));
+    assert!(cluster.inside("zcat /usr/share/man/man1/skiff-server.1.gz").contains("tls\\-san"));
+    let complete = "bash -c '. /usr/share/bash-completion/completions/skiff; COMP_WORDS=(skiff server --tls-s); \
+                    COMP_CWORD=2; _skiff skiff --tls-s server; echo $COMPREPLY'";
+    assert_eq!(cluster.inside(complete), "--tls-san");
+    let missing =
+        cluster.try_inside("PATH=/nonexistent /usr/bin/skiff kubectl get nodes").expect_err("no kubectl");
+    assert!(missing.contains("kubectl was not found in PATH"), "{missing}");
+}
+
+#[test]
+fn the_deb_runs_the_example_outside_the_checkout() {
+    let Some(cluster) = Cluster::machine("package", Form::Server) else { return };
+    let packages = cluster.state().join("packages");
+    let packages = packages.display();
+    cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));
+    assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "2");
+    cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
+
+    overlay_system(&cluster);
+    // Minimal systems tell dpkg to skip documentation.
+    cluster.inside(&format!("dpkg --no-triggers --path-include='/usr/share/*' --install {packages}/*.deb"));
+    check_small_commands(&cluster);
+
+    cluster.prepare();
+    cluster.inside(&format!("/usr/bin/skiff install {}", cluster.server_arguments()));
+    let command = cluster.inside("sed -n 's/^ExecStart=//p' /etc/systemd/system/skiff-server.service");
+    assert!(command.starts_with("\"/usr/bin/skiff\" \"server\""), "{command}");
+    cluster.start_program("server.log", &format!("cd / && exec setsid {command}"));
+    cluster.wait_for_server();
+
+    let skiff =
+        format!("cd / && env -u KUBECONFIG SKIFF_DATA_DIR={} /usr/bin/skiff", cluster.data().display());
+    cluster.inside(&format!("{skiff} kubectl apply -f /usr/share/doc/testing/e2e/examples/web.yaml"));
+    cluster.inside(&format!("{skiff} kubectl -n default rollout status deployment/web --timeout=120s"));
+    until(30, "the application responds", || {
+        let page = cluster.try_inside(&format!("curl -s --max-time 2 http://{NODE}:30080/"));
+        page.is_ok_and(|page| page.contains("Hello from Skiff"))
+    });
+    assert!(cluster.inside(&format!("{skiff} ctr containers list")).contains("nginx"));
+    assert!(cluster.inside(&format!("{skiff} kubectl --help")).contains("kubectl controls"));
+
+    // As the package's postinst does on a machine with systemd.
+    let snapshot = cluster.inside("/usr/bin/skiff upgrade --snapshot-only");
+    assert!(snapshot.starts_with("saved "), "{snapshot}");
+    let upgrade = cluster.try_inside(&format!("{} upgrade", binary().display())).expect_err("dpkg's job");
+    assert!(upgrade.contains("runs the Debian package"), "{upgrade}");
+    let removal = cluster.try_inside("dpkg --no-triggers --remove skiff").expect_err("the service needs it");
+    assert!(removal.contains("skiff uninstall --keep-data"), "{removal}");
+    cluster.inside(&format!("{skiff} uninstall --cgroup-root /skiff-{}", cluster.name()));
+    cluster.inside("test -x /usr/bin/skiff && dpkg --no-triggers --remove skiff && ! test -e /usr/bin/skiff");
+}

@@ -1,0 +1,44 @@
+//! Compares the kubelet with the stock one: the generator in `kubelets/` runs the same pods on both, as two nodes of one
+//! machine. See docs/testing.md.
+
+use crate::harness::machine::{NODE, binary, installed, times};
+use crate::setup::components;
+use crate::stock::mixed::{STOCK, empty_machine};
+use crate::stock::upstream::setting;
+
+const DIRECTORY: &str = "crates/testing/e2e/generators";
+/// It has grpcio and protobuf.
+const PYTHON: &str = "out/otlp/bin/python";
+
+#[test]
+fn generated_pods_show_only_known_differences() {
+    if !installed(&[PYTHON]) {
+        return;
+    }
+    let Some(cluster) = empty_machine("kubelets") else { return };
+    cluster.prepare();
+    for node in ["by-skiff", "by-stock"] {
+        cluster.certify_node(node, NODE);
+    }
+    cluster.inside(&format!("sh {DIRECTORY}/kubelets/prepare_machine.sh"));
+    components::start_api_server(&cluster);
+    cluster.wait_for_server();
+
+    let seed = setting("SKIFF_SEED", 0);
+    let scenarios = setting("SKIFF_SCENARIOS", times(20, 2_000));
+    let runtime = if std::env::var_os("SKIFF_COMPARED_RUNTIME").is_some() {
+        r#"--skiff-runtime "$SKIFF_COMPARED_RUNTIME""#
+    } else {
+        ""
+    };
+    let report = cluster.inside(&format!(
+        "PYTHONPATH={DIRECTORY} {PYTHON} -B -m kubelets --kubeconfigs {} --skiff-binary {} --stock-binary {STOCK}/kubelet \
+         --logs {} --cgroup-prefix /skiff-{} --seed {seed} --scenarios {scenarios} --concurrency {} {runtime}",
+        cluster.kubeconfig().parent().expect("a directory").display(),
+        binary().display(),
+        cluster.state().display(),
+        cluster.name(),
+        times(20, 40),
+    ));
+    eprintln!("{report}");
+}

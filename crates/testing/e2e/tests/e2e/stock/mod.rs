@@ -1,0 +1,9 @@
+//! Skiff compared and mixed with the stock components.
+
+pub mod adopted;
+pub mod kubeadm;
+pub mod kubelets;
+pub mod mixed;
+pub mod service_network;
+pub mod stock_flags;
+pub mod upstream;

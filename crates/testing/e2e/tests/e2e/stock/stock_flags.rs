@@ -1,0 +1,174 @@
+//! The flag tables cover the stock programs' own `--help`, and `docs/reference/stock-flags.md` is generated from them.
+
+#![expect(clippy::disallowed_methods, reason = "the test runs the stock programs")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use clap::{Args, Command};
+use field_support::flags::table::{FlagClass, FlagEntry};
+use field_support::flags::{COMMON_FLAGS, Program};
+use field_support::gates;
+use skiff::component_args::ComponentArgs;
+
+use crate::harness::machine::{installed, repository};
+
+const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p e2e stock_flags";
+
+/// Flags that a stock program does not list: deprecated ones, and one that the kubelet has only in its configuration file.
+const HIDDEN: [&str; 6] = [
+    "apiserver-count",
+    "audit-webhook-batch-initial-backoff",
+    "default-watch-cache-size",
+    "kubelet-port",
+    "kubelet-read-only-port",
+    "show-hidden-metrics-for-version",
+];
+
+fn programs() -> [(&'static Program, Command); 6] {
+    fn of<T: Args>(program: &'static Program) -> (&'static Program, Command) {
+        (program, T::augment_args(Command::new(program.name)))
+    }
+    [
+        of::<apiserver::options::KubeApiserverFlags>(&apiserver::options::PROGRAM),
+        of::<controllers::options::KubeControllerManagerFlags>(&controllers::options::PROGRAM),
+        of::<scheduler::options::KubeSchedulerFlags>(&scheduler::options::PROGRAM),
+        of::<cloud::options::CloudControllerManagerFlags>(&cloud::options::PROGRAM),
+        of::<kubelet::options::KubeletFlags>(&kubelet::options::PROGRAM),
+        of::<kube_proxy::options::KubeProxyFlags>(&kube_proxy::options::PROGRAM),
+    ]
+}
+
+fn honoured(command: &Command) -> BTreeSet<&str> {
+    command.get_arguments().filter_map(clap::Arg::get_long).chain(COMMON_FLAGS).collect()
+}
+
+/// The flags in a `--help` text, and whether each is a boolean, which has no type after its name.
+fn listed(help: &str) -> BTreeMap<&str, bool> {
+    let flags = help
+        .lines()
+        .filter_map(|line| line.strip_prefix("      --").or_else(|| line.strip_prefix("  -v, --")));
+    let flags = flags.map(|line| line.split_once(' ').unwrap_or((line, " ")));
+    // These two are listed with a placeholder all the same.
+    flags
+        .map(|(name, rest)| (name, rest.starts_with(' ') || ["version", "seccomp-default"].contains(&name)))
+        .collect()
+}
+
+#[test]
+fn every_stock_flag_and_gate_is_classed() {
+    let mut problems = Vec::new();
+    // There is no stock cloud-controller-manager: each cloud builds its own.
+    for (program, command) in
+        programs().into_iter().filter(|(program, _)| program.name != cloud::options::NAME)
+    {
+        let (name, path) = (program.name, format!("out/upstream/bin/{}", program.name));
+        if !installed(&[&path]) {
+            return;
+        }
+        let output = std::process::Command::new(repository().join(&path)).arg("--help").output().expect(name);
+        let help = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        let stock = listed(&help);
+        assert!(stock.len() > 40 && stock["version"] && !stock["v"], "{name}: {stock:?}");
+        for (flag, is_bool) in &stock {
+            let alone = program.translate(&command, &[format!("--{flag}").into()]);
+            let takes_word = alone.is_err_and(|error| error.contains("needs a value"));
+            let is_known = honoured(&command).contains(flag)
+                || program.entries().iter().any(|entry| entry.name == *flag);
+            if !is_known || takes_word == *is_bool {
+                problems.push(format!("{name} --{flag}: known: {is_known}, takes a value: {takes_word}"));
+            }
+        }
+        let unknown = program.entries().into_iter().filter(|entry| entry.class != FlagClass::Embedded);
+        let unknown =
+            unknown.filter(|entry| !stock.contains_key(entry.name) && !HIDDEN.contains(&entry.name));
+        problems.extend(unknown.map(|entry| format!("{name} --{}: not a stock flag", entry.name)));
+        let stock_gates = help.split_whitespace().filter_map(|word| word.strip_suffix("=true|false"));
+        // The help of --runtime-config has the same form.
+        let stock_gates = stock_gates.filter(|gate| gate.contains(char::is_uppercase));
+        let missing = stock_gates
+            .filter(|gate| !gates::all().any(|known| known.name == gate.trim_start_matches("kube:")));
+        problems.extend(missing.map(|gate| format!("{name}: the gate {gate} is not classed")));
+    }
+    assert_eq!(problems, [""; 0]);
+}
+
+#[test]
+fn each_flag_has_one_class() {
+    for (program, command) in programs() {
+        let mut seen = BTreeSet::new();
+        for FlagEntry { name, class, reason, .. } in program.entries() {
+            let flag = format!("{} --{name}", program.name);
+            assert!(seen.insert(name) && !reason.is_empty(), "{flag} is listed twice, or has no reason");
+            assert_eq!(honoured(&command).contains(name), class == FlagClass::Embedded, "{flag}");
+        }
+    }
+}
+
+#[test]
+fn the_server_knows_every_flag_of_its_components() {
+    for (index, (program, command)) in programs().into_iter().take(4).enumerate() {
+        for flag in honoured(&command) {
+            let arg = |own: usize| (own == index).then(|| format!("{flag}=1")).into_iter().collect();
+            let args = ComponentArgs {
+                kube_apiserver_arg: arg(0),
+                kube_controller_manager_arg: arg(1),
+                kube_scheduler_arg: arg(2),
+                kube_cloud_controller_manager_arg: arg(3),
+            };
+            let parsed = args.parse(
+                &mut apiserver::Config::default(),
+                &["10.42.0.0/16".parse().expect("a CIDR")],
+                true,
+            );
+            let error = parsed.err().map(|error| format!("{error:#}")).unwrap_or_default();
+            assert!(!error.contains("has no flag"), "{}: {error}", program.name);
+        }
+    }
+}
+
+fn flag_table(entries: Vec<FlagEntry>) -> String {
+    let mut rows: BTreeMap<(FlagClass, &str), Vec<String>> = BTreeMap::new();
+    for entry in entries {
+        let values = entry.accepted.iter().map(|value| format!("`{value}`")).collect::<Vec<_>>().join(", ");
+        let values = if values.is_empty() { values } else { format!(" ({values})") };
+        rows.entry((entry.class, entry.reason)).or_default().push(format!("`--{}`{values}", entry.name));
+    }
+    let mut table = "| Flags | Class | Reason |\n|---|---|---|\n".to_owned();
+    for ((class, reason), flags) in rows {
+        let class = format!("{class:?}").to_lowercase();
+        writeln!(table, "| {} | {class} | {} |", flags.join(", "), reason.replace('*', "\\*"))
+            .expect("a string");
+    }
+    table
+}
+
+fn gate_table() -> String {
+    let mut rows: BTreeMap<(Option<bool>, &str), Vec<&str>> = BTreeMap::new();
+    gates::all().for_each(|gate| rows.entry((gate.enabled, gate.reason)).or_default().push(gate.name));
+    let mut table = "| Gates | Accepted value | Reason |\n|---|---|---|\n".to_owned();
+    for ((enabled, reason), names) in rows.into_iter().rev() {
+        let value = enabled.map_or("either, with a warning".to_owned(), |enabled| format!("`{enabled}`"));
+        writeln!(table, "| {} | {value} | {reason} |", names.join(", ")).expect("a string");
+    }
+    table
+}
+
+#[test]
+fn the_reference_is_current() {
+    let mut page = format!(
+        "# Stock flags and feature gates\n\nGenerated by `{UPDATE}`.\n\n\
+         A flag of Kubernetes 1.34 that is not listed here is [honoured](flags.md). Values in parentheses pass without a message, as\n\
+         does an empty value. [Control plane flags](../control-plane-flags.md#classes) explains the classes.\n"
+    );
+    for (program, _) in programs() {
+        write!(page, "\n## {}\n\n{}", program.name, flag_table(program.entries())).expect("a string");
+    }
+    write!(page, "\n## Feature gates\n\n{}", gate_table()).expect("a string");
+    let path = repository().join("docs/reference/stock-flags.md");
+    if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {
+        std::fs::write(&path, &page).expect("the page is writable");
+    }
+    let current = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(current == page, "docs/reference/stock-flags.md is stale; run {UPDATE}");
+}

@@ -48,10 +48,12 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let tasks = &base.tasks;
     let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
     lock.create()?;
-    let (node, held) = (&flags.node, flags.node.addressing.node_ranges());
+    let node = &flags.node;
+    let held = flags.node.addressing.node_ranges();
     let ranges =
         Ranges { unmasqueraded: node.backend.unmasqueraded(), ..Ranges::new(&held.pods, &held.services) };
-    let (mode, addresses) = (node.backend.mode(), node.addressing.node_ips());
+    let mode = node.backend.mode();
+    let addresses = node.addressing.node_ips();
     let network =
         NodeNetwork::prepare(node.name()?, mode, &addresses, held, kubelet::network::BRIDGE).await?;
 
@@ -63,8 +65,8 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         resolv_conf: kubelet.resolv_conf.clone(),
         requires_service: true,
     };
-    let (kubelet_context, proxy_context) =
-        (base.context(credentials.kubelet), base.context(credentials.proxy));
+    let kubelet_context = base.context(credentials.kubelet);
+    let proxy_context = base.context(credentials.proxy);
     if flags.join.server.is_some() {
         components.spawn_boxed(adoption.follow(kubelet_context.clone()));
         components.spawn_boxed(flags.node.registration.clone().apply(
@@ -82,7 +84,8 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let link = network.link.clone();
     components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
-    let (network_context, own) = (proxy_context.clone(), kubelet_context.client.clone());
+    let network_context = proxy_context.clone();
+    let own = kubelet_context.client.clone();
     components.spawn_boxed(async move { network.run(network_context, own).await.context("pod network") });
     components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
@@ -168,7 +171,8 @@ async fn credentials(
             installer::secrets::migrate_own_unit().await;
         }
         let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
-        let (mode, context) = (flags.join.egress_selector_mode, base.context(joined.client.clone()));
+        let mode = flags.join.egress_selector_mode;
+        let context = base.context(joined.client.clone());
         let services = flags.node.addressing.service_cidrs()[0].to_string();
         join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services)?;
         let tls = ServerTls {

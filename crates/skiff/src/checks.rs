@@ -35,7 +35,8 @@ impl ServerFlags {
     pub fn setup(&self) -> Result<Setup> {
         let node = (!self.disable_agent).then(|| node(&self.node, true)).transpose()?;
         let api_server = Some(self.serving.listen(&self.node.addressing.node_ips()));
-        let (etcd, etcd_address) = (self.ha.runs_etcd(&self.node.data_dir), Some(self.node.address()));
+        let etcd = self.ha.runs_etcd(&self.node.data_dir);
+        let etcd_address = Some(self.node.address());
         Ok(Setup {
             data_dir: self.node.data_dir.clone(),
             api_server,

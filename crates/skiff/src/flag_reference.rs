@@ -23,9 +23,10 @@ fn row(flag: &Arg) -> String {
         help += &format!(". Values: {values}");
     }
     let defaults = flag.get_default_values().iter().filter(|value| takes_value && !value.is_empty());
-    let default = match flag.is_required_set() {
-        true => "required".to_owned(),
-        false => defaults.map(|value| format!("`{}`", value.display())).collect(),
+    let default = if flag.is_required_set() {
+        "required".to_owned()
+    } else {
+        defaults.map(|value| format!("`{}`", value.display())).collect()
     };
     let variable = flag.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
     let cells = [names.into_iter().flatten().collect(), default, variable, help.replace('<', "&lt;")];

@@ -40,7 +40,8 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
         ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
     ];
     settings.extend(checked.map(|(name, value)| (name.to_owned(), value)));
-    let (name, address) = (flags.node.name()?, flags.node.address());
+    let name = flags.node.name()?;
+    let address = flags.node.address();
     Ok(ha.configure(
         LocalServer { name, address, has_node: !flags.disable_agent, settings },
         &mut flags.datastore,

@@ -63,7 +63,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let (server, datastore, certificates) = ha.confirm(plan.open(&flags, &mut lock).await).await?;
     let token = ha.token_acceptor()?;
     token.accept(&certificates.pki)?;
-    let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
+    let pki = &certificates.pki;
+    let tls = certificates.serving.subscribe();
     let own = server.client(apiserver::loopback::identity());
     // Before serving, because scripts read the token as soon as the server is ready.
     join::token_command::create_node_token(&own, &plan.directory, pki.signing_ca(), &plan.entropy).await?;
@@ -120,7 +121,8 @@ fn complete_node_flags(flags: &mut ServerFlags) -> Result<()> {
 
 /// Starts only the API server on its store: no listener, controllers or agent.
 pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
-    let (plan, flags) = (ServerConfig::of(flags)?, &mut flags.clone());
+    let plan = ServerConfig::of(flags)?;
+    let flags = &mut flags.clone();
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.directory, "server")?).await?;
     Ok((server, datastore))
@@ -135,7 +137,8 @@ pub fn validate(flags: &ServerFlags) -> Result<()> {
 }
 
 fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {
-    let (node, disabled) = (&flags.node, &flags.packaged.disable);
+    let node = &flags.node;
+    let disabled = &flags.packaged.disable;
     flags.addons.config(&node.data_dir, &node.name()?, disabled, &settings::packaged::COMPONENTS)
 }
 
@@ -316,21 +319,22 @@ impl ServerConfig {
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),
         };
-        let ((settings, embedded), scheduler) =
-            (self.components.scheduler.clone(), context(gate::scheduler()));
-        let (id, run) =
-            (identity(&scheduler, elect)?, move |context| scheduler::run(context, settings.clone()));
+        let (settings, embedded) = self.components.scheduler.clone();
+        let scheduler = context(gate::scheduler());
+        let id = identity(&scheduler, elect)?;
+        let run = move |context| scheduler::run(context, settings.clone());
         let embedded = embedded.with_default_listener(scheduler::options::PORT, self.directory.join(CA));
         components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());
         components.spawn_boxed(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
-            let ((controllers, embedded), context) =
-                (self.components.cloud.clone(), context(gate::cloud_controller_manager()));
+            let (controllers, embedded) = self.components.cloud.clone();
+            let context = context(gate::cloud_controller_manager());
             // A new leader reads the assigned addresses from the Services.
             let config = cloud::Config { controllers, ..cloud::Config::new(addresses) };
-            let (id, run) = (identity(&context, elect)?, move |context| cloud::run(context, config.clone()));
+            let id = identity(&context, elect)?;
+            let run = move |context| cloud::run(context, config.clone());
             let embedded = embedded.with_default_listener(cloud::options::PORT, self.directory.join(CA));
             components.spawn_boxed(embedded.run(context, cloud::options::NAME, id, run));
         }
@@ -349,9 +353,8 @@ impl ServerConfig {
             local_path: self.local_storage,
             ..config
         };
-        let (id, run) = (identity(&controllers, elect)?, move |context| {
-            authority.clone().run_controllers(context, config.clone(), elect)
-        });
+        let id = identity(&controllers, elect)?;
+        let run = move |context| authority.clone().run_controllers(context, config.clone(), elect);
         let embedded = embedded.with_default_listener(controllers::options::PORT, self.directory.join(CA));
         components.spawn_boxed(embedded.run(controllers, controllers::options::NAME, id, run));
         Ok(())

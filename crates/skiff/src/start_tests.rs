@@ -46,7 +46,8 @@ async fn assert_refused(data: &Path, more: &str, expected: &str) {
 #[tokio::test]
 async fn lost_files_are_refused_and_nothing_changes() {
     let root = tempfile::tempdir().expect("a directory");
-    let (data, aside) = (root.path().join("data"), root.path().join("aside"));
+    let data = root.path().join("data");
+    let aside = root.path().join("aside");
     start_and_stop(&data, "").await.expect("a first start");
     assert_eq!(fs::read_to_string(data.join(MARKER)).expect("a marker"), "1 embedded\n");
     let keys = [CA, SERVICE_ACCOUNT_KEY, "server/cred/encryption.keys", "server/tls/front-proxy-ca.pem"];

@@ -37,7 +37,8 @@ fn cycles(graph: &Graph) -> BTreeSet<BTreeSet<&str>> {
 }
 
 fn reachable<'a>(graph: &'a Graph, from: &str) -> BTreeSet<&'a str> {
-    let (mut seen, mut pending) = (BTreeSet::new(), Vec::from_iter(graph.get(from)));
+    let mut seen = BTreeSet::new();
+    let mut pending = Vec::from_iter(graph.get(from));
     while let Some(imports) = pending.pop() {
         let new = imports.keys().filter(|module| seen.insert(module.as_str()));
         pending.extend(new.filter_map(|module| graph.get(module)));

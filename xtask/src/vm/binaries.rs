@@ -54,7 +54,9 @@ fn choose(messages: &str) -> Result<BTreeMap<String, PathBuf>> {
         let Some((package, integration, binary)) = candidate(&message) else { continue };
         match found.get(&package) {
             Some((true, _)) => {}
-            _ => drop(found.insert(package, (integration, binary))),
+            _ => {
+                found.insert(package, (integration, binary));
+            }
         }
     }
     Ok(found.into_iter().map(|(package, (_, binary))| (package, binary)).collect())

@@ -69,8 +69,10 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 
 fn validate(registration: &Value, e: &mut Errors) {
     let root = At::root(registration);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-    let (group, version) = (spec.get("group"), spec.get("version"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
+    let group = spec.get("group");
+    let version = spec.get("version");
     let wanted = format!("{}.{}", version.text(), group.text());
     for name in [metadata.get("generateName"), metadata.get("name")] {
         if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != wanted {
@@ -96,8 +98,9 @@ fn priority(at: &At, most: i64, e: &mut Errors) {
 
 /// The Service reference and the TLS settings.
 fn place(spec: &At, e: &mut Errors) {
-    let (service, bundle, insecure) =
-        (spec.get("service"), spec.get("caBundle"), spec.get("insecureSkipTLSVerify"));
+    let service = spec.get("service");
+    let bundle = spec.get("caBundle");
+    let insecure = spec.get("insecureSkipTLSVerify");
     if !service.is_set() {
         if !bundle.is_empty() {
             let length = base64_length(bundle.text());

@@ -71,7 +71,8 @@ impl Catalog {
     pub fn groups(&self) -> Vec<(&str, Vec<&str>)> {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for resource in &self.resources {
-            let (group, version) = (&*resource.group, &*resource.version);
+            let group = &*resource.group;
+            let version = &*resource.version;
             match groups.iter_mut().find(|(name, _)| *name == group) {
                 Some((_, versions)) if versions.contains(&version) => {}
                 Some((_, versions)) => versions.push(version),

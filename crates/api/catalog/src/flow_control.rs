@@ -160,7 +160,8 @@ fn mandatory_schema(name: &str) -> Option<Value> {
 
 fn flow_schema(schema: &Value, e: &mut Errors) {
     let root = At::root(schema);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let name = metadata.get("name").text();
     let precedence = spec.get("matchingPrecedence");
     match precedence.int().unwrap_or(0) {
@@ -179,9 +180,10 @@ fn flow_schema(schema: &Value, e: &mut Errors) {
     }
     let level = spec.get("priorityLevelConfiguration");
     let level = level.get("name");
-    match level.is_empty() {
-        true => level.required(e, "must reference a priority level"),
-        false => level.all_invalid(e, names::is_dns1123_subdomain(level.text())),
+    if level.is_empty() {
+        level.required(e, "must reference a priority level")
+    } else {
+        level.all_invalid(e, names::is_dns1123_subdomain(level.text()))
     }
     for rule in spec.get("rules").items() {
         policy_rule(&rule, e);
@@ -212,7 +214,8 @@ fn policy_rule(rule: &At, e: &mut Errors) {
     for subject in subjects.items() {
         policy_subject(&subject, e);
     }
-    let (resources, urls) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
+    let resources = rule.get("resourceRules");
+    let urls = rule.get("nonResourceRules");
     if resources.is_empty() && urls.is_empty() {
         rule.required(e, "at least one of resourceRules and nonResourceRules has to be non-empty");
     }
@@ -245,13 +248,15 @@ fn policy_subject(subject: &At, e: &mut Errors) {
     if !who.is_set() {
         who.required(e, &format!("{field} is required when subject kind is '{}'", kind.text()));
     } else if *field == "serviceAccount" {
-        let (name, namespace) = (who.get("name"), who.get("namespace"));
+        let name = who.get("name");
+        let namespace = who.get("namespace");
         if name.must_be_set(e) && name.text() != "*" {
             check::name(&name, names::is_dns1123_subdomain, e);
         }
-        match namespace.is_empty() {
-            true => namespace.required(e, "must specify namespace for service account"),
-            false => namespace.all_invalid(e, names::is_dns1123_label(namespace.text())),
+        if namespace.is_empty() {
+            namespace.required(e, "must specify namespace for service account")
+        } else {
+            namespace.all_invalid(e, names::is_dns1123_label(namespace.text()))
         }
     } else {
         who.get("name").must_be_set(e);
@@ -330,13 +335,16 @@ fn non_resource_url(url: &At, e: &mut Errors) {
 
 fn priority_level(level: &Value, e: &mut Errors) {
     let root = At::root(level);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let name = metadata.get("name").text();
     let annotations = metadata.get("annotations");
     if annotations.key(PRESERVE_ZERO_SHARES).is_set() {
         annotations.forbidden(e, &format!("annotation '{PRESERVE_ZERO_SHARES}' is forbidden"));
     }
-    let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
+    let kind = spec.get("type");
+    let limited = spec.get("limited");
+    let exempt = spec.get("exempt");
     if (name == "exempt") != (kind.text() == "Exempt") {
         kind.invalid_text(e, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
@@ -351,9 +359,10 @@ fn priority_level(level: &Value, e: &mut Errors) {
             if exempt.is_set() {
                 exempt.forbidden(e, "must be nil if the type is Limited");
             }
-            match limited.is_set() {
-                false => limited.required(e, "must not be empty when type is Limited"),
-                true => limited_level(&limited, e),
+            if limited.is_set() {
+                limited_level(&limited, e)
+            } else {
+                limited.required(e, "must not be empty when type is Limited")
             }
         }
         _ => kind.not_supported(e, &["Exempt", "Limited"]),
@@ -372,7 +381,8 @@ fn priority_level(level: &Value, e: &mut Errors) {
 }
 
 fn shares_and_loans(level: &At, e: &mut Errors) {
-    let (shares, lendable) = (level.get("nominalConcurrencyShares"), level.get("lendablePercent"));
+    let shares = level.get("nominalConcurrencyShares");
+    let lendable = level.get("lendablePercent");
     if shares.int().is_some_and(|shares| shares < 0) {
         shares.invalid(e, "must be a non-negative integer");
     }
@@ -387,7 +397,8 @@ fn limited_level(limited: &At, e: &mut Errors) {
         shares.invalid(e, "must be a non-negative integer");
     }
     limit_response(&limited.get("limitResponse"), e);
-    let (lendable, borrowing) = (limited.get("lendablePercent"), limited.get("borrowingLimitPercent"));
+    let lendable = limited.get("lendablePercent");
+    let borrowing = limited.get("borrowingLimitPercent");
     if lendable.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
         lendable.invalid(e, "must be between 0 and 100, inclusive");
     }
@@ -397,7 +408,8 @@ fn limited_level(limited: &At, e: &mut Errors) {
 }
 
 fn limit_response(response: &At, e: &mut Errors) {
-    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    let kind = response.get("type");
+    let queuing = response.get("queuing");
     match kind.text() {
         "Reject" if queuing.is_set() => {
             queuing.forbidden(e, "must be nil if limited.limitResponse.type is not Limited");
@@ -410,8 +422,9 @@ fn limit_response(response: &At, e: &mut Errors) {
 }
 
 fn queues(queuing: &At, e: &mut Errors) {
-    let (length, queues, hand) =
-        (queuing.get("queueLengthLimit"), queuing.get("queues"), queuing.get("handSize"));
+    let length = queuing.get("queueLengthLimit");
+    let queues = queuing.get("queues");
+    let hand = queuing.get("handSize");
     let number = |at: &At| at.int().unwrap_or(0);
     if number(&length) <= 0 {
         length.invalid(e, "must be positive");
@@ -426,7 +439,8 @@ fn queues(queuing: &At, e: &mut Errors) {
     } else if number(&hand) > number(&queues) {
         hand.invalid(e, format!("should not be greater than queues ({})", number(&queues)));
     } else if bits(number(&queues), number(&hand)) > HASH_BITS {
-        let (deck, size) = (number(&queues), number(&hand));
+        let deck = number(&queues);
+        let size = number(&hand);
         let why = format!(
             "required entropy bits of deckSize {deck} and handSize {size} should not be greater than {HASH_BITS}"
         );

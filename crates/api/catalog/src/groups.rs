@@ -67,14 +67,16 @@ pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
 
 fn validate_attributes(review: &Value, e: &mut Errors) {
     let root = At::root(review);
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     // The request path sets the namespace of a local review. No other metadata is allowed.
     if metadata.entries().any(|(field, at)| !matches!(field, "namespace" | "managedFields") && !at.is_empty())
     {
         let local = !metadata.get("namespace").is_empty();
         metadata.invalid(e, if local { "must be empty except for namespace" } else { "must be empty" });
     }
-    let (resource, other) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
+    let resource = spec.get("resourceAttributes");
+    let other = spec.get("nonResourceAttributes");
     match (resource.is_set(), other.is_set()) {
         (true, true) => other.invalid(e, "cannot be specified in combination with resourceAttributes"),
         (false, false) => resource.invalid_as(
@@ -94,7 +96,8 @@ fn selector_attributes(selector: &At, of_labels: bool, e: &mut Errors) {
     if !selector.is_set() {
         return;
     }
-    let (raw, parts) = (selector.get("rawSelector"), selector.get("requirements"));
+    let raw = selector.get("rawSelector");
+    let parts = selector.get("requirements");
     match (raw.is_empty(), parts.is_empty()) {
         (false, false) => raw.invalid(e, "may not specified at the same time as requirements"),
         (true, true) => {
@@ -104,7 +107,9 @@ fn selector_attributes(selector: &At, of_labels: bool, e: &mut Errors) {
         _ => {}
     }
     for part in parts.items() {
-        let (key, operator, values) = (part.get("key"), part.get("operator"), part.get("values"));
+        let key = part.get("key");
+        let operator = part.get("operator");
+        let values = part.get("values");
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
                 values.required(e, "must be specified when `operator` is 'In' or 'NotIn'");
@@ -135,7 +140,8 @@ fn validate_local_review(review: &Value, e: &mut Errors) {
     validate_attributes(review, e);
     validate_subject(review, e);
     let root = At::root(review);
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     let other = spec.get("nonResourceAttributes");
     if other.is_set() {
         other.invalid(e, "disallowed on this kind of request");
@@ -193,7 +199,8 @@ fn or_not_set(value: &Value) -> Value {
 fn validate_budget(budget: &Value, e: &mut Errors) {
     let root = At::root(budget);
     let spec = root.get("spec");
-    let (least, most) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
+    let least = spec.get("minAvailable");
+    let most = spec.get("maxUnavailable");
     if least.is_set() && most.is_set() {
         spec.invalid(e, "minAvailable and maxUnavailable cannot be both set");
     }
@@ -253,7 +260,8 @@ const MAX_USER_PRIORITY: i64 = 1_000_000_000;
 fn validate_priority_class(class: &Value, e: &mut Errors) {
     let root = At::root(class);
     let metadata = root.get("metadata");
-    let (name, value) = (metadata.get("name"), root.get("value"));
+    let name = metadata.get("name");
+    let value = root.get("value");
     let system = [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
     let known = system.iter().find(|(known, _)| *known == name.text());
     if name.text().starts_with("system-") {
@@ -307,7 +315,8 @@ fn validate_lease(lease: &Value, e: &mut Errors) {
     if spec.get("leaseTransitions").int().is_some_and(|n| n < 0) {
         spec.get("leaseTransitions").invalid(e, "must be greater than or equal to 0");
     }
-    let (strategy, preferred) = (spec.get("strategy"), spec.get("preferredHolder"));
+    let strategy = spec.get("strategy");
+    let preferred = spec.get("preferredHolder");
     // Upstream's path has the field twice.
     let named = strategy.at("strategy", strategy.value());
     if strategy.text().contains('/') {
@@ -343,7 +352,9 @@ pub(crate) fn node(arena: &Arc<Arena>) -> Vec<Resource> {
 
 fn validate_runtime_class(class: &Value, e: &mut Errors) {
     let root = At::root(class);
-    let (handler, overhead, scheduling) = (root.get("handler"), root.get("overhead"), root.get("scheduling"));
+    let handler = root.get("handler");
+    let overhead = root.get("overhead");
+    let scheduling = root.get("scheduling");
     handler.all_invalid(e, names::is_dns1123_label(handler.text()));
     crate::core::pod::validate::overhead(&root.at("overhead", overhead.get("podFixed").value()), e);
     check::labels(&scheduling.get("nodeSelector"), e);

@@ -56,8 +56,10 @@ fn is_true(migration: &Value, kind: &str) -> bool {
 
 fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     let (root, before) = (At::root(new), At::root(old));
-    let (status, was) = (root.get("status"), before.get("status"));
-    let (version, conditions) = (status.get("resourceVersion"), status.get("conditions"));
+    let status = root.get("status");
+    let was = before.get("status");
+    let version = status.get("resourceVersion");
+    let conditions = status.get("conditions");
     if !version.is_empty() {
         match version.text().parse::<i64>() {
             Ok(number) if number < 0 => version.invalid_as(e, number, check::NEGATIVE),

@@ -168,8 +168,9 @@ fn role_ref(binding: &Value, kinds: &[&str], e: &mut Errors) {
 fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
     let root = At::root(binding);
     for subject in root.get("subjects").items() {
-        let (group, name, namespace) =
-            (subject.get("apiGroup"), subject.get("name"), subject.get("namespace"));
+        let group = subject.get("apiGroup");
+        let name = subject.get("name");
+        let namespace = subject.get("namespace");
         name.must_be_set(e);
         match subject.get("kind").text() {
             "ServiceAccount" => {
@@ -192,8 +193,10 @@ fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
 }
 
 fn validate_binding_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (role, before) = (new.get("roleRef"), old.get("roleRef"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let role = new.get("roleRef");
+    let before = old.get("roleRef");
     if !check::same(role.value(), before.value()) {
         role.invalid(e, "cannot change roleRef");
     }

@@ -29,7 +29,8 @@ pub(crate) fn install(resource: &mut Resource) {
     /// Kinds in which a write to `/status` owns no metadata.
     const STATUS_WITHOUT_METADATA: &str = "APIService CustomResourceDefinition FlowSchema \
         PriorityLevelConfiguration StorageVersionMigration ValidatingAdmissionPolicy VolumeAttachment";
-    let (group, kind) = (&*resource.group, &*resource.kind);
+    let group = &*resource.group;
+    let kind = &*resource.kind;
     resource.rules.return_deleted_object = match group {
         "" => CORE_RETURNING.contains(&kind),
         "storage.k8s.io" => kind != "CSIStorageCapacity",

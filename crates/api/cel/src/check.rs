@@ -151,7 +151,8 @@ impl Checker<'_> {
 
     /// Unifies a type parameter with `ty`. A bound one is widened to the more general type.
     fn unify(&mut self, number: u32, ty: &Type) -> bool {
-        let (bound, ty) = (self.resolved(&Type::Param(number)), self.resolved(ty));
+        let bound = self.resolved(&Type::Param(number));
+        let ty = self.resolved(ty);
         match (&bound, &ty) {
             (Type::Param(a), Type::Param(b)) if a == b => true,
             (Type::Param(free), other) | (other, Type::Param(free)) => self.bind(*free, other),
@@ -189,7 +190,8 @@ impl Checker<'_> {
             self.bindings = saved;
             return self.in_format.then_some(Type::Dyn);
         }
-        let (so_far, next) = (self.resolved(so_far), self.resolved(next));
+        let so_far = self.resolved(so_far);
+        let next = self.resolved(next);
         Some(if is_wider(&next, &so_far) { next } else { so_far })
     }
 
@@ -330,7 +332,9 @@ impl Checker<'_> {
 
     /// The overloads that fit, and what they give.
     fn overloads(&mut self, function: &Function, method: bool, types: &[Type]) -> Option<(Vec<usize>, Type)> {
-        let (mut found, mut result, mut kept) = (Vec::new(), None, None);
+        let mut found = Vec::new();
+        let mut result = None;
+        let mut kept = None;
         for (index, overload) in function.overloads.iter().enumerate() {
             if overload.method != method || overload.params.len() != types.len() {
                 continue;
@@ -437,7 +441,8 @@ impl Checker<'_> {
         Some(match self.joined(&so_far, &next) {
             Some(joined) => joined,
             None => {
-                let (expected, found) = (self.settled(&so_far), self.settled(&next));
+                let expected = self.settled(&so_far);
+                let found = self.settled(&next);
                 self.issue(offset, format!("expected type '{expected}' but found '{found}'"))
             }
         })
@@ -457,7 +462,8 @@ impl Checker<'_> {
     }
 
     fn map(&mut self, entries: &mut [Entry]) -> Type {
-        let (mut keys, mut values) = (None, None);
+        let mut keys = None;
+        let mut values = None;
         for entry in entries {
             let key = self.at(&mut entry.key);
             keys = self.mixed(keys, key, entry.key.offset);
@@ -480,13 +486,15 @@ impl Checker<'_> {
                 given = self.unwrapped(given, field.value.offset);
             }
             let Some(ty) = ty.as_ref().filter(|ty| !mutation::is_open(&ty.name)) else { continue };
-            let (at, name) = (field.value.offset, &field.name);
+            let at = field.value.offset;
+            let name = &field.name;
             let Some(known) = ty.fields.get(name) else {
                 self.issue(at, format!("undefined field '{name}'"));
                 continue;
             };
             if !self.assignable(&given, &known.schema.ty) {
-                let (wanted, given) = (known.schema.ty.clone(), self.settled(&given));
+                let wanted = known.schema.ty.clone();
+                let given = self.settled(&given);
                 let types = format!("is '{wanted}' but provided type is '{given}'");
                 self.issue(at, format!("expected type of field '{name}' {types}"));
             }
@@ -502,7 +510,8 @@ impl Checker<'_> {
         let value = self.at(&mut bind.value);
         let inner = self.fresh();
         if !self.assignable(&value, &Type::optional(inner.clone())) {
-            let (name, shown) = (if flat { "optFlatMap" } else { "optMap" }, self.settled(&value));
+            let name = if flat { "optFlatMap" } else { "optMap" };
+            let shown = self.settled(&value);
             return self
                 .issue(offset, format!("found no matching overload for '{name}' applied to '{shown}.()'"));
         }
@@ -561,7 +570,8 @@ impl Checker<'_> {
 
     /// The result of `sortBy`, whose range must be a list and whose keys must be comparable.
     fn sorted(&mut self, range: Type, key: &Type, offset: u32) -> Type {
-        let (list, key) = (self.settled(&range), self.settled(key));
+        let list = self.settled(&range);
+        let key = self.settled(key);
         let comparable = key.is_scalar() || matches!(key, Type::String | Type::Bytes | Type::Dyn);
         match list {
             Type::List(_) if comparable => range,

@@ -34,7 +34,8 @@ pub(crate) fn objects() -> Environment {
 /// The declared type of `namespaceObject`: upstream's fields, and as `dyn` the others that a Namespace has.
 fn namespace_schema() -> Arc<Schema> {
     static NAMESPACE: LazyLock<Arc<Schema>> = LazyLock::new(|| {
-        let (text, number) = (json!({"type": "string"}), json!({"type": "integer"}));
+        let text = json!({"type": "string"});
+        let number = json!({"type": "integer"});
         let any = json!({"x-kubernetes-int-or-string": true});
         let object = |properties: Json| json!({"type": "object", "properties": properties});
         let list = |items: &Json| json!({"type": "array", "items": items});
@@ -148,7 +149,8 @@ impl Conditions {
 
     /// Evaluates them over the variables of a request.
     pub fn evaluate<'a>(&'a self, variables: &dyn Activation<'a>) -> Verdict {
-        let (mut budget, mut failures) = (BUDGET, Vec::new());
+        let mut budget = BUDGET;
+        let mut failures = Vec::new();
         for Condition { name, expression, program } in &self.0 {
             let evaluation = program.evaluate(variables, budget.min(PER_CALL_LIMIT));
             budget = budget.saturating_sub(evaluation.cost);
@@ -221,7 +223,8 @@ mod tests {
 
     #[test]
     fn a_conversion_that_always_fails_is_refused_but_usable_once_stored() {
-        let (list, mut errors) = (json!([{"name": "a", "expression": "true || bool('a')"}]), Errors::new());
+        let list = json!([{"name": "a", "expression": "true || bool('a')"}]);
+        let mut errors = Errors::new();
         let conditions = Conditions::compile(&list, &environment(), &Path::new("c"), &mut errors);
         assert!(!conditions.is_empty() && crate::fatal_error(&errors).is_none());
         let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();

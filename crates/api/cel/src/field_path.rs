@@ -4,7 +4,9 @@ use serde_json::Value as Json;
 
 /// The path as errors show it, relative to the rule's place; `None` if it is malformed or leads to no field.
 pub fn resolve(schema: &Json, path: &str) -> Option<String> {
-    let (mut at, mut rest, mut shown) = (schema, path, String::new());
+    let mut at = schema;
+    let mut rest = path;
+    let mut shown = String::new();
     while !rest.is_empty() {
         let name;
         (name, rest) = step(rest)?;

@@ -68,7 +68,8 @@ pub fn misnamed(value: &Value<'_>) -> Vec<String> {
 fn check(value: &Value<'_>, path: &mut Vec<String>, wrong: &mut Vec<String>) {
     match value {
         Value::Map(Map::Message(message)) => {
-            let (name, expected) = (&message.ty.name, path.join("."));
+            let name = &message.ty.name;
+            let expected = path.join(".");
             if *name != expected {
                 wrong.push(format!(
                     "unexpected type name {name:?}, expected {expected:?}, which matches field name path from root Object type"

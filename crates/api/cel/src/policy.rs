@@ -143,7 +143,8 @@ impl Policy {
             Conditions::compile(&spec["matchConditions"], &full, &path.child("matchConditions"), errors);
         let mut variables = Vec::new();
         for (index, variable) in items(spec, "variables") {
-            let (list, source) = (path.child("variables"), text(variable, "expression"));
+            let list = path.child("variables");
+            let source = text(variable, "expression");
             let item = list.index(index);
             if source.trim().is_empty() {
                 continue;
@@ -163,7 +164,8 @@ impl Policy {
             .collect();
         let annotations = items(spec, "auditAnnotations")
             .filter_map(|(index, one)| {
-                let (list, source) = (path.child("auditAnnotations"), text(one, "valueExpression"));
+                let list = path.child("auditAnnotations");
+                let source = text(one, "valueExpression");
                 let item = list.index(index);
                 let at = item.child("valueExpression");
                 let wanted = [Type::String, Type::Null];
@@ -278,7 +280,8 @@ fn validation(
     path: &Path<'_>,
     errors: &mut Errors,
 ) -> Option<Validation> {
-    let (source, message) = (text(one, "expression"), text(one, "messageExpression"));
+    let source = text(one, "expression");
+    let message = text(one, "messageExpression");
     let bool = "must evaluate to bool";
     let expression = (!source.trim().is_empty())
         .then(|| compile(full, &path.child("expression"), (source, source), &[Type::Bool], bool, errors))

@@ -73,7 +73,8 @@ impl Rules {
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     let mut compiler = Compiler::new(errors, Purpose::New);
     let level = compiler.level(schema, true, Some(1), path, 0);
-    let (total, mut costs) = (compiler.total, compiler.costs);
+    let total = compiler.total;
+    let mut costs = compiler.costs;
     if total > SCHEMA_LIMIT {
         costs.stable_sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
         for (_, place) in costs.into_iter().take(MAX_NAMED_EXPRESSIONS) {
@@ -170,7 +171,8 @@ struct Compiler<'e> {
 
 impl<'e> Compiler<'e> {
     fn new(errors: &'e mut Errors, purpose: Purpose) -> Compiler<'e> {
-        let (scope, failures) = (Scope::Outside, Vec::new());
+        let scope = Scope::Outside;
+        let failures = Vec::new();
         Compiler { errors, purpose, scope, failures, total: 0, costs: Vec::new(), uncorrelatable: None }
     }
 
@@ -239,7 +241,8 @@ impl<'e> Compiler<'e> {
             return None;
         }
         let type_name = schema["type"].as_str().unwrap_or_default().to_owned();
-        let (inner, keys) = (inner.map(Box::new), map_keys(schema));
+        let inner = inner.map(Box::new);
+        let keys = map_keys(schema);
         Some(Level { declared, type_name, rules, failures, properties, inner, keys })
     }
 

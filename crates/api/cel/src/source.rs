@@ -43,7 +43,8 @@ impl fmt::Display for CompileError {
                 out.write_str("\n")?;
             }
             let before = self.text.chars().take(issue.offset as usize);
-            let (mut line, mut column) = (1, 0);
+            let mut line = 1;
+            let mut column = 0;
             for character in before {
                 if character == '\n' {
                     (line, column) = (line + 1, 0);

@@ -49,7 +49,8 @@ impl Duration {
         if let Some(duration) = Duration::parse(text) {
             return Some(duration);
         }
-        let (mut rest, mut total) = (text.trim(), None::<i64>);
+        let mut rest = text.trim();
+        let mut total = None::<i64>;
         while !rest.is_empty() {
             let (count, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
             let after = after.trim_start();
@@ -71,7 +72,8 @@ impl fmt::Display for Duration {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let magnitude = self.0.unsigned_abs();
         let sign = if self.0 < 0 { "-" } else { "" };
-        let (seconds, nanos) = (magnitude / 1_000_000_000, magnitude % 1_000_000_000);
+        let seconds = magnitude / 1_000_000_000;
+        let nanos = magnitude % 1_000_000_000;
         if nanos == 0 {
             return write!(out, "{sign}{seconds}s");
         }
@@ -164,7 +166,8 @@ impl Timestamp {
 fn fixed_offset(text: &str) -> Option<i32> {
     let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
     let (hours, minutes) = digits.split_once(':')?;
-    let (hours, minutes): (u8, u8) = (hours.parse().ok()?, minutes.parse().ok()?);
+    let hours: u8 = hours.parse().ok()?;
+    let minutes: u8 = minutes.parse().ok()?;
     (hours <= 24 && minutes <= 60).then(|| sign * (i32::from(hours) * 3600 + i32::from(minutes) * 60))
 }
 
@@ -190,7 +193,8 @@ impl Ord for Timestamp {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (sign, minutes) = (if self.offset < 0 { '-' } else { '+' }, self.offset.abs() / 60);
+        let sign = if self.offset < 0 { '-' } else { '+' };
+        let minutes = self.offset.abs() / 60;
         match self.local(self.offset).filter(|_| self.offset != 0) {
             Some(local) => write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
             None => write!(out, "{}Z", self.local(0).unwrap_or(DateTime::MAX)),

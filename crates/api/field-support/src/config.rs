@@ -20,7 +20,8 @@ pub fn check_with_lines(
     if !CONFIG.types.contains_key(kind) {
         return Err(format!("{kind} is not in the field table"));
     }
-    let (mut warnings, mut errors) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut errors = Vec::new();
     let mut refuse = |path: String, problem: &str| {
         let line = line_of(&path).map(|line| format!("line {line}: ")).unwrap_or_default();
         errors.push(format!("{line}{path}: {problem}"));

@@ -94,7 +94,8 @@ impl Schedule {
 
 /// The numbers of a field, and whether it is any number at all.
 fn field(text: &str, range: (u32, u32), names: &[&str]) -> Result<(Set, bool), String> {
-    let (mut set, mut any) = (0, false);
+    let mut set = 0;
+    let mut any = false;
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (numbers, all) = part_of(part, range, names)?;
         set |= numbers;
@@ -105,12 +106,14 @@ fn field(text: &str, range: (u32, u32), names: &[&str]) -> Result<(Set, bool), S
 
 fn part_of(part: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(Set, bool), String> {
     let mut halves = part.split('/');
-    let (range, step) = (halves.next().unwrap_or_default(), halves.next());
+    let range = halves.next().unwrap_or_default();
+    let step = halves.next();
     if halves.next().is_some() {
         return Err(format!("too many slashes: {part}"));
     }
     let mut ends = range.split('-');
-    let (first, last) = (ends.next().unwrap_or_default(), ends.next());
+    let first = ends.next().unwrap_or_default();
+    let last = ends.next();
     if ends.next().is_some() {
         return Err(format!("too many hyphens: {part}"));
     }

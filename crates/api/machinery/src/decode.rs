@@ -115,7 +115,8 @@ pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     if memchr::memchr_iter(b'[', bytes).count() + memchr::memchr_iter(b'{', bytes).count() <= MAX_DEPTH {
         return false;
     }
-    let (mut depth, mut at) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut at = 0;
     while let Some(byte) = bytes.get(at) {
         match byte {
             b'"' => at = crate::scan::string_end(bytes, at).unwrap_or(bytes.len()) - 1,

@@ -167,7 +167,8 @@ pub fn api_version(stored: &[u8]) -> Option<&str> {
 /// Where a stored object has its `apiVersion` and `kind`, each with the comma before it, in order. Ranges are empty at the
 /// end of the object for members that it lacks. Nothing behind them is read, and `spec` and `status` sort behind both.
 pub fn type_members(stored: &[u8]) -> [Range<usize>; 2] {
-    let (mut ranges, mut found) = ([stored.len()..stored.len(), stored.len()..stored.len()], 0);
+    let mut ranges = [stored.len()..stored.len(), stored.len()..stored.len()];
+    let mut found = 0;
     crate::scan::Cursor::new(stored).members(|key, cursor| {
         let comma = cursor.position() - key.len() - 2;
         cursor.skip()?;
@@ -254,7 +255,9 @@ impl<'de> Visitor<'de> for SkipManaged {
                 (SkipManaged::Object, "metadata") => {
                     drop(fields.insert(key, entries.next_value_seed(SkipManaged::Metadata)?));
                 }
-                _ => drop(fields.insert(key, entries.next_value()?)),
+                _ => {
+                    fields.insert(key, entries.next_value()?);
+                }
             }
         }
         Ok(Value::Object(fields))

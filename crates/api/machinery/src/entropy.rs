@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_seed_replays_and_clones_share() {
-        let (one, two) = (Entropy::seeded(7), Entropy::seeded(7));
+        let one = Entropy::seeded(7);
+        let two = Entropy::seeded(7);
         let first = one.uuid();
         assert_eq!(first, two.uuid());
         assert_ne!(first, one.clone().uuid());

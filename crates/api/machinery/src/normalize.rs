@@ -143,7 +143,8 @@ impl Normalizer {
     }
 
     fn fields(&mut self, object: &mut Map<String, Value>, fields: &[Field], schema: View<'_>) {
-        let (mut written, mut dropped) = (0, Vec::new());
+        let mut written = 0;
+        let mut dropped = Vec::new();
         for (name, value) in object.iter_mut() {
             let keep = find_field(fields, name).is_some_and(|field| {
                 let inner = schema.arena.view(field.node);

@@ -65,7 +65,8 @@ impl Outline {
             let value = cursor.position();
             cursor.skip()?;
             if key == b"\"managedFields\"" {
-                let (start, end) = (value - key.len() - 1, cursor.position());
+                let start = value - key.len() - 1;
+                let end = cursor.position();
                 let member = match (self.json[start - 1], self.json.get(end)) {
                     (b',', _) => start - 1..end,
                     (_, Some(b',')) => start..end + 1,
@@ -79,9 +80,12 @@ impl Outline {
 
     fn find_section(&mut self, cursor: &mut Cursor<'_>, path: &[&str], kept: &[&str]) -> Option<()> {
         if let [first, rest @ ..] = path {
-            return cursor.members(|key, cursor| match unquoted(key) == first.as_bytes() {
-                true => self.find_section(cursor, rest, kept),
-                false => cursor.skip().map(drop),
+            return cursor.members(|key, cursor| {
+                if unquoted(key) == first.as_bytes() {
+                    self.find_section(cursor, rest, kept)
+                } else {
+                    cursor.skip().map(drop)
+                }
             });
         }
         let start = cursor.position();
@@ -141,7 +145,8 @@ impl Outline {
             self.section.as_ref().map(|section| (section.start + 1..section.end - 1, &self.kept[..]));
         let mut gaps: Vec<(Range<usize>, &[Range<usize>])> = list.into_iter().chain(section).collect();
         gaps.stable_sort_by_key(|(gap, _)| gap.start);
-        let (mut out, mut copied) = (Vec::with_capacity(self.json.len()), 0);
+        let mut out = Vec::with_capacity(self.json.len());
+        let mut copied = 0;
         for (gap, kept) in gaps {
             out.extend_from_slice(&self.json[copied..gap.start]);
             for (index, member) in kept.iter().enumerate() {

@@ -31,12 +31,14 @@ fn select(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
     if pointers.contains(&"") {
         return serde_json::from_slice(cursor.skip()?).ok();
     }
-    let (mut fields, mut inner) = (Map::new(), Vec::with_capacity(pointers.len()));
+    let mut fields = Map::new();
+    let mut inner = Vec::with_capacity(pointers.len());
     cursor.members(|key, cursor| {
         let key = scan::text(key)?;
-        let step = match key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
-            true => Cow::Owned(key.replace('~', "~0").replace('/', "~1")),
-            false => Cow::Borrowed(&*key),
+        let step = if key.bytes().any(|byte| matches!(byte, b'~' | b'/')) {
+            Cow::Owned(key.replace('~', "~0").replace('/', "~1"))
+        } else {
+            Cow::Borrowed(&*key)
         };
         inner.clear();
         inner.extend(pointers.iter().filter_map(|pointer| below(pointer, &step)));

@@ -267,7 +267,8 @@ impl fmt::Display for Quantity {
             let suffix = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][step as usize];
             return write!(out, "{}{suffix}", units >> (10 * step));
         }
-        let (mut number, mut step) = (magnitude, 0);
+        let mut number = magnitude;
+        let mut step = 0;
         while number % 1000 == 0 && step < 9 {
             number /= 1000;
             step += 1;

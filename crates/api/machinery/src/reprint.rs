@@ -71,9 +71,11 @@ fn is_plain_scalar(text: &[u8]) -> bool {
 
 /// Whether the value of one string sorts before that of another. Both are given as they are written.
 pub fn is_ascending(first: &[u8], second: &[u8]) -> bool {
-    let (a, b) = (scan::unquoted(first), scan::unquoted(second));
+    let a = scan::unquoted(first);
+    let b = scan::unquoted(second);
     let common = a.iter().zip(b).take_while(|(a, b)| a == b).count();
-    let (ours, theirs) = (a.get(common), b.get(common));
+    let ours = a.get(common);
+    let theirs = b.get(common);
     if a[..common].contains(&b'\\') || ours == Some(&b'\\') || theirs == Some(&b'\\') {
         return scan::text(first).zip(scan::text(second)).is_some_and(|(first, second)| first < second);
     }
@@ -104,7 +106,8 @@ mod tests {
             ("123456789012345678901234567890", false),
             (&deep, false),
         ] {
-            let (mut out, bytes) = (Vec::new(), json.as_bytes());
+            let mut out = Vec::new();
+            let bytes = json.as_bytes();
             write(bytes, &mut out).expect(json);
             assert_eq!(
                 out,

@@ -466,7 +466,8 @@ mod tests {
 
     #[test]
     fn one_field_and_no_other() {
-        let (value, mut errors) = (json!({"spec": {"count": "x"}, "other": 1}), Errors::new());
+        let value = json!({"spec": {"count": "x"}, "other": 1});
+        let mut errors = Errors::new();
         validate_field(&value, schema().view(), "spec", Checks::BUILT_IN, &mut errors);
         validate_field(&value, schema().view(), "absent", Checks::BUILT_IN, &mut errors);
         let paths: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();

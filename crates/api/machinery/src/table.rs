@@ -170,8 +170,10 @@ pub fn since(then: Timestamp, now: Timestamp) -> String {
 
 /// A number of seconds for people: two units at most, and fewer the longer it is.
 pub fn human_duration(seconds: i64) -> String {
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
-    let (days, years) = (hours / 24, hours / 24 / 365);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = hours / 24;
+    let years = hours / 24 / 365;
     let two = |large: i64, unit: &str, small: i64, smaller: &str| match small {
         0 => format!("{large}{unit}"),
         _ => format!("{large}{unit}{small}{smaller}"),
@@ -283,7 +285,9 @@ mod tests {
 
     #[test]
     fn durations() {
-        let (minute, hour, day) = (60, 3600, 86400);
+        let minute = 60;
+        let hour = 3600;
+        let day = 86400;
         let cases = [
             (-2, "<invalid>"),
             (-1, "0s"),

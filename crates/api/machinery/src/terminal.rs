@@ -11,9 +11,10 @@ fn is_unsafe(character: char) -> bool {
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match is_unsafe(character) {
-            true => escaped.extend(character.escape_default()),
-            false => escaped.push(character),
+        if is_unsafe(character) {
+            escaped.extend(character.escape_default())
+        } else {
+            escaped.push(character)
         }
     }
     escaped
@@ -23,9 +24,10 @@ pub fn escape(text: &str) -> String {
 pub fn json(value: &Value) -> String {
     let mut escaped = String::new();
     for character in format!("{value:#}").chars() {
-        match character != '\n' && is_unsafe(character) {
-            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
-            false => escaped.push(character),
+        if character != '\n' && is_unsafe(character) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)))
+        } else {
+            escaped.push(character)
         }
     }
     escaped

@@ -77,7 +77,8 @@ fn type_mismatch<'a>(
         (_, Value::Array(_)) => "array".to_owned(),
         (_, Value::Object(_)) => "object".to_owned(),
     };
-    let (parent, wanted) = (go_type(parent), go_type(schema));
+    let parent = go_type(parent);
+    let wanted = go_type(schema);
     let name = parent.rsplit('.').next().unwrap_or_default();
     let target =
         if path.is_empty() { "value".to_owned() } else { format!("struct field {name}.{}", path.join(".")) };

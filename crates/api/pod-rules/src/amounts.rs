@@ -78,7 +78,8 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
     for container in items(spec, "containers") {
         add(&mut running, &of_container(pod, container, "containerStatuses", side));
     }
-    let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
+    let mut sidecars = Amounts::new();
+    let mut starting = Amounts::new();
     for container in items(spec, "initContainers") {
         let own = of_container(pod, container, "initContainerStatuses", side);
         if container.get("restartPolicy").is_some_and(|policy| policy == "Always") {

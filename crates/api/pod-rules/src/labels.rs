@@ -71,7 +71,8 @@ fn push_label(path: &mut String, key: &str, value: &str) {
 /// branch. So a label that all selectors share, or that only one has, makes no lookup slower.
 pub fn index_values<'a>(scope: &str, required: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
     let required: BTreeMap<&str, &str> = required.collect_btree();
-    let (mut values, mut path) = (Vec::new(), scope.to_owned());
+    let mut values = Vec::new();
+    let mut path = scope.to_owned();
     for (key, value) in required.into_iter().take(MAX_INDEXED_LABELS) {
         values.push(format!("{path}{BRANCH}"));
         push_label(&mut path, key, value);
@@ -106,7 +107,8 @@ pub fn lookup_values(scope: &str, labels: Option<&Labels>, exists: &dyn Fn(&str)
             descend(path, &labels[position + 1..], exists, found);
         }
     }
-    let (labels, mut found) = (Vec::from_iter(labels.into_iter().flatten()), Vec::new());
+    let labels = Vec::from_iter(labels.into_iter().flatten());
+    let mut found = Vec::new();
     descend(&mut scope.to_owned(), &labels, exists, &mut found);
     found
 }

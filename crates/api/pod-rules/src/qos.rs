@@ -32,7 +32,8 @@ type Sums = BTreeMap<&'static str, Quantity>;
 /// The class that the pod's spec gives it. Only CPU and memory count; pod-level resources count alone where there are any.
 pub fn class(pod: &Pod) -> QosClass {
     let Some(spec) = &pod.spec else { return QosClass::BestEffort };
-    let (mut requests, mut limits) = (Sums::new(), Sums::new());
+    let mut requests = Sums::new();
+    let mut limits = Sums::new();
     let mut all_limited = true;
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let per_container = containers.map(|container| container.resources.as_ref());

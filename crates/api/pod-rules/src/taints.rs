@@ -24,7 +24,8 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     if !covers(&toleration.effect, &taint.effect) || !covers(&toleration.key, &taint.key) {
         return false;
     }
-    let (wanted, found) = (toleration.value.as_deref().unwrap_or(""), taint.value.as_deref().unwrap_or(""));
+    let wanted = toleration.value.as_deref().unwrap_or("");
+    let found = taint.value.as_deref().unwrap_or("");
     let numbers = || Some((found.parse::<i64>().ok()?, wanted.parse::<i64>().ok()?));
     match toleration.operator.as_deref().unwrap_or("") {
         "" | "Equal" => wanted == found,

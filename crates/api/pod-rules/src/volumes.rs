@@ -69,7 +69,8 @@ pub fn made_for(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(),
             meta.name.as_deref().unwrap_or_default()
         )
     };
-    let (claim, pod) = (name(&claim.metadata), name(pod.metadata()));
+    let claim = name(&claim.metadata);
+    let pod = name(pod.metadata());
     Err(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"))
 }
 
@@ -147,8 +148,8 @@ pub fn offer_of(volume: &PersistentVolume) -> String {
 /// The index values of the PVs that may match a PVC.
 pub fn offers_for(claim: &PersistentVolumeClaim) -> [String; 2] {
     let meta = &claim.metadata;
-    let (namespace, name) =
-        (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let name = meta.name.as_deref().unwrap_or_default();
     [offered_to(namespace, name), offered_in(class_of_claim(claim))]
 }
 

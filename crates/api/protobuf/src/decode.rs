@@ -184,7 +184,8 @@ fn add(
 
 /// One entry of a map: its key and value are fields 1 and 2.
 fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String, Value), Malformed> {
-    let (mut key, mut item) = (String::new(), None);
+    let mut key = String::new();
+    let mut item = None;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match (number, values.kind()) {
@@ -267,7 +268,8 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, M
     if bytes.is_empty() {
         return Ok(None);
     }
-    let (mut seconds, mut nanos) = (0, 0);
+    let mut seconds = 0;
+    let mut nanos = 0;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match number {
@@ -281,7 +283,9 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, M
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
-    let (mut is_text, mut number, mut text) = (false, 0, "");
+    let mut is_text = false;
+    let mut number = 0;
+    let mut text = "";
     let mut reader = Reader::new(bytes);
     while let Some((field, wire)) = reader.next()? {
         match field {
@@ -295,7 +299,9 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
 }
 
 fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
-    let (mut schema, mut allows, mut list) = (None, false, Vec::new());
+    let mut schema = None;
+    let mut allows = false;
+    let mut list = Vec::new();
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match (union, number) {

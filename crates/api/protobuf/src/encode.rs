@@ -46,7 +46,8 @@ fn event(line: &[u8]) -> Result<Writer, ApiError> {
 
 /// A `WatchEvent`, whose object is a complete envelope inside a `RawExtension`.
 fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
-    let (mut event, mut extension) = (Writer::default(), Writer::default());
+    let mut event = Writer::default();
+    let mut extension = Writer::default();
     extension.bytes(1, &reply(object)?);
     event.bytes(1, kind.as_bytes());
     event.bytes(2, &extension.0);
@@ -69,7 +70,8 @@ pub(crate) fn envelope_of(object: &Value) -> Writer {
 }
 
 pub(crate) fn envelope_start(api_version: &str, kind: &str) -> Writer {
-    let (mut start, mut type_meta) = (Writer(MAGIC.to_vec()), Writer::default());
+    let mut start = Writer(MAGIC.to_vec());
+    let mut type_meta = Writer::default();
     type_meta.bytes(1, api_version.as_bytes());
     type_meta.bytes(2, kind.as_bytes());
     start.bytes(1, &type_meta.0);
@@ -97,7 +99,8 @@ fn unwritable(why: String) -> ApiError {
 fn message(schema: View<'_>, name: &str, object: &Value) -> Result<Writer, ApiError> {
     let none = Map::new();
     let object = object.as_object().unwrap_or(&none);
-    let (mut out, mut written) = (Writer::default(), BTreeSet::new());
+    let mut out = Writer::default();
+    let mut written = BTreeSet::new();
     fields(schema, name, object, &mut out, &mut written)?;
     // The version and kind of a whole object are in its envelope.
     let lost = |field: &&String| {

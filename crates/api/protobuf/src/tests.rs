@@ -167,7 +167,8 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
             if within.contains(&name) {
                 return json!({});
             }
-            let (numbered, within) = (tags::fields(name), [within, &[name]].concat());
+            let numbered = tags::fields(name);
+            let within = [within, &[name]].concat();
             // The version and kind of an object have no number; those of a reference do.
             let known = fields.iter().filter(|field| {
                 !matches!(field.name.as_str(), "apiVersion" | "kind")

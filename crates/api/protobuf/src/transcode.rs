@@ -30,7 +30,8 @@ impl Transcoder {
     /// For objects with this `apiVersion` and `kind`.
     pub fn new(api_version: &str, kind: &str) -> Transcoder {
         let id = api_catalog::catalog().arena().definition(&tags::kind_definition(api_version, kind));
-        let (plan, envelope) = (id.and_then(Plan::of), envelope_start(api_version, kind).0);
+        let plan = id.and_then(Plan::of);
+        let envelope = envelope_start(api_version, kind).0;
         Transcoder { api_version: api_version.to_owned(), kind: kind.to_owned(), plan, envelope }
     }
 
@@ -61,7 +62,8 @@ impl Transcoder {
 
     /// The same in a watch event of this type.
     pub fn event_head(&self, kind: &str, message_bytes: usize) -> Vec<u8> {
-        let (response, mut extension) = (self.response_head(message_bytes), Writer::default());
+        let response = self.response_head(message_bytes);
+        let mut extension = Writer::default();
         let response_bytes = response.len() + message_bytes + ENVELOPE_END.len();
         extension.length(1, response_bytes);
         let mut head = Writer(Vec::with_capacity(response.len() + 32));
@@ -92,7 +94,9 @@ impl<'a> Pass<'a> {
         cursor: &mut Cursor<'a>,
         type_meta: &mut [Option<&'a [u8]>; 2],
     ) -> Option<()> {
-        let (start, first_part, mut next) = (self.out.0.len(), self.parts.len(), 0);
+        let start = self.out.0.len();
+        let first_part = self.parts.len();
+        let mut next = 0;
         cursor.members(|key, cursor| {
             let name = scan::unquoted(key);
             let is_named = |at: &usize| plan.fields[*at].name.as_bytes() == name;
@@ -101,7 +105,8 @@ impl<'a> Pass<'a> {
                 type_meta[which] = Some(scan::unquoted(cursor.skip()?));
                 return Some(());
             };
-            let (field, from) = (&plan.fields[at], self.out.0.len() - start);
+            let field = &plan.fields[at];
+            let from = self.out.0.len() - start;
             next = at + 1;
             self.field(&field.kind, field.number, cursor)?;
             self.parts.push((field.rank, from..self.out.0.len() - start));

@@ -221,7 +221,8 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
 }
 
 fn list(installation: &Installation) -> Result<()> {
-    let (directory, unknown) = (installation.directory(), || "<unknown>".to_owned());
+    let directory = installation.directory();
+    let unknown = || "<unknown>".to_owned();
     let mut rows = Vec::new();
     for name in directory::list(&directory)? {
         let path = directory.join(&name);
@@ -239,8 +240,8 @@ fn list(installation: &Installation) -> Result<()> {
     let remote = Bucket::new(&installation.storage.s3).and_then(|bucket| {
         let Some(bucket) = bucket else { return Ok(()) };
         for object in bucket.list()? {
-            let (created, location) =
-                (clock::parse(&object.modified).map_or_else(unknown, rfc3339), bucket.location(&object.name));
+            let created = clock::parse(&object.modified).map_or_else(unknown, rfc3339);
+            let location = bucket.location(&object.name);
             rows.push([object.name, created, object.size.to_string(), unknown(), location]);
         }
         Ok(())
@@ -255,7 +256,8 @@ fn list(installation: &Installation) -> Result<()> {
 }
 
 fn delete(installation: &Installation, name: &str) -> Result<()> {
-    let (path, bucket) = (installation.directory().join(name), Bucket::new(&installation.storage.s3)?);
+    let path = installation.directory().join(name);
+    let bucket = Bucket::new(&installation.storage.s3)?;
     let is_local = path.is_file();
     if is_local {
         std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;

@@ -58,7 +58,8 @@ pub(crate) fn create(path: &Path, write: &mut dyn FnMut(&mut File) -> Result<()>
         Ok(())
     };
     is_unused()?;
-    let (directory, partial) = (path.parent().context("the path has no file name")?, partial_path(path));
+    let directory = path.parent().context("the path has no file name")?;
+    let partial = partial_path(path);
     create_directory(directory)?;
     remove_abandoned(directory)?;
     let failed = || format!("cannot write {}", path.display());

@@ -99,7 +99,8 @@ impl LimitedStore {
             let disk = host::system::disk(directory.as_deref()?).ok().filter(|disk| disk.total > 0)?;
             Some(disk.available + disk.reserved)
         });
-        let (history_bytes, reserve_bytes) = (memory / 8, RESERVE_BYTES);
+        let history_bytes = memory / 8;
+        let reserve_bytes = RESERVE_BYTES;
         Ok(store
             .set_limits(Limits {
                 quota_bytes,

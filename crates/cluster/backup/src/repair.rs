@@ -44,14 +44,16 @@ pub async fn run(flags: StoreFlags, shutdown: CancellationToken) -> Result<()> {
 fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     let _lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
     checks::refuse_interrupted_restore(data_dir)?;
-    let (directory, clock) = (data_dir.join(EMBEDDED_STORE), Clock::system());
+    let directory = data_dir.join(EMBEDDED_STORE);
+    let clock = Clock::system();
     ensure!(
         checks::has_embedded_store(data_dir)? && checks::recorded_store(data_dir)? != Some(StoreKind::Etcd),
         "{} uses no embedded store, or its files are gone; `skiff snapshot restore` restores any store",
         data_dir.display()
     );
     checks::require_keys(data_dir, &[ENCRYPTION_KEYS], "the embedded store holds data")?;
-    let (disk, encryption) = (FileDisk::new(&directory)?, datastore::encryption(data_dir)?);
+    let disk = FileDisk::new(&directory)?;
+    let encryption = datastore::encryption(data_dir)?;
     let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
         print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
         return Ok(());
@@ -69,7 +71,8 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     let kept = dated_path(&directory, "damaged", &clock);
     create_directory(&kept)?;
     for name in &repair.files {
-        let (from, to) = (directory.join(name), kept.join(name));
+        let from = directory.join(name);
+        let to = kept.join(name);
         // A link needs no space, and no read of a damaged sector.
         let linked = std::fs::hard_link(&from, &to).or_else(|_| {
             std::fs::copy(&from, &to)?;

@@ -31,7 +31,8 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restores the snapshot in `file`.
 pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Result<()> {
-    let (data_dir, clock) = (&target.data_dir, Clock::system());
+    let data_dir = &target.data_dir;
+    let clock = Clock::system();
     let passphrase = target.storage.passphrase()?;
     let (header, contents) = archive::verify(file, passphrase.as_deref()).context("nothing was changed")?;
     if passphrase.is_some() && !header.is_encrypted() {
@@ -42,7 +43,8 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
     let server = data_dir.join("server");
-    let (existing, is_resumed) = (key_files::collect(&server)?, data_dir.join(RESTORE_MARKER).exists());
+    let existing = key_files::collect(&server)?;
+    let is_resumed = data_dir.join(RESTORE_MARKER).exists();
     ensure!(
         force || is_resumed || !is_occupied(data_dir, &existing, &reader.files)?,
         "{} already holds a cluster; nothing was changed. --force replaces it, and keeps its files in {}",

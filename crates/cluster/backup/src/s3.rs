@@ -128,7 +128,8 @@ impl Bucket {
 
     /// The objects in the folder.
     pub(crate) fn list(&self) -> Result<Vec<Object>> {
-        let (mut objects, mut token) = (Vec::new(), String::new());
+        let mut objects = Vec::new();
+        let mut token = String::new();
         for _ in 0..MAX_PAGES {
             let query = [
                 ("continuation-token", &*token),
@@ -143,8 +144,8 @@ impl Bucket {
             ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
             for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
                 let name = xml::text(entry, &["Key"]).strip_prefix(&self.folder).unwrap_or_default();
-                let (size, modified) =
-                    (xml::text(entry, &["Size"]).parse().unwrap_or(0), xml::text(entry, &["LastModified"]));
+                let size = xml::text(entry, &["Size"]).parse().unwrap_or(0);
+                let modified = xml::text(entry, &["LastModified"]);
                 objects.extend(parse_name(name).map(|name| Object {
                     name,
                     size,
@@ -233,7 +234,8 @@ impl Bucket {
                 utf8_percent_encode(value, QUERY)
             );
         }
-        let (mut backoff, mut attempts) = (RETRY_BACKOFF, 1);
+        let mut backoff = RETRY_BACKOFF;
+        let mut attempts = 1;
         loop {
             let (error, is_transient) =
                 match wait(self.attempt(self.request(&method, &target, range, &body)?)) {

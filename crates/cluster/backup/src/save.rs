@@ -102,9 +102,12 @@ impl Installation {
         let files = key_files::collect(&self.data_dir.join("server"))?;
         key_files::require_complete(&files)
             .with_context(|| format!("{} is not the data directory of a server", self.data_dir.display()))?;
-        let (passphrase, mut failures) = (self.storage.passphrase()?, Vec::new());
+        let passphrase = self.storage.passphrase()?;
+        let mut failures = Vec::new();
         for (origin, open) in sources {
-            let (mut revision, mut contents, mut has_begun) = (0, Contents::default(), false);
+            let mut revision = 0;
+            let mut contents = Contents::default();
+            let mut has_begun = false;
             let written = directory::create(path, &mut |file| {
                 has_begun = true;
                 let source = open()?;
@@ -157,7 +160,8 @@ impl Installation {
         latest: &str,
         removed: &mut dyn FnMut(String),
     ) -> Result<()> {
-        let (directory, retention) = (self.directory(), self.storage.etcd_snapshot_retention);
+        let directory = self.directory();
+        let retention = self.storage.etcd_snapshot_retention;
         for name in Series::new(name, &self.node).expired(directory::list(&directory)?, retention, latest) {
             let path = directory.join(name);
             std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -185,7 +189,8 @@ impl Installation {
 
     /// Validates the settings for saving, and warns about those that do not do what they may seem to.
     pub(crate) fn check(&self) -> Result<()> {
-        let (passphrase, bucket) = (self.storage.passphrase()?, Bucket::new(&self.storage.s3)?);
+        let passphrase = self.storage.passphrase()?;
+        let bucket = Bucket::new(&self.storage.s3)?;
         match bucket {
             Some(bucket) if passphrase.is_none() => tracing::warn!(
                 "snapshots are not encrypted: anyone who can read {} can read all Secrets and act as the cluster's \

@@ -109,8 +109,8 @@ impl Scheduler {
         LAST_SUCCESS.with([]).set(self.newest().map_or(0, Timestamp::as_second) as f64);
         let clock = Clock::system();
         // A snapshot that was due while the server was down is taken at once.
-        let (mut last, mut retry_at) =
-            (self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now()), None);
+        let mut last = self.newest().or_else(|| self.store_created()).unwrap_or_else(|| clock.now());
+        let mut retry_at = None;
         loop {
             last = last.min(clock.now());
             let Some(due) = schedule.next(&last.to_zoned(TimeZone::UTC)).map(|due| due.timestamp()) else {
@@ -202,7 +202,8 @@ impl std::fmt::Debug for StoreDump {
 impl DumpSource for StoreDump {
     fn start(&self) -> Option<mpsc::Receiver<Bytes>> {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
-        let (store, (sender, receiver)) = (self.store.clone(), mpsc::channel(4));
+        let store = self.store.clone();
+        let (sender, receiver) = mpsc::channel(4);
         // The thread ends with the receiver, which the response owns.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = dump(&store, &mut ChannelWriter(sender)) {

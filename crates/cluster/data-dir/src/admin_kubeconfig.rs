@@ -88,14 +88,16 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 fn with_credentials(text: &str, current: &str) -> Option<String> {
     let parse =
         |text: &str| api_machinery::decode::yaml(text.as_bytes(), None).ok().map(|decoded| decoded.value);
-    let (old, new) = (parse(text)?, parse(current)?);
+    let old = parse(text)?;
+    let new = parse(current)?;
     let field = |config: &Value, kind: &str, field: &str| {
         let entries = config[format!("{kind}s")].as_array()?;
         let entry = entries.iter().find(|entry| entry["name"] == new["current-context"])?;
         entry[kind][field].as_str().filter(|data| !data.is_empty()).map(str::to_owned)
     };
     let ca = |config| field(config, "cluster", "certificate-authority-data");
-    let (old_ca, new_ca) = (ca(&old)?, ca(&new)?);
+    let old_ca = ca(&old)?;
+    let new_ca = ca(&new)?;
     // The bundles of two consecutive stages of a rotation have a CA in common.
     let certificates = |data: &str| {
         pki::rotation::certificates(&String::from_utf8_lossy(&STANDARD.decode(data).unwrap_or_default()))

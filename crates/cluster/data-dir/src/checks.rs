@@ -98,7 +98,8 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
 
 /// Refuses to create an empty store for a data directory that has had one.
 pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
-    let (marker, token) = (data_dir.join(MARKER), data_dir.join(NODE_TOKEN));
+    let marker = data_dir.join(MARKER);
+    let token = data_dir.join(NODE_TOKEN);
     let recorded = match std::fs::read(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(read.with_context(|| format!("cannot read {}", marker.display()))?),

@@ -21,8 +21,8 @@ impl DatastoreFlags {
     /// Applies the prefix of `--kube-apiserver-arg`, if there is one.
     pub fn set_prefix(&mut self, prefix: Option<&str>) -> Result<()> {
         let Some(prefix) = prefix else { return Ok(()) };
-        let (flag, other) =
-            ("--kube-apiserver-arg etcd-prefix", self.datastore_prefix.replace(prefix.to_owned()));
+        let flag = "--kube-apiserver-arg etcd-prefix";
+        let other = self.datastore_prefix.replace(prefix.to_owned());
         ensure!(
             normalized(other.as_deref().unwrap_or(prefix))? == normalized(prefix).context(flag)?,
             "{flag} and --datastore-prefix differ; use one of them"
@@ -104,8 +104,8 @@ mod tests {
         for (name, expected) in
             [("root:hunter2", "takes only the name"), ("root", "--datastore-password-file: etcd")]
         {
-            let (datastore_username, datastore_password_file) =
-                (Some(name.to_owned()), Some("/missing".into()));
+            let datastore_username = Some(name.to_owned());
+            let datastore_password_file = Some("/missing".into());
             let error = error(
                 DatastoreFlags { datastore_username, datastore_password_file, ..flags.clone() }.validate(),
             );

@@ -62,7 +62,8 @@ async fn record(store: &dyn Store, hashes: &[String]) -> Result<(), StoreError> 
 
 /// Records the CAs that are added to a file while the server runs. Never returns.
 pub async fn follow(store: &dyn Store, path: &Path, bundle: &str) {
-    let (mut recorded, mut is_failing) = (hashes(bundle.as_bytes()), false);
+    let mut recorded = hashes(bundle.as_bytes());
+    let mut is_failing = false;
     if !path.is_file() {
         return std::future::pending().await;
     }
@@ -89,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_rotated_ca_file_still_has_the_identity_of_its_first_ca() {
-        let (old, new) = (pki::certificate_pem(b"old"), pki::certificate_pem(b"new"));
+        let old = pki::certificate_pem(b"old");
+        let new = pki::certificate_pem(b"new");
         let file = pki::KeyFile { current: new, retired: vec![b"old".to_vec()], ..Default::default() };
         assert!(hashes(file.to_text().as_bytes()).contains(&crate::identity(&old).expect("a certificate")));
     }

@@ -63,9 +63,10 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     environment::write(&flags.root, role, &variables)?;
     host::files::write_atomic(&path, text.as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    match packaged {
-        true => println!("wrote {}", path.display()),
-        false => println!("wrote {} and {}", binary.display(), path.display()),
+    if packaged {
+        println!("wrote {}", path.display())
+    } else {
+        println!("wrote {} and {}", binary.display(), path.display())
     }
     if flags.root == Path::new("/") && systemd_runs() {
         systemctl(&["daemon-reload"]).await?;

@@ -119,7 +119,8 @@ mod tests {
         };
         for flag in ["--token\" \"", "--token=", "-t\" \"", "-t=", "-t"] {
             let root = tempfile::tempdir().expect("a directory");
-            let (units, token) = (root.path().join(UNITS), root.path().join(TOKEN_FILE));
+            let units = root.path().join(UNITS);
+            let token = root.path().join(TOKEN_FILE);
             std::fs::create_dir_all(&units).expect("created");
             let path = units.join(unit_name("agent"));
             std::fs::write(&path, unit(&format!("{flag}id.secret"))).expect("written");

@@ -70,7 +70,8 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     if installed.canonicalize().is_ok_and(|installed| installed == new) {
         bail!("{} is the installed binary; pass the new one with --binary", new.display());
     }
-    let (from, to) = (version_of(&installed).await?, version_of(&new).await?);
+    let from = version_of(&installed).await?;
+    let to = version_of(&new).await?;
     skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
     let outcome = describe_outcome(
         &unit_name(role),
@@ -298,7 +299,8 @@ mod tests {
     #[tokio::test]
     async fn a_failed_upgrade_is_rolled_back() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (installed, new) = (directory.path().join("skiff"), directory.path().join("new"));
+        let installed = directory.path().join("skiff");
+        let new = directory.path().join("new");
         let machine = Fake(installed.clone());
         for (content, works) in [("broken", false), ("v2", true)] {
             std::fs::write(&installed, "v1").expect("a file");

@@ -149,7 +149,8 @@ pub async fn join(
     refuse_url_credentials([server]).context("--server")?;
     let name = node.name.clone();
     let directory = node.data_dir.join(PKI_DIR);
-    let (path, authority_path) = (directory.join(CLIENT), directory.join(AUTHORITY));
+    let path = directory.join(CLIENT);
+    let authority_path = directory.join(AUTHORITY);
     let Some((pair, authority)) = credentials(server, flags, node, base).await? else { return Ok(None) };
     let identity = pair.identity()?;
     let known = KnownServers::load(&node.data_dir);
@@ -170,7 +171,8 @@ pub async fn join(
         connect(server, authority.as_bytes(), &known, network_identity.clone(), Component::KubeProxy)?;
     let servers = known.start(base.context(network.clone()));
     let serving_path = directory.join("kubelet-serving.pem");
-    let (serving, context) = (serving_identity(&serving_path)?, base.context(client.clone()));
+    let serving = serving_identity(&serving_path)?;
+    let context = base.context(client.clone());
     let follower = AuthorityFollower {
         node: name.clone(),
         client: client.clone(),
@@ -218,7 +220,8 @@ async fn credentials(
     base: &BaseContext,
 ) -> Result<Option<(CertificatePair, String)>> {
     let directory = node.data_dir.join(PKI_DIR);
-    let (path, authority_path) = (directory.join(CLIENT), directory.join(AUTHORITY));
+    let path = directory.join(CLIENT);
+    let authority_path = directory.join(AUTHORITY);
     let before = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
     let why =
         before.as_ref().map_or(Some(NOT_JOINED.to_owned()), |(pair, _)| unusable(pair, &node.name, base));
@@ -253,7 +256,8 @@ fn connect(
 
 /// A client with the node certificate in this data directory.
 pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
-    let (path, authority) = (data_dir.join(PKI_DIR).join(CLIENT), data_dir.join(PKI_DIR).join(AUTHORITY));
+    let path = data_dir.join(PKI_DIR).join(CLIENT);
+    let authority = data_dir.join(PKI_DIR).join(AUTHORITY);
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
         std::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;

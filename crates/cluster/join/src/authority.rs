@@ -82,7 +82,8 @@ impl AuthorityFollower {
 
     /// Never returns.
     pub async fn run(mut self) {
-        let (mut backoff, mut confirmed) = (RENEWAL_BACKOFF, String::new());
+        let mut backoff = RENEWAL_BACKOFF;
+        let mut confirmed = String::new();
         loop {
             if let Err(error) = self.follow(&mut confirmed).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to follow the cluster's CA; retrying");

@@ -215,7 +215,9 @@ pub struct CertificateRotator {
 impl CertificateRotator {
     /// Requests the first certificate if there is none, and renews it when it is due, until shutdown.
     pub async fn rotate(self, context: Context) {
-        let (purpose, path, clock) = (self.purpose.clone(), self.path.clone(), context.clock.clone());
+        let purpose = self.purpose.clone();
+        let path = self.path.clone();
+        let clock = context.clock.clone();
         let expiry: Arc<dyn Collector> = Arc::new(Expiry { purpose, path, clock });
         KUBELET.add_collector(Arc::downgrade(&expiry));
         let shutdown = context.shutdown.clone();

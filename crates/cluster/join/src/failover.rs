@@ -106,13 +106,12 @@ impl KnownServers {
 
 /// The kubelet's and kube-proxy's clients for the agent of a server. They outlast that server if there are others.
 pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Client, kube::Client)> {
-    let (files, servers) = (AgentFiles::below(data_dir), KnownServers::load(data_dir));
+    let files = AgentFiles::below(data_dir);
+    let servers = KnownServers::load(data_dir);
     let connect =
         |path: &Path, component| for_component(path, Some(component), Some(servers.failover.clone()));
-    let (kubelet, proxy) = (
-        connect(&files.kubelet_kubeconfig, Component::Kubelet)?,
-        connect(&files.proxy_kubeconfig, Component::KubeProxy)?,
-    );
+    let kubelet = connect(&files.kubelet_kubeconfig, Component::Kubelet)?;
+    let proxy = connect(&files.proxy_kubeconfig, Component::KubeProxy)?;
     servers.start(base.context(proxy.clone()));
     Ok((kubelet, proxy))
 }

@@ -57,13 +57,16 @@ impl Session {
             ..Endpoint::new(server, authority.as_bytes())
         };
         let client = api_client::connect::anonymous(&endpoint).context("--server")?;
-        let (key, entropy) = (token.key(&authority), base.entropy.clone());
+        let key = token.key(&authority);
+        let entropy = base.entropy.clone();
         Ok(Some(Session { server: server.to_owned(), authority, key, client, entropy }))
     }
 
     /// Sends a request, and retries it while the server is unavailable.
     pub async fn call(&self, operation: &str, body: &Value) -> Result<Value> {
-        let (deadline, mut backoff, mut logged) = (Instant::now() + RETRY_TIMEOUT, RETRY, String::new());
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let mut backoff = RETRY;
+        let mut logged = String::new();
         let server = self.server.as_str();
         loop {
             let nonce = random_hex(&self.entropy);

@@ -31,7 +31,8 @@ pub struct Bootstrapped {
 
 /// A kubeconfig of the node, as upstream's kubelet writes it.
 fn kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
-    let (data, pair) = (STANDARD.encode(&endpoint.authority), pair.display());
+    let data = STANDARD.encode(&endpoint.authority);
+    let pair = pair.display();
     let optional = [("tls-server-name", &endpoint.tls_server_name), ("proxy-url", &endpoint.proxy_url)];
     let line = |(field, value): (&str, &Option<String>)| {
         Some(format!("    {field}: {}\n", serde_json::json!(value.as_ref()?)))
@@ -95,7 +96,8 @@ pub async fn bootstrap(
     let endpoint = Endpoint { component: Some(instrumentation::Component::Kubelet), ..endpoint };
     let client = api_client::connect::endpoint_with_identity(&endpoint, client_identity.clone())
         .context("--kubeconfig")?;
-    let (directory, node) = (directory.to_owned(), node.to_owned());
+    let directory = directory.to_owned();
+    let node = node.to_owned();
     Ok(Some(Bootstrapped { client, client_identity, directory, node }))
 }
 

@@ -158,7 +158,8 @@ fn table(tokens: &[Secret]) -> String {
             .into_iter()
             .filter(|usage| entry(&format!("usage-bootstrap-{usage}")) == "true")
             .collect();
-        let (expires, words) = (or(entry("expiration"), "<never>"), or(entry("description"), "<none>"));
+        let expires = or(entry("expiration"), "<never>");
+        let words = or(entry("description"), "<none>");
         lines.push([entry("token-id"), expires, or(usages.join(","), "<none>"), words]);
     }
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);

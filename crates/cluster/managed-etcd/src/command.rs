@@ -114,7 +114,8 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
 async fn reset(files: Files, record: Record, membership: Membership) -> Result<()> {
     let _stopped = RoleLock::acquire(&files.data_dir, "server").context("stop this server first")?;
     ensure!(files.has_data(), "this server's member has no data");
-    let (program, name) = (process::program().await?, process::configured_name(&files)?);
+    let program = process::program().await?;
+    let name = process::configured_name(&files)?;
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
     let mut supervisor = Supervisor { files, program, name, record, membership };
     // A reset beside a working majority would split the cluster.

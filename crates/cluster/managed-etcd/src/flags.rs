@@ -106,7 +106,8 @@ mod tests {
     #[test]
     fn an_existing_server_ignores_the_variables_of_agents() {
         let kept = |token: &str, has_store, is_inherited: bool| {
-            let (url, token) = ("https://192.0.2.1:6443".to_owned(), token.to_owned());
+            let url = "https://192.0.2.1:6443".to_owned();
+            let token = token.to_owned();
             let flags =
                 HaFlags { server: Some(url.clone()), token: Some(token.clone()), ..HaFlags::default() };
             let variable =

@@ -105,7 +105,9 @@ impl Learner<'_> {
     pub async fn promote(&self) -> Result<bool> {
         let running = process::ensure_running(self.files, self.program, self.name, self.record).await?;
         let local = EtcdAdmin::new(&client_url(self.record.address), &self.tls)?;
-        let (deadline, mut backoff, mut logged) = (Instant::now() + CATCH_UP_TIMEOUT, RETRY, String::new());
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut backoff = RETRY;
+        let mut logged = String::new();
         loop {
             let is_running = running.alive();
             let why = match self.find().await {

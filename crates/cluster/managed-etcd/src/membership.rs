@@ -103,7 +103,8 @@ impl Membership {
     }
 
     async fn add_locked(&self, candidate: &Candidate) -> Result<Vec<EtcdMember>, ChangeError> {
-        let (members, url) = (self.admin.members().await?, peer_url(candidate.address));
+        let members = self.admin.members().await?;
+        let url = peer_url(candidate.address);
         let conflicts =
             |member: &&EtcdMember| member.name == candidate.name || member.peer_urls.contains(&url);
         if let Some(voter) = members.iter().filter(|member| !member.is_learner).find(conflicts) {
@@ -145,7 +146,8 @@ impl Membership {
 
     /// Removes a member, and waits for other changes and elections. One that is gone already is no error.
     pub async fn remove_with_retries(&self, id: u64) -> Result<(), ChangeError> {
-        let (deadline, mut backoff) = (Instant::now() + REMOVE_TIMEOUT, RETRY);
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
+        let mut backoff = RETRY;
         loop {
             match self.remove(|member| member.id == id).await {
                 Err(ChangeError::Retry(_)) if Instant::now() < deadline => backoff.wait().await,

@@ -44,7 +44,8 @@ pub async fn run(context: &Context, membership: &Membership, local: &LocalServer
     };
     let changed = Arc::new(Notify::new());
     let inform = |labels: Option<String>, fields: Option<String>| {
-        let (api, selection) = (Api::all(context.client.clone()), Selection { labels, fields });
+        let api = Api::all(context.client.clone());
+        let selection = Selection { labels, fields };
         let informer: Informer<Node> =
             Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
         let changed = changed.clone();
@@ -89,7 +90,8 @@ impl Controller<'_> {
 
     /// Removes the member of a deleted Node, and then the finalizer.
     async fn finalize(&self, node: &Node) -> Result<()> {
-        let (name, mut finalizers) = (node.name_any(), node.finalizers().to_vec());
+        let name = node.name_any();
+        let mut finalizers = node.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FINALIZER);
         if node.metadata.deletion_timestamp.is_none() || finalizers.len() == node.finalizers().len() {
             return Ok(());

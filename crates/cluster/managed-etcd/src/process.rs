@@ -69,7 +69,8 @@ fn config(files: &Files, name: &str, record: &Record) -> String {
         "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
         "trusted-ca-file": files.tls("ca.crt").display().to_string(),
     });
-    let (clients, peers) = (client_url(record.address), peer_url(record.address));
+    let clients = client_url(record.address);
+    let peers = peer_url(record.address);
     let (snapshot_count, catch_up_entries) = memory::raft_entries(host::memory::limit());
     let config = json!({
         "name": name,
@@ -118,7 +119,8 @@ pub fn find(files: &Files) -> Result<Option<Identity>> {
 
 /// Adopts the running etcd, or starts one. It is restarted if its configuration changed or its program was upgraded.
 pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &Record) -> Result<Identity> {
-    let (path, wanted) = (files.member(CONFIG), config(files, name, record));
+    let path = files.member(CONFIG);
+    let wanted = config(files, name, record);
     if let Some(running) = find(files)? {
         let is_upgraded = running.program().is_some_and(|program| !program.exists());
         if !is_upgraded && files::read(&path)?.as_ref() == Some(&wanted) {
@@ -158,7 +160,8 @@ pub async fn stop(files: &Files) -> Result<()> {
 }
 
 fn log_tail(files: &Files) -> std::io::Result<String> {
-    let (mut log, mut tail) = (File::open(files.member(LOG))?, Vec::new());
+    let mut log = File::open(files.member(LOG))?;
+    let mut tail = Vec::new();
     log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
     log.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
     Ok(String::from_utf8_lossy(&tail).into_owned())

@@ -94,8 +94,9 @@ impl HighAvailability {
         base: BaseContext,
     ) -> Result<Option<HighAvailability>> {
         let (start, flags) = Self::decide(flags, datastore, data_dir)?;
-        let (files, token, is_managed) =
-            (Files::new(data_dir), flags.server_token()?, start != Start::Unmanaged);
+        let files = Files::new(data_dir);
+        let token = flags.server_token()?;
+        let is_managed = start != Start::Unmanaged;
         let mut this = HighAvailability {
             program: if is_managed { process::program().await? } else { PathBuf::new() },
             learned: files.record()?.map(|record| record.learned).unwrap_or_default(),
@@ -198,7 +199,8 @@ impl HighAvailability {
                  empty --data-dir"
             );
         }
-        let (id, url) = (supervisor.record.id, peer_url(local.address));
+        let id = supervisor.record.id;
+        let url = peer_url(local.address);
         if members.iter().any(|member| member.id == id && !member.peer_urls.contains(&url)) {
             tracing::info!(url, "changing the address of this server's etcd member");
             supervisor.membership.admin.set_peer_url(id, &url).await?;
@@ -221,7 +223,9 @@ impl HighAvailability {
     fn supervisor(&self, local: &LocalServer, record: Record) -> Result<Supervisor> {
         self.files.issue_certificates(local.address, record.phase == Phase::Creating, &self.base)?;
         let membership = Membership::new(&client_url(local.address), self.files.client_tls(local.address)?)?;
-        let (files, program, name) = (self.files.clone(), self.program.clone(), local.name.clone());
+        let files = self.files.clone();
+        let program = self.program.clone();
+        let name = local.name.clone();
         Ok(Supervisor { files, program, name, record, membership })
     }
 

@@ -80,8 +80,8 @@ impl JoinHandler for JoinService {
                 }
                 DESCRIBE => {
                     self.membership()?;
-                    let (version, settings) =
-                        (api_machinery::VERSION.to_owned(), self.local.settings.clone());
+                    let version = api_machinery::VERSION.to_owned();
+                    let settings = self.local.settings.clone();
                     json!(ClusterDescription { version, settings })
                 }
                 ADD_SERVER => {
@@ -155,7 +155,8 @@ fn conflict(message: String) -> ApiError {
 }
 
 fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<(), String> {
-    let (address, own) = (candidate.address, local.address);
+    let address = candidate.address;
+    let own = local.address;
     if let Some(why) = is_dns1123_subdomain(&candidate.name).first() {
         return Err(format!("--node-name: {why}"));
     }

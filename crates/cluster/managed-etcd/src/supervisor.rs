@@ -55,7 +55,8 @@ impl Supervisor {
     /// Starts or adopts etcd, waits until it has a quorum, and returns the members.
     pub async fn wait_until_ready(&self) -> Result<Vec<EtcdMember>> {
         let running = self.start().await?;
-        let (mut backoff, mut logged) = (READY_BACKOFF, Instant::now());
+        let mut backoff = READY_BACKOFF;
+        let mut logged = Instant::now();
         loop {
             let error = tokio::select! {
                 members = self.membership.admin.members() => match members {
@@ -106,7 +107,8 @@ impl Supervisor {
 
     /// Runs the periodic tasks, forever.
     pub async fn maintain(&self, base: &BaseContext) {
-        let (mut learners, mut renewed) = (Learners::new(), Instant::now());
+        let mut learners = Learners::new();
+        let mut renewed = Instant::now();
         let mut reclaim_at = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

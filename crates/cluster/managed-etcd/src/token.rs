@@ -24,7 +24,8 @@ pub struct TokenAcceptor {
 impl TokenAcceptor {
     /// Accepts the token with the CAs of `pki` from now on, and writes it to `server/token`.
     pub fn accept(&self, pki: &Pki) -> Result<()> {
-        let (bundle, mut keys) = (pki.ca_certificate().to_owned(), Vec::new());
+        let bundle = pki.ca_certificate().to_owned();
+        let mut keys = Vec::new();
         if let Some((token, source)) = self.token()? {
             // The token in a unit file keeps the hash of the CA that it was created with.
             if token.pin.as_ref().is_some_and(|pin| pin.choose(&pki.ca_lineage()).is_err()) {

@@ -51,7 +51,8 @@ impl AgentLog {
     fn open(path: &Path) -> io::Result<Self> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         let found = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
-        let (watch, position) = (Watch::of_log(path)?, (found.ino(), found.len()));
+        let watch = Watch::of_log(path)?;
+        let position = (found.ino(), found.len());
         Ok(Self { path: path.to_owned(), watch, position, recent: VecDeque::new() })
     }
 

@@ -69,7 +69,8 @@ pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
         }
     }
     let count = |status| topics.iter().flat_map(|(_, all)| all).filter(|one| one.status == status).count();
-    let (failures, warnings) = (count(Status::Failure), count(Status::Warning));
+    let failures = count(Status::Failure);
+    let warnings = count(Status::Warning);
     if failures == 0 {
         report += &format!("This machine can run skiff {role}. Warnings: {warnings}.\n");
     }

@@ -39,7 +39,8 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
     let (iptables, nftables) = tokio::join!(list("iptables-save", &["-t", "filter"]), read_nftables());
-    let (mut firewalls, mut findings) = (Vec::new(), Vec::new());
+    let mut firewalls = Vec::new();
+    let mut findings = Vec::new();
     for read in [iptables.map(|saved| vec![parse_iptables(&saved)]), nftables] {
         match read {
             Ok(found) => firewalls.extend(found),
@@ -149,7 +150,8 @@ fn names_port(word: &str, port: &Port) -> bool {
 }
 
 fn open_port(manager: &Manager, port: &Port) -> String {
-    let (number, protocol) = (port.address.port(), port.protocol);
+    let number = port.address.port();
+    let protocol = port.protocol;
     match manager {
         Manager::Ufw => format!("ufw allow from NETWORK to any port {number} proto {protocol}"),
         Manager::Firewalld => format!("firewall-cmd --permanent --add-port={number}/{protocol}"),

@@ -94,7 +94,8 @@ fn read_config(release: &str) -> Option<String> {
 }
 
 fn features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
-    let (mut absent, mut uninstalled) = (Vec::new(), Vec::new());
+    let mut absent = Vec::new();
+    let mut uninstalled = Vec::new();
     for (option, module) in needed {
         let is = |value: &str| config.contains(&format!("\nCONFIG_{option}={value}\n"));
         if is("y") || (!module.is_empty() && has_module(module)) {

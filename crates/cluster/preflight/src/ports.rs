@@ -61,7 +61,8 @@ fn check_port(port: &Port, data_dir: &Path) -> Finding {
 }
 
 fn conflicts(bound: SocketAddr, wanted: SocketAddr) -> bool {
-    let (bound_ip, wanted_ip) = (bound.ip().to_canonical(), wanted.ip());
+    let bound_ip = bound.ip().to_canonical();
+    let wanted_ip = wanted.ip();
     // A socket on `::` also takes the IPv4 port.
     let covers = |any: IpAddr, other: IpAddr| any.is_unspecified() && (any.is_ipv6() || other.is_ipv4());
     bound.port() == wanted.port()

@@ -55,9 +55,10 @@ fn low_port(port: u16) -> Option<Finding> {
 
 fn data_dir(directory: &Path) -> Finding {
     let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let outcome = match existing.is_dir() {
-        true => access::check_writable(existing),
-        false => Err(std::io::ErrorKind::NotADirectory.into()),
+    let outcome = if existing.is_dir() {
+        access::check_writable(existing)
+    } else {
+        Err(std::io::ErrorKind::NotADirectory.into())
     };
     match outcome {
         Ok(()) => Finding::passed(format!("the data directory {} is writable", directory.display())),

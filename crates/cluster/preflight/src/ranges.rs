@@ -29,7 +29,8 @@ pub async fn check(node: &Node) -> Vec<Finding> {
         )];
     }
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (v4, v6) = (read("/proc/net/route"), read("/proc/net/ipv6_route"));
+    let v4 = read("/proc/net/route");
+    let v6 = read("/proc/net/ipv6_route");
     let mut routes: Vec<Route> =
         v4.lines().filter_map(route_v4).chain(v6.lines().filter_map(route_v6)).collect();
     match host::links::overlay_state(VXLAN_DEVICE, node.route_protocol).await {

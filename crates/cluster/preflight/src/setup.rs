@@ -73,7 +73,8 @@ impl Setup {
             address: SocketAddr::new(address, number),
             required: true,
         };
-        let (any, loopback) = (IpAddr::from([0, 0, 0, 0]), IpAddr::from([127, 0, 0, 1]));
+        let any = IpAddr::from([0, 0, 0, 0]);
+        let loopback = IpAddr::from([127, 0, 0, 1]);
         let mut ports = Vec::new();
         ports.extend(
             self.api_server.map(|address| port("the API server", "tcp", address.ip(), address.port())),

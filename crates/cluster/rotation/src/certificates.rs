@@ -101,7 +101,8 @@ fn set_group(path: &std::path::Path, group: u32) -> Result<()> {
 }
 
 fn authentication(pki: &Pki) -> AuthenticationUpdate {
-    let (client_ca, request_header) = (pki.ca_certificate().to_owned(), Some(RequestHeader::from_pki(pki)));
+    let client_ca = pki.ca_certificate().to_owned();
+    let request_header = Some(RequestHeader::from_pki(pki));
     AuthenticationUpdate {
         settings: Authentication { client_ca, request_header },
         retired: pki.retired_cas(),
@@ -254,10 +255,12 @@ impl ServerCertificates {
 
     fn write_data_dir(&mut self) -> Result<()> {
         self.pki.save()?;
-        let (pki, Settings { data_dir, url, agent_url, .. }) = (&self.pki, &self.settings);
+        let pki = &self.pki;
+        let Settings { data_dir, url, agent_url, .. } = &self.settings;
         pki.write_kubeconfigs(url)?;
         if let Some(url) = agent_url {
-            let (files, serving) = (AgentFiles::below(data_dir), pki.kubelet_serving());
+            let files = AgentFiles::below(data_dir);
+            let serving = pki.kubelet_serving();
             write_if_changed(&files.kubelet_kubeconfig, &pki.kubeconfig(Client::Node, url))?;
             write_if_changed(&files.proxy_kubeconfig, &pki.kubeconfig(Client::KubeProxy, url))?;
             write_if_changed(
@@ -288,7 +291,8 @@ impl ControllerAuthority {
             let (bundle, signer) = self.0.borrow_and_update().clone();
             config.api_servers.ca = shares_store.then(|| bundle.clone().into_bytes());
             (config.root_ca, config.signer) = (bundle, Some(Reloading::fixed(signer)));
-            let (stop, tasks) = (context.shutdown.child_token(), TaskTracker::new());
+            let stop = context.shutdown.child_token();
+            let tasks = TaskTracker::new();
             let own = Context { shutdown: stop.clone(), tasks: tasks.clone(), ..context.clone() };
             let stopped = stop.clone();
             // In the caller's tracker, so that a leader drains the controllers before it releases its Lease.

@@ -44,7 +44,8 @@ impl Row {
             }
             _ => "OK",
         };
-        let (expires, days_left) = (rfc3339(info.not_after), left.as_hours() / 24);
+        let expires = rfc3339(info.not_after);
+        let days_left = left.as_hours() / 24;
         Row { file, subject: info.subject, issuer: info.issuer, expires, days_left, status }
     }
 }
@@ -63,7 +64,8 @@ pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
         names.retain(|name| name.ends_with(".pem") || name.ends_with(".crt"));
         names.stable_sort();
         for name in names {
-            let (path, file) = (path.join(&name), format!("{directory}/{name}"));
+            let path = path.join(&name);
+            let file = format!("{directory}/{name}");
             let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let mut found = certificates(&String::from_utf8_lossy(&bytes));
             if !name.ends_with("ca.pem") && !name.ends_with("ca.crt") {
@@ -103,7 +105,8 @@ mod tests {
 
     #[test]
     fn expiry_and_damage_are_reported() {
-        let (directory, clock) = (tempfile::tempdir().expect("a directory"), Clock::system());
+        let directory = tempfile::tempdir().expect("a directory");
+        let clock = Clock::system();
         pki::Pki::load_or_create(directory.path(), &pki::Names::default(), &clock, &Entropy::seeded(1))
             .expect("created");
         std::fs::write(directory.path().join("server/tls/admin.pem"), b"\xff").expect("written");

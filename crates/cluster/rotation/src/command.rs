@@ -189,13 +189,16 @@ impl Status {
     }
 
     fn text(&self) -> String {
-        let (kind, next) = (self.kind, Step::after(self.stage).name());
+        let kind = self.kind;
+        let next = Step::after(self.stage).name();
         if self.stage == Stage::Stable {
             return format!("No rotation of the {} is in progress.", kind.noun());
         }
         let blockers = self.response.as_ref().map(|response| bullets(&response.blockers)).unwrap_or_default();
         let waits = if blockers.is_empty() { "" } else { ", which waits for:" };
-        let (noun, stage, command) = (kind.noun(), self.stage_name(), kind.command());
+        let noun = kind.noun();
+        let stage = self.stage_name();
+        let command = kind.command();
         format!("The rotation of the {noun} is {stage}. Next: `{command} --stage {next}`{waits}{blockers}")
     }
 }
@@ -260,7 +263,9 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
         )
         .await;
     }
-    let (session, now, entropy) = (Session::open(data_dir)?, Clock::system().now(), Entropy::from_os());
+    let session = Session::open(data_dir)?;
+    let now = Clock::system().now();
+    let entropy = Entropy::from_os();
     let mut count = 0;
     for name in selected.flat_map(|(_, files, _)| *files) {
         let (directory, file) = name.split_once('/').unwrap_or(("", name));
@@ -353,10 +358,12 @@ async fn rotate(data_dir: &Path, kind: Kind, flags: StageFlags) -> Result<()> {
 }
 
 async fn take_online(session: &Session, kind: Kind, step: Step, flags: WaitFlags) -> Result<()> {
-    let (began, mut shown) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut shown = String::new();
     loop {
         let blockers = session.call(Action::Advance { kind, step, force: flags.force }).await?.blockers;
-        let (name, list) = (step.name(), bullets(&blockers));
+        let name = step.name();
+        let list = bullets(&blockers);
         if blockers.is_empty() {
             return Ok(());
         }

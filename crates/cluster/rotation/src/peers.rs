@@ -79,7 +79,8 @@ impl Peers {
     /// Publishes the files that are newer here, and returns those that are newer in etcd.
     pub async fn exchange(&mut self, own: &KeyFiles) -> Result<KeyFiles> {
         let listed = self.store.list(&file_key(""), ListOptions::default()).await?.items;
-        let (mut theirs, mut ours) = (KeyFiles::new(), KeyFiles::new());
+        let mut theirs = KeyFiles::new();
+        let mut ours = KeyFiles::new();
         self.revisions.clear();
         for (name, file) in own {
             let mut published = KeyFile::default();

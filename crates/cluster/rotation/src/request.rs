@@ -116,7 +116,8 @@ impl Session {
 
     /// Sends a request and waits until the server has handled it.
     pub async fn call(&self, action: Action) -> Result<Response> {
-        let (clock, directory) = (Clock::system(), self.data_dir.join(DIRECTORY));
+        let clock = Clock::system();
+        let directory = self.data_dir.join(DIRECTORY);
         let expires = clock.now().as_second() + PICKUP_SECONDS;
         let request = Request { id: Entropy::from_os().uuid(), expires, action };
         pki::write_private(&directory.join(REQUEST), &serde_json::to_vec(&request)?)?;

@@ -100,8 +100,8 @@ impl Cluster<'_> {
 
     async fn nodes(&self) -> Result<Option<Blocker>> {
         let accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-        let (nodes, wanted) =
-            (self.get("/api/v1/nodes", accept).await?, fingerprint(self.certificates.pki.signing_ca()));
+        let nodes = self.get("/api/v1/nodes", accept).await?;
+        let wanted = fingerprint(self.certificates.pki.signing_ca());
         let is_server = |name: &str| {
             let mut servers = self.servers.iter().map(|state| &state.server).chain([self.own]);
             servers.any(|server| server.has_node && server.name == name)

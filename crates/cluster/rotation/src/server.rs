@@ -58,13 +58,15 @@ pub async fn run(
     on_reload: ReloadHook,
 ) -> Result<()> {
     let dependencies = Dependencies { context, store, server: server.clone(), on_reload };
-    let (settings, config) = (&certificates.settings, server.config());
+    let settings = &certificates.settings;
+    let config = server.config();
     let own = ServerIdentity {
         name: settings.names.node_name.clone(),
         address: (config.advertise_address, config.port).into(),
         has_node: settings.agent_url.is_some(),
     };
-    let (data_dir, shutdown) = (settings.data_dir.clone(), dependencies.context.shutdown.clone());
+    let data_dir = settings.data_dir.clone();
+    let shutdown = dependencies.context.shutdown.clone();
     let rotator = Rotator {
         applied: steps::read(&data_dir)?,
         peers: config.shared_store.then(|| Peers::new(dependencies.store.clone(), own.clone())),
@@ -167,7 +169,9 @@ impl Rotator {
             None => Vec::new(),
         };
         let Context { client, clock, .. } = &self.dependencies.context;
-        let (certificates, files, own) = (&self.certificates, &self.applied, &self.own);
+        let certificates = &self.certificates;
+        let files = &self.applied;
+        let own = &self.own;
         Cluster { client, certificates, files, own, servers, now: clock.now() }.blockers(kind, step).await
     }
 

@@ -100,7 +100,8 @@ impl Step {
 
     /// Whether the step has yet to be taken. Fails if it is out of order.
     pub fn is_pending(self, kind: Kind, files: &KeyFiles) -> Result<bool> {
-        let (stage, (before, after)) = (kind.main_file(files).stage, self.stages());
+        let stage = kind.main_file(files).stage;
+        let (before, after) = self.stages();
         if stage != before && stage != after {
             bail!("run `{} --stage {}` first", kind.command(), Step::after(stage).name());
         }
@@ -154,7 +155,8 @@ pub fn advance(
     now: Timestamp,
     entropy: &Entropy,
 ) -> Result<KeyFiles> {
-    let ((before, after), mut changed) = (step.stages(), KeyFiles::new());
+    let (before, after) = step.stages();
+    let mut changed = KeyFiles::new();
     for name in kind.files().iter().filter(|name| files[*name].stage == before) {
         let mut file = files[name].clone();
         match step {
@@ -180,8 +182,10 @@ fn new_key(name: &str, file: &KeyFile, now: Timestamp, entropy: &Entropy) -> Res
         FRONT_PROXY_CA => new_authority("skiff-front-proxy-ca", now, entropy)?,
         SERVICE_ACCOUNT_KEY => new_signing_key()?,
         _ => {
-            let (known, random) = (encryption_keys(file)?, store::system_random());
-            let (mut id, mut secret) = ([0; 4], [0; 32]);
+            let known = encryption_keys(file)?;
+            let random = store::system_random();
+            let mut id = [0; 4];
+            let mut secret = [0; 32];
             random(&mut secret)?;
             random(&mut id)?;
             while known.iter().any(|key| key.id.to_le_bytes() == id) {
@@ -202,7 +206,9 @@ mod tests {
     #[test]
     fn every_stage_loads_and_an_interrupted_step_is_completed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (path, clock, entropy) = (directory.path(), Clock::system(), Entropy::seeded(1));
+        let path = directory.path();
+        let clock = Clock::system();
+        let entropy = Entropy::seeded(1);
         let load = || Pki::load_or_create(path, &Names::default(), &clock, &entropy).expect("loaded");
         let first = load();
         pki::write_private(&path.join(ENCRYPTION_KEYS), format!("7 {}\n", "ab".repeat(32)).as_bytes())
@@ -218,7 +224,8 @@ mod tests {
                 write(path, &advanced(kind).expect("advanced")).expect("written");
                 assert!(!step.is_pending(kind, &read(path).expect("read")).expect("repeatable"));
             }
-            let (pki, files) = (load(), read(path).expect("read"));
+            let pki = load();
+            let files = read(path).expect("read");
             assert!(files.values().all(|file| file.stage == step.stages().1), "{files:?}");
             assert!(
                 pki.original_ca() == first.ca_certificate()

@@ -67,7 +67,8 @@ impl AddressingFlags {
 
     /// The node's address in the family of the primary Service CIDR, and so of the `kubernetes` Service; else its first.
     pub fn api_server_ip(&self) -> IpAddr {
-        let (addresses, is_v4) = (self.node_ips(), self.service_cidrs()[0].is_v4());
+        let addresses = self.node_ips();
+        let is_v4 = self.service_cidrs()[0].is_v4();
         addresses.iter().copied().find(|address| address.is_ipv4() == is_v4).unwrap_or(addresses[0])
     }
 
@@ -116,9 +117,12 @@ impl AddressingFlags {
         if !self.cluster_dns.is_empty() {
             return self.cluster_dns.clone();
         }
-        let derive = |range: &Range| match range.contains(USUAL_DNS) {
-            true => Some(USUAL_DNS),
-            false => range.nth(DNS_OFFSET.min(range.size().saturating_sub(2))),
+        let derive = |range: &Range| {
+            if range.contains(USUAL_DNS) {
+                Some(USUAL_DNS)
+            } else {
+                range.nth(DNS_OFFSET.min(range.size().saturating_sub(2)))
+            }
         };
         self.service_cidrs().iter().filter_map(derive).collect()
     }
@@ -144,7 +148,9 @@ impl AddressingFlags {
         one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
         one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
         self.check_interface()?;
-        let (pods, services, addresses) = (self.cluster_cidrs(), self.service_cidrs(), self.node_ips());
+        let pods = self.cluster_cidrs();
+        let services = self.service_cidrs();
+        let addresses = self.node_ips();
         let families = |ranges: &[Range]| ranges.iter().map(Range::family).collect::<Vec<_>>().join(",");
         ensure!(
             families(&pods) == families(&services),
@@ -241,7 +247,8 @@ mod tests {
 
     #[test]
     fn an_existing_ipv4_cluster_stays_ipv4_on_an_ipv6_host() {
-        let (directory, ipv6) = (tempfile::tempdir().unwrap(), flags("fd30::2", &[], &[]));
+        let directory = tempfile::tempdir().unwrap();
+        let ipv6 = flags("fd30::2", &[], &[]);
         assert!(ipv6.kept_family(directory.path()).is_none());
         let file = directory.path().join(CNI_CONFIG);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -206,7 +206,8 @@ impl ClusterSettings {
 
     /// The arguments that give `own` these settings, and a warning for each flag that contradicts them.
     fn missing_from<T>(&self, own: &Recorded<T>) -> (Vec<OsString>, Vec<String>) {
-        let (mut arguments, mut conflicts) = (Vec::new(), Vec::new());
+        let mut arguments = Vec::new();
+        let mut conflicts = Vec::new();
         for group in SHARED {
             let is_given = group.iter().any(|name| own.is_given(name));
             for name in group.iter().copied() {

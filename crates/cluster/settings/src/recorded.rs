@@ -59,7 +59,8 @@ impl<T: Args> Recorded<T> {
 
 /// The arguments that give `flag` the values that it has in `matches`.
 fn words(flag: &Arg, name: &str, matches: &ArgMatches) -> Vec<OsString> {
-    let (id, long) = (flag.get_id().as_str(), OsString::from(format!("--{name}")));
+    let id = flag.get_id().as_str();
+    let long = OsString::from(format!("--{name}"));
     match flag.get_action() {
         ArgAction::SetTrue => return vec![long; usize::from(matches.get_flag(id))],
         ArgAction::SetFalse => return vec![long; usize::from(!matches.get_flag(id))],
@@ -86,7 +87,8 @@ impl<T: Args> FromArgMatches for Recorded<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let command = T::augment_args(Command::new("flags"));
         let given = command.get_arguments().filter_map(|flag| {
-            let (name, source) = (flag.get_long()?, matches.value_source(flag.get_id().as_str())?);
+            let name = flag.get_long()?;
+            let source = matches.value_source(flag.get_id().as_str())?;
             (source != ValueSource::DefaultValue)
                 .then(|| GivenFlag { name: name.to_owned(), words: words(flag, name, matches) })
         });

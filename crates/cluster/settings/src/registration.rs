@@ -118,7 +118,8 @@ impl RegistrationFlags {
     }
 
     fn update(&self, node: &Node, writer: Writer) -> Update {
-        let (mut patch, mut advice) = (json!({}), None);
+        let mut patch = json!({});
+        let mut advice = None;
         let or_null = |text: String| Some(text).filter(|text| !text.is_empty());
         let wanted: Vec<String> =
             self.node_label.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -171,7 +172,8 @@ impl RegistrationFlags {
         let (sender, mut changed) = watch::channel(());
         own.on_change(move |_: Change<'_, Node>| sender.send_replace(()));
         let follow = async {
-            let (mut backoff, mut advised) = (RETRY, false);
+            let mut backoff = RETRY;
+            let mut advised = false;
             loop {
                 changed.mark_unchanged();
                 let node = own.get(&ObjectKey::new("", &name));

@@ -151,7 +151,8 @@ mod tests {
             ("--bind-address ::1", "192.0.2.1", "[::1]:6443 https://[::1]:6443 192.0.2.1"),
             ("--advertise-address 192.0.2.3", "192.0.2.1", "0.0.0.0:6443 https://127.0.0.1:6443 192.0.2.3"),
         ] {
-            let (flags, node) = (flags(line).expect(line), node.parse().expect(node));
+            let flags = flags(line).expect(line);
+            let node = node.parse().expect(node);
             let found =
                 format!("{} {} {}", flags.listen(&[node]), flags.local_url(), flags.advertise_address(node));
             assert_eq!(found, expected);

@@ -51,7 +51,8 @@ pub(crate) struct Addon {
 
 impl Addon {
     pub fn new(name: String, file: ManifestFile, declared: Vec<ObjectRef>) -> Self {
-        let (seen_at, applied) = (Instant::now(), BTreeMap::new());
+        let seen_at = Instant::now();
+        let applied = BTreeMap::new();
         Self {
             name,
             file,

@@ -116,7 +116,10 @@ mod tests {
 
     #[test]
     fn documents_and_lists_are_split_with_their_lines() {
-        let (a, b, c, d) = (object("a"), object("b"), object("c"), object("d"));
+        let a = object("a");
+        let b = object("b");
+        let c = object("c");
+        let d = object("d");
         let text = format!(
             "\u{feff}%YAML 1.1\n--- # first\n{a}\n---\n# nothing\n---\n\nkind: List\nitems:\n- {b}\n- {c}\n...\n--- {d}\n---\n"
         );

@@ -69,7 +69,8 @@ mod tests {
             ("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
         ];
         let ranks = in_order.map(|(api_version, kind)| {
-            let (namespace, name) = (String::new(), String::new());
+            let namespace = String::new();
+            let name = String::new();
             ObjectRef { api_version: api_version.to_owned(), kind: kind.to_owned(), namespace, name }.rank()
         });
         assert!(ranks.is_sorted_by(|earlier, later| earlier < later), "{ranks:?}");

@@ -20,7 +20,8 @@ pub(crate) fn has_traefik(directory: &Path) -> bool {
 
 /// Writes the manifest unless it is current, or the user has taken the file over.
 pub(crate) fn write_traefik(directory: &Path, image: &str) -> io::Result<()> {
-    let (path, wanted) = (traefik_path(directory), traefik(image));
+    let path = traefik_path(directory);
+    let wanted = traefik(image);
     match std::fs::read(&path) {
         Ok(bytes) if bytes == wanted.as_bytes() => Ok(()),
         Ok(bytes) if !bytes.starts_with(MARKER) => {

@@ -167,9 +167,10 @@ impl Pools {
                 return Ok(next);
             }
         }
-        Err(ProviderError::Permanent(match self.ranges.is_empty() {
-            true => "there is no address pool for load balancers".to_owned(),
-            false => format!("no address is left in {}: all {} are in use", self.describe(), self.held.len()),
+        Err(ProviderError::Permanent(if self.ranges.is_empty() {
+            "there is no address pool for load balancers".to_owned()
+        } else {
+            format!("no address is left in {}: all {} are in use", self.describe(), self.held.len())
         }))
     }
 }

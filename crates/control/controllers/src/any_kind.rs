@@ -67,7 +67,8 @@ impl<K: Object> AnyInformer for Informer<K> {
 
     fn on_change(&self, handler: Handler) {
         self.on_change(move |change| {
-            let (old, new) = (change.old.cloned().map(any), change.new.cloned().map(any));
+            let old = change.old.cloned().map(any);
+            let new = change.new.cloned().map(any);
             handler(Change { old: old.as_ref(), new: new.as_ref() });
         });
     }

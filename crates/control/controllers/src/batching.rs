@@ -42,7 +42,8 @@ impl Batching {
     /// How long the key's write must still wait; `None` if it is due. The wait starts with the first call, so further
     /// changes do not prolong it. The caller requeues the key.
     pub(crate) fn wait(&self, key: &ObjectKey, urgent: bool) -> Option<Duration> {
-        let (mut all, now) = (self.due(), Instant::now());
+        let mut all = self.due();
+        let now = Instant::now();
         match all.get(key).copied() {
             Some(due) if !urgent && due > now => Some(due - now),
             None if !urgent => {

@@ -54,12 +54,15 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceClaim>) {
-    let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
+    let tasks = &context.tasks;
+    let shutdown = &context.shutdown;
+    let client = &context.client;
     let slices: Informer<ResourceSlice> =
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
     let rules: Informer<DeviceTaintRule> =
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-    let (claim_queue, rule_queue) = (WorkQueue::new(), WorkQueue::new());
+    let claim_queue = WorkQueue::new();
+    let rule_queue = WorkQueue::new();
     wiring::enqueue_on_change(&claim_queue, &claims);
     wiring::enqueue_on_change(&rule_queue, &rules);
     let queue = claim_queue.clone();
@@ -81,7 +84,8 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
             .iter()
             .for_each(|claim| queue.add(ObjectKey::of(&**claim)));
     });
-    let (queue, all) = (claim_queue.clone(), claims.clone());
+    let queue = claim_queue.clone();
+    let all = claims.clone();
     rules.on_change(move |change: Change<'_, DeviceTaintRule>| {
         if change.new.is_some_and(|new| change.old.is_none_or(|old| old.spec != new.spec)) {
             all.list().iter().for_each(|claim| queue.add(ObjectKey::of(&**claim)));

@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn both_creations_and_deletions_are_waited_for() {
-        let (expectations, key) = (Expectations::default(), ObjectKey::new("n", "a"));
+        let expectations = Expectations::default();
+        let key = ObjectKey::new("n", "a");
         let mut pod = Pod::default();
         pod.metadata.resource_version = Some("7".to_owned());
         expectations.wrote(&key, &pod);
@@ -253,7 +254,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_status_of_an_old_view_is_not_written_and_the_new_view_is_waited_for() {
-        let (expectations, key) = (Expectations::default(), ObjectKey::new("n", "a"));
+        let expectations = Expectations::default();
+        let key = ObjectKey::new("n", "a");
         let mut pod = Pod::default();
         (pod.metadata.name, pod.metadata.resource_version) = (Some("a".to_owned()), Some("7".to_owned()));
         let api: Api<Pod> = Api::namespaced(changed_meanwhile(), "n");

@@ -188,7 +188,8 @@ impl<K: Object> BySelector<K> {
 
     /// Calls `found` with the key of each object that selects this one.
     pub(crate) fn each_selecting(&self, selected: &ObjectMeta, found: impl Fn(ObjectKey)) {
-        let (namespace, own) = (selected.namespace.as_deref().unwrap_or_default(), selected.labels.as_ref());
+        let namespace = selected.namespace.as_deref().unwrap_or_default();
+        let own = selected.labels.as_ref();
         let values = labels::lookup_values(namespace, own, &|value| self.0.count(value) > 0);
         for object in values.iter().flat_map(|value| self.0.get(value)) {
             if (self.1)(&object).is_some_and(|selector| selector.matches(own)) {

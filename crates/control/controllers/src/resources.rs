@@ -100,9 +100,10 @@ impl Discovered {
 
     /// Access to the objects of a namespace; to all of them for cluster-scoped kinds.
     pub fn access(&self, client: &kube::Client, namespace: &str) -> Api<DynamicObject> {
-        match self.namespaced {
-            true => Api::namespaced_with(client.clone(), namespace, &self.api),
-            false => Api::all_with(client.clone(), &self.api),
+        if self.namespaced {
+            Api::namespaced_with(client.clone(), namespace, &self.api)
+        } else {
+            Api::all_with(client.clone(), &self.api)
         }
     }
 

@@ -89,7 +89,8 @@ pub(crate) fn run<C, T, F, E>(
 {
     queue.report_as(Component::ControllerManager, &queue_name(name));
     let complete = join_all(caches.iter().map(|cache| cache.complete()));
-    let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
+    let tasks = context.tasks.clone();
+    let shutdown = context.shutdown.clone();
     let work: BoxFuture<'static, ()> = Box::pin(async move {
         if shutdown.run_until_cancelled(complete).await.is_some() {
             let work = move |key| reconcile(controller.clone(), key);
@@ -135,7 +136,8 @@ pub(crate) fn enqueue_owners_if<O, D>(
     O: Object + kube::Resource<DynamicType = ()>,
     D: Object,
 {
-    let (keys, adopters) = (queue.clone(), BySelector::of(owners, selector_of));
+    let keys = queue.clone();
+    let adopters = BySelector::of(owners, selector_of);
     dependents.on_change(move |change: Change<'_, D>| {
         let old = match (change.old, change.new) {
             (Some(old), Some(new)) if controller_ref::same_claim(old.meta(), new.meta()) => {

@@ -127,7 +127,9 @@ impl Evaluation<'_> {
     /// The allocatable amount of a resource, and the requested amount including the pod. `counted` applies the default
     /// CPU and memory requests. `None` if the resource is not scored.
     fn taken(&self, resource: &str, counted: bool) -> Option<(i64, i64)> {
-        let (resources, slot, usage) = (self.resources, self.slot, &self.pending.usage);
+        let resources = self.resources;
+        let slot = self.slot;
+        let usage = &self.pending.usage;
         let requests = &usage.requests;
         let (column, taken, requested) = match resource {
             "cpu" if counted => (&resources.cpu, resources.counted_cpu[slot], usage.counted_cpu),
@@ -179,7 +181,8 @@ impl Evaluation<'_> {
 
 /// `part / whole` in millionths, capped at one.
 fn fraction(part: i64, whole: i64) -> i64 {
-    let (part, whole) = (part.max(0), whole.max(1));
+    let part = part.max(0);
+    let whole = whole.max(1);
     match part.checked_mul(MILLION) {
         Some(parts) => (parts / whole).min(MILLION),
         // Exact but much slower. Only reached from a few terabytes on.
@@ -197,14 +200,17 @@ fn along(points: &[(i64, i64)], x: i64) -> i64 {
         None => points.last().map_or(0, |(_, value)| *value),
         Some(0) => points[0].1,
         Some(next) => {
-            let ((left, low), (right, high)) = (points[next - 1], points[next]);
+            let (left, low) = points[next - 1];
+            let (right, high) = points[next];
             low + (high - low) * (x - left) / (right - left)
         }
     }
 }
 
 fn deviation(values: impl Iterator<Item = i64>) -> i64 {
-    let (mut count, mut sum, mut squares) = (0, 0, 0);
+    let mut count = 0;
+    let mut sum = 0;
+    let mut squares = 0;
     for value in values {
         count += 1;
         sum += value;

@@ -42,7 +42,8 @@ fn listed(node: Option<&Node>) -> &[ContainerImage] {
 impl Images {
     /// Adds, updates or removes a node.
     pub fn change(&mut self, slot: usize, before: Option<&Node>, now: Option<&Node>) {
-        let (before, now) = (listed(before), listed(now));
+        let before = listed(before);
+        let now = listed(now);
         if before == now {
             return;
         }

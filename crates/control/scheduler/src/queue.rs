@@ -118,7 +118,8 @@ impl Queue {
         let priority = Reverse(pending.usage.priority);
         entry.pending = pending;
         if changed {
-            let (place, old) = (entry.place, entry.rank);
+            let place = entry.place;
+            let old = entry.rank;
             entry.rank.0 = priority;
             let rank = entry.rank;
             if place == SubQueue::Active {
@@ -161,13 +162,19 @@ impl Queue {
     fn leave(&mut self, key: &ObjectKey) {
         let Some(entry) = self.pods.get(key) else { return };
         match entry.place {
-            SubQueue::Active => drop(self.active.remove(&entry.rank)),
+            SubQueue::Active => {
+                self.active.remove(&entry.rank);
+            }
             SubQueue::Backoff(due) => {
                 self.backoff.remove(&(due, key.clone()));
                 self.early.remove(&entry.rank);
             }
-            SubQueue::Unschedulable(due) => drop(self.unschedulable.remove(&(due, key.clone()))),
-            SubQueue::Taken(_) => drop(self.taken.remove(key)),
+            SubQueue::Unschedulable(due) => {
+                self.unschedulable.remove(&(due, key.clone()));
+            }
+            SubQueue::Taken(_) => {
+                self.taken.remove(key);
+            }
         }
     }
 
@@ -176,10 +183,18 @@ impl Queue {
         let Some(entry) = self.pods.get_mut(key) else { return };
         entry.place = place;
         match place {
-            SubQueue::Active => drop(self.active.insert(entry.rank, key.clone())),
-            SubQueue::Backoff(due) => drop(self.backoff.insert((due, key.clone()))),
-            SubQueue::Unschedulable(due) => drop(self.unschedulable.insert((due, key.clone()))),
-            SubQueue::Taken(_) => drop(self.taken.insert(key.clone())),
+            SubQueue::Active => {
+                self.active.insert(entry.rank, key.clone());
+            }
+            SubQueue::Backoff(due) => {
+                self.backoff.insert((due, key.clone()));
+            }
+            SubQueue::Unschedulable(due) => {
+                self.unschedulable.insert((due, key.clone()));
+            }
+            SubQueue::Taken(_) => {
+                self.taken.insert(key.clone());
+            }
         }
     }
 
@@ -264,7 +279,8 @@ impl Queue {
     /// Makes a pod active, after any remaining backoff.
     fn back_off(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint, event: &str) {
         let Some(entry) = self.pods.get(key) else { return };
-        let (due, rank) = (self.times.ends(entry, now), entry.rank);
+        let due = self.times.ends(entry, now);
+        let rank = entry.rank;
         if due <= now {
             return self.requeue(key, SubQueue::Active, event);
         }
@@ -324,8 +340,9 @@ impl Queue {
 
     /// The numbers of active, backing-off, unschedulable and taken pods.
     pub fn lengths(&self) -> [usize; 4] {
-        let (active, backoff, unschedulable) =
-            (self.active.len(), self.backoff.len(), self.unschedulable.len());
+        let active = self.active.len();
+        let backoff = self.backoff.len();
+        let unschedulable = self.unschedulable.len();
         [active, backoff, unschedulable, self.pods.len() - active - backoff - unschedulable]
     }
 }

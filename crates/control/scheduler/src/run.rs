@@ -164,7 +164,8 @@ struct Runner {
 impl Runner {
     fn start(context: Context, settings: Settings) -> Runner {
         let dirty: Arc<Dirty> = Arc::default();
-        let (client, shutdown) = (&context.client, &context.shutdown);
+        let client = &context.client;
+        let shutdown = &context.shutdown;
         let nodes: Informer<Node> =
             Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         // Finished pods use no node resources.
@@ -397,7 +398,8 @@ impl Runner {
     fn report(&mut self, mut report: Report) {
         self.publish(&report);
         if let Some(claim) = report.release.take() {
-            let (writer, pod) = (self.claim_writer.clone(), report.pending.pod.clone());
+            let writer = self.claim_writer.clone();
+            let pod = report.pending.pod.clone();
             self.requests.spawn_boxed(async move {
                 Outcome::Released(ObjectKey::of(&*claim), writer.release(&pod, &claim).await)
             });
@@ -443,7 +445,8 @@ impl Runner {
     fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>) {
         let write = report.write.take();
         let written = write.map(|write| (self.condition(&report, &write), write));
-        let (client, now) = (self.context.client.clone(), Time(self.context.clock.now()));
+        let client = self.context.client.clone();
+        let now = Time(self.context.clock.now());
         self.requests.spawn_boxed(async move {
             let all = async {
                 let outcome = match written {

@@ -292,8 +292,12 @@ impl Scheduler {
     /// Adds, updates or removes a PodDisruptionBudget.
     pub fn budget_changed(&mut self, key: &ObjectKey, budget: Option<Budget>) {
         match budget {
-            Some(budget) => drop(self.budgets.insert(key.clone(), budget)),
-            None => drop(self.budgets.remove(key)),
+            Some(budget) => {
+                self.budgets.insert(key.clone(), budget);
+            }
+            None => {
+                self.budgets.remove(key);
+            }
         }
     }
 
@@ -398,7 +402,8 @@ impl Scheduler {
     /// Finds the best nodes, and records the durations of both extension points.
     fn filter_and_score(&self, pending: &PendingPod, nominated: &NominatedSlots) -> Decision {
         let profile = &pending.profile.name;
-        let (mut point, mut started) = ("Filter", Instant::now());
+        let mut point = "Filter";
+        let mut started = Instant::now();
         let decision = decide_with(&self.cache, pending, nominated, || {
             started = record_extension_point(point, profile, "Success", started);
             point = "Score";

@@ -93,7 +93,8 @@ fn affinity_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
     let affinity_score: Option<Vec<i64>> =
         input.feasible.iter().map(|slot| inter_pod.affinity_score(*slot)).collect();
     let affinity_score = affinity_score?;
-    let (least, most) = (affinity_score.iter().copied().min()?, affinity_score.iter().copied().max()?);
+    let least = affinity_score.iter().copied().min()?;
+    let most = affinity_score.iter().copied().max()?;
     (most > least).then(|| {
         affinity_score
             .iter()
@@ -138,6 +139,7 @@ fn subrequests(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
         let preference = cache.node(slot).map_or(0, |node| cache.dra.preference(&pending.pod, node));
         i64::try_from(preference).unwrap_or(0)
     });
-    let (least, most) = (preferred.iter().copied().min()?, preferred.iter().copied().max()?);
+    let least = preferred.iter().copied().min()?;
+    let most = preferred.iter().copied().max()?;
     (most > least).then(|| preferred.iter().map(|one| (one - least) * MAX_SCORE / (most - least)).collect())
 }

@@ -141,7 +141,9 @@ pub struct PodTopologyIndex {
 
 fn count(slots: &mut PodCounts, slot: usize, sign: i64) {
     match slots.binary_search_by_key(&slot, |(slot, _)| *slot) {
-        Ok(at) if slots[at].1 + sign == 0 => drop(slots.remove(at)),
+        Ok(at) if slots[at].1 + sign == 0 => {
+            slots.remove(at);
+        }
         Ok(at) => slots[at].1 += sign,
         Err(at) => slots.insert(at, (slot, sign)),
     }
@@ -228,7 +230,9 @@ impl PodTopologyIndex {
                 self.terms_by_selector.remove(term_values(term), &key);
                 match self.term_topologies.get_mut(&term.topology) {
                     Some(users) if *users > 1 => *users -= 1,
-                    _ => drop(self.term_topologies.remove(&term.topology)),
+                    _ => {
+                        self.term_topologies.remove(&term.topology);
+                    }
                 }
             }
         }

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn every_record_comes_first_in_some_rotation_even_if_truncated() {
-        let (zone, query) = (zone(40), query("web.shop.svc.cluster.local", TYPE::A));
+        let zone = zone(40);
+        let query = query("web.shop.svc.cluster.local", TYPE::A);
         let first = |rotation| match rotated_answer(&zone, &query, Transport::Udp, rotation) {
             Verdict::Answer(bytes) => format!("{:?}", Packet::parse(&bytes).unwrap().answers[0].rdata),
             other => panic!("{other:?}"),

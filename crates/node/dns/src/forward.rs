@@ -139,9 +139,10 @@ impl Forwarder {
         }
         let mut last = None;
         for upstream in up.iter().chain(&down) {
-            let response = match down.contains(upstream) {
-                true => self.exchange(*upstream, &sent, DOWN_TIMEOUT).await.ok().flatten(),
-                false => self.exchange_and_probe(*upstream, &sent).await,
+            let response = if down.contains(upstream) {
+                self.exchange(*upstream, &sent, DOWN_TIMEOUT).await.ok().flatten()
+            } else {
+                self.exchange_and_probe(*upstream, &sent).await
             };
             let Some(response) = response else { continue };
             if !wire::is_server_error(&response) {
@@ -224,7 +225,8 @@ impl Forwarder {
         if lock(&self.down).get_mut(&upstream).is_none_or(|is_checked| std::mem::replace(is_checked, true)) {
             return;
         }
-        let (this, query) = (self.clone(), query.to_vec());
+        let this = self.clone();
+        let query = query.to_vec();
         tasks.spawn_boxed(async move {
             if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
                 tracing::debug!(server = %upstream.0, "an upstream name server is still down");
@@ -326,7 +328,8 @@ mod tests {
 
     #[test]
     fn another_file_without_name_servers_leaves_those_of_the_host() {
-        let (file, own) = (tempfile::NamedTempFile::new().unwrap(), IpAddr::from([10, 43, 0, 10]));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let own = IpAddr::from([10, 43, 0, 10]);
         std::fs::write(file.path(), "search example.org\n").unwrap();
         let upstreams = Upstreams::File { path: file.path().to_owned(), except: vec![own] };
         assert_eq!(upstreams.now(), Upstreams::of_this_machine(own).now());

@@ -47,9 +47,10 @@ pub struct NodeConfig {
 /// Runs until shutdown.
 pub async fn run(context: Context, config: NodeConfig) -> Result<(), Error> {
     let zone: SharedZone = Arc::new(RwLock::new(Arc::new(Zone::not_yet(&config.domain))));
-    let path = match config.resolv_conf.as_os_str().is_empty() {
-        true => host::resolv_conf::DEFAULT_PATH.into(),
-        false => config.resolv_conf.clone(),
+    let path = if config.resolv_conf.as_os_str().is_empty() {
+        host::resolv_conf::DEFAULT_PATH.into()
+    } else {
+        config.resolv_conf.clone()
     };
     let upstreams = Upstreams::File { path, except: config.addresses.clone() };
     let forwarder = Arc::new(Forwarder::new(upstreams, context.entropy.clone()));
@@ -104,7 +105,8 @@ impl Listeners<'_> {
     async fn start(&self, port: u16) -> Result<(), Error> {
         let mut servers = Vec::new();
         for address in &self.config.addresses {
-            let (listen, entropy) = (SocketAddr::new(*address, port), self.context.entropy.clone());
+            let listen = SocketAddr::new(*address, port);
+            let entropy = self.context.entropy.clone();
             servers.push(
                 Server::with_forwarder(listen, self.zone.clone(), self.forwarder.clone(), entropy).await?,
             );
@@ -183,16 +185,19 @@ async fn follow_services(
         let is_enabled = !config.requires_service
             || services.is_unreadable(&built_in)
             || services.get(&built_in).is_some_and(|service| role::is_built_in(&service));
-        let (services, slices) = (services.list(), slices.list());
+        let services = services.list();
+        let slices = slices.list();
         let new = Zone::build(&config.domain, &services, &slices)
             .with_namespaces(others.namespace_names())
             .with_nodes(others.node_addresses())
             .with_name_server(config.addresses.clone());
         *zone.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-        let role_of = |address: &IpAddr| match is_enabled && !role::is_replaced(*address, &services, &slices)
-        {
-            true => Role::Serving,
-            false => Role::Standby,
+        let role_of = |address: &IpAddr| {
+            if is_enabled && !role::is_replaced(*address, &services, &slices) {
+                Role::Serving
+            } else {
+                Role::Standby
+            }
         };
         let wanted: Vec<Role> = config.addresses.iter().map(role_of).collect();
         if roles.borrow().as_ref() != Some(&wanted) {

@@ -173,9 +173,10 @@ fn follow_aliases<'a>(zone: &'a Zone, query: &Query, mut target: &'a str) -> Res
 fn resolve_reverse(zone: &Zone, owner: &Name, address: IpAddr) -> Resolution {
     // A node's name comes before those that it has as the endpoint of pods on the host network.
     let nodes = zone.nodes_with_address(address);
-    let (hosts, ttl_seconds) = match nodes.is_empty() {
-        true => (zone.hosts_with_address(address), TTL_SECONDS),
-        false => (nodes.as_slice(), NODE_TTL_SECONDS),
+    let (hosts, ttl_seconds) = if nodes.is_empty() {
+        (zone.hosts_with_address(address), TTL_SECONDS)
+    } else {
+        (nodes.as_slice(), NODE_TTL_SECONDS)
     };
     let pointer = |host| Record { owner: owner.clone(), ttl_seconds, data: RecordData::Ptr(host) };
     let answers: Vec<Record> = hosts.iter().filter_map(|host| Name::parse(host)).map(pointer).collect();

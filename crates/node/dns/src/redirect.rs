@@ -22,7 +22,8 @@ pub enum Role {
 
 /// A script that sets the rules. Without `roles`, it keeps those of an earlier process.
 pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String {
-    let (mut queries, mut responses) = (Vec::new(), Vec::new());
+    let mut queries = Vec::new();
+    let mut responses = Vec::new();
     for address in addresses {
         let family = family(address);
         if address.is_ipv4() {
@@ -41,7 +42,8 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
     script += &chain("queries", "filter hook input priority 400", &queries);
     script += &chain("responses", "filter hook output priority -450", &responses);
     let Some(roles) = roles else { return script };
-    let (mut claims, mut rejects) = (Vec::new(), Vec::new());
+    let mut claims = Vec::new();
+    let mut rejects = Vec::new();
     for (address, role) in addresses.iter().zip(roles) {
         let family = family(address);
         let to_address = format!("{family} daddr {address} meta l4proto {{ tcp, udp }} th dport");

@@ -123,7 +123,9 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
             }
             Lookup { verdict: Verdict::Ignore, .. } => {}
             lookup => {
-                let (socket, shared, query) = (socket.clone(), shared.clone(), query.to_vec());
+                let socket = socket.clone();
+                let shared = shared.clone();
+                let query = query.to_vec();
                 let checks = tasks.clone();
                 tasks.spawn_boxed(async move {
                     if let Some(bytes) = shared.respond(lookup, &query, Transport::Udp, &checks).await {
@@ -145,7 +147,8 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, client, slot) = limit.accept(&listener).await;
-        let (shared, checks) = (shared.clone(), tasks.clone());
+        let shared = shared.clone();
+        let checks = tasks.clone();
         tasks.spawn_boxed(async move {
             if let Some(Err(error)) = slot.run(serve_connection(stream, &shared, &checks)).await {
                 tracing::debug!(%client, %error, "connection closed");

@@ -71,7 +71,8 @@ mod tests {
     use super::*;
 
     fn response(records: u32) -> Vec<u8> {
-        let (mut packet, name) = (Packet::new_reply(7), Name::new_unchecked("example.org"));
+        let mut packet = Packet::new_reply(7);
+        let name = Name::new_unchecked("example.org");
         packet.questions.push(Question::new(name.clone(), TYPE::A.into(), CLASS::IN.into(), false));
         let record = |address| ResourceRecord::new(name.clone(), CLASS::IN, 5, RData::A(A { address }));
         packet.answers.extend((0..records).map(record));

@@ -30,7 +30,8 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
     let mut stale = BTreeSet::new();
     let none = PortPlan::default();
     for (_, change) in changes.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
-        let (old, new) = (change.old.as_ref().unwrap_or(&none), change.new.as_ref().unwrap_or(&none));
+        let old = change.old.as_ref().unwrap_or(&none);
+        let new = change.new.as_ref().unwrap_or(&none);
         for frontend in old.frontends.keys() {
             let now = reachable(new, frontend);
             let lost = reachable(old, frontend).into_iter().filter(|backend| !now.contains(backend));
@@ -47,9 +48,10 @@ pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
 }
 
 fn reachable(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
-    match plan.frontends.contains_key(frontend) {
-        true => plan.cluster.iter().chain(&plan.local).chain(&plan.draining).copied().collect_btree(),
-        false => BTreeSet::new(),
+    if plan.frontends.contains_key(frontend) {
+        plan.cluster.iter().chain(&plan.local).chain(&plan.draining).copied().collect_btree()
+    } else {
+        BTreeSet::new()
     }
 }
 
@@ -68,7 +70,8 @@ pub fn read(listing: &str) -> Vec<Flow> {
         let value = |name: &'static str, place: usize| {
             line.split_whitespace().filter_map(|word| word.strip_prefix(name)).nth(place)
         };
-        let (by, by_port) = (value("src=", 1)?, value("sport=", 1)?);
+        let by = value("src=", 1)?;
+        let by_port = value("sport=", 1)?;
         Some(Flow {
             to: (value("dst=", 0)?.parse().ok()?, value("dport=", 0)?.parse().ok()?),
             reply_source: (by.parse().ok()?, by_port.parse().ok()?),
@@ -164,7 +167,8 @@ mod tests {
     #[test]
     fn only_datagrams_to_lost_backends_or_to_what_had_none_are_stale() {
         let of = |protocol, old: &[u8], new: &[u8]| {
-            let (old, new) = (Some(port(protocol, old)), Some(port(protocol, new)));
+            let old = Some(port(protocol, old));
+            let new = Some(port(protocol, new));
             stale(&Changes::from([(name(protocol), PortChange { old, new })])).into_iter().collect::<Vec<_>>()
         };
         let both = |backend| {

@@ -27,7 +27,8 @@ pub(crate) type Response = hyper::Response<Full<Bytes>>;
 
 /// Binds `address`, retrying while it is in use. Only the first failure is logged.
 pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
-    let (mut backoff, mut logged) = (BIND_BACKOFF, false);
+    let mut backoff = BIND_BACKOFF;
+    let mut logged = false;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
@@ -60,7 +61,8 @@ fn serve_boxed(
     let connections = tasks.clone();
     let stopped = stop.clone();
     let accepting: BoxFuture<'static, ()> = Box::pin(async move {
-        let (listener, limit) = (listener.await, FairConnectionLimit::new(MAX_CONNECTIONS));
+        let listener = listener.await;
+        let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
         loop {
             let (stream, _, slot) = limit.accept(&listener).await;
             let handler = handler.clone();

@@ -89,7 +89,8 @@ impl Ipvs {
     ) -> Self {
         let filter = Nftables::with(nft.clone(), Translator::VirtualServer(BTreeSet::new()), &ranges);
         let table = Table::new(settings.scheduler.clone());
-        let (services, addresses) = (Services::new(), Addresses::default());
+        let services = Services::new();
+        let addresses = Addresses::default();
         Self {
             kernel,
             nft,
@@ -145,7 +146,8 @@ impl Ipvs {
                 }
             }
         }
-        let (mut come, mut gone) = (Vec::new(), PendingRemovals::default());
+        let mut come = Vec::new();
+        let mut gone = PendingRemovals::default();
         for service in services.into_iter().filter(|service| self.ours(service)) {
             let want = self.table.wanted(&service, own);
             let changes = table::difference(service, self.services.get(&service), want);

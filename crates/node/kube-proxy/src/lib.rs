@@ -136,7 +136,8 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
             ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
             ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges.clone())),
             ProxyMode::Ipvs => {
-                let (tasks, settings) = (context.tasks.clone(), config.ipvs.clone());
+                let tasks = context.tasks.clone();
+                let settings = config.ipvs.clone();
                 let kernel = Arc::new(Kernel::new(tasks.clone()));
                 // Without IPVS every sync would fail, so this error is fatal.
                 kernel.prepare(settings.strict_arp).await.map_err(Error::Ipvs)?;

@@ -12,7 +12,8 @@ const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 /// 0.25 s, 0.5 s, each second up to a minute, every 5 s up to two minutes, and every 30 s up to five.
 const PROGRAMMING_BUCKETS: [f64; 80] = {
-    let (mut bounds, mut index) = ([0.25; 80], 1);
+    let mut bounds = [0.25; 80];
+    let mut index = 1;
     while index < bounds.len() {
         let last = bounds[index - 1];
         let step = match last {
@@ -108,7 +109,8 @@ mod tests {
             slice.metadata.annotations = Some([(TRIGGER_TIME.to_owned(), time.to_owned())].into());
             slice
         };
-        let (valid, invalid) = (slice("1970-01-01T00:00:00Z"), slice("now"));
+        let valid = slice("1970-01-01T00:00:00Z");
+        let invalid = slice("now");
         assert_eq!(trigger(Some(&invalid), &valid), Some((IpFamily::V6, Timestamp::UNIX_EPOCH)));
         assert_eq!((trigger(Some(&valid), &valid), trigger(None, &invalid)), (None, None));
     }

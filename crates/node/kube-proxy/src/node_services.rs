@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn servicelb_gets_its_granted_ports_on_the_own_addresses_only() {
-        let (both, other) = (["203.0.113.1", "203.0.113.2"], ["203.0.113.2"]);
+        let both = ["203.0.113.1", "203.0.113.2"];
+        let other = ["203.0.113.2"];
         for (listed, mode, expected) in [
             (&both[..], ProxyMode::Nftables, &["127.0.0.1:80/tcp", "203.0.113.1:80/tcp"][..]),
             (&both[..], ProxyMode::Ipvs, &["127.0.0.1:80/tcp"][..]),

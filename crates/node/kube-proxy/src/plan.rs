@@ -77,7 +77,8 @@ impl Ranges {
     /// The ranges of each family that has both a pod and a Service CIDR, in the order of the pod CIDRs. Never empty.
     pub fn per_family(&self) -> Result<Vec<Self>, String> {
         let parse = |list| parse_cidrs(list).map_err(|error| error.to_string());
-        let (pods, services) = (parse(&self.pods)?, parse(&self.services)?);
+        let pods = parse(&self.pods)?;
+        let services = parse(&self.services)?;
         let mut all: Vec<Self> = Vec::new();
         for pods in pods {
             let family = IpFamily::of(pods.addr());
@@ -88,11 +89,10 @@ impl Ranges {
                 all.push(Self { pods: pods.to_string(), services: services.to_string(), ..self.clone() });
             }
         }
-        match all.is_empty() {
-            true => {
-                Err(format!("pod CIDR {} and Service CIDR {} share no IP family", self.pods, self.services))
-            }
-            false => Ok(all),
+        if all.is_empty() {
+            Err(format!("pod CIDR {} and Service CIDR {} share no IP family", self.pods, self.services))
+        } else {
+            Ok(all)
         }
     }
 }
@@ -350,7 +350,8 @@ impl Plan {
         let mut new = part.ports;
         let mut changes = Changes::new();
         for name in names {
-            let (old, new) = (self.ports.remove(&name), new.remove(&name));
+            let old = self.ports.remove(&name);
+            let new = new.remove(&name);
             if let Some(new) = &new {
                 self.ports.insert(name.clone(), new.clone());
             }

@@ -225,8 +225,10 @@ impl Transaction {
 /// The transaction that turns `have` into `want`; `None` means that there is no table. Objects are added before
 /// references to them (maps, chains, rules, elements) and deleted in reverse order.
 pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
-    let (empty, none) = (Ruleset::default(), Map::default());
-    let (mut transaction, ip) = (Transaction::new(want.family), want.family.nft());
+    let empty = Ruleset::default();
+    let none = Map::default();
+    let mut transaction = Transaction::new(want.family);
+    let ip = want.family.nft();
     if have.is_none() {
         line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
     }

@@ -70,7 +70,8 @@ impl ProxyHealth {
                 None => http::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, HEALTHZ_PORT))).await,
             }
         };
-        let (health, clock) = (self.clone(), context.clock.clone());
+        let health = self.clone();
+        let clock = context.clock.clone();
         http::serve(listener, &context.tasks, &context.shutdown, move |path| {
             health.respond(path, clock.now())
         });

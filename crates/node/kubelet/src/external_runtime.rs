@@ -81,7 +81,8 @@ impl ExternalRuntimeManager {
 
     /// Reports images that were loaded into another store than the runtime's. Never returns.
     async fn verify_imports(&self) {
-        let (mut names, mut checked) = (self.names.subscribe(), BTreeSet::<String>::new());
+        let mut names = self.names.subscribe();
+        let mut checked = BTreeSet::<String>::new();
         loop {
             let loaded = names.borrow_and_update().clone();
             for name in loaded.difference(&checked) {
@@ -111,7 +112,9 @@ impl ExternalRuntimeManager {
 
     /// Keeps the CNI configuration up to date. `directory` is where the runtime is expected to read it.
     async fn provide_network(&self, directory: &Path) {
-        let (mut range, mut backoff, mut reported) = (self.range.clone(), RETRY, None);
+        let mut range = self.range.clone();
+        let mut backoff = RETRY;
+        let mut reported = None;
         loop {
             let cidr = range.borrow_and_update().clone();
             let problem = self.write_network(cidr.as_deref(), directory).err();
@@ -183,11 +186,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_cni_configuration_is_installed_unless_there_is_another_and_archives_are_not_ignored() {
-        let (api, data) = (FakeApi::default(), tempfile::tempdir().expect("a directory"));
+        let api = FakeApi::default();
+        let data = tempfile::tempdir().expect("a directory");
         let context = api.context(Clock::simulated(jiff::Timestamp::UNIX_EPOCH));
         let mut config = Config::new("node-1", data.path());
         config.install_cni_config = true;
-        let (directory, images) = (data.path().join("net.d"), config.paths().images_dir());
+        let directory = data.path().join("net.d");
+        let images = config.paths().images_dir();
         for (parent, file) in
             [(&directory, "20-calico.conflist"), (&directory, "87-podman.conflist"), (&images, "a.tar")]
         {
@@ -198,11 +203,10 @@ mod tests {
         runtime.set_info("cniconfig", json!({"PluginConfDir": directory}).to_string());
         let (cidr, range) = watch::channel(Some("10.42.0.0/24".to_owned()));
         let (ready, mut imported) = watch::channel(false);
-        let (events, workers) = (EventRecorder::new(&context, "node-1", None), WorkerRegistry::default());
-        let (socket, names) = (
-            PathBuf::from("/r.sock"),
-            ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into()),
-        );
+        let events = EventRecorder::new(&context, "node-1", None);
+        let workers = WorkerRegistry::default();
+        let socket = PathBuf::from("/r.sock");
+        let names = ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into());
         let manager =
             ExternalRuntimeManager { config, socket, runtime, events, workers, names, range, ready };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));

@@ -56,7 +56,8 @@ impl HostPorts {
                 Some(2) => "sctp",
                 _ => "tcp",
             };
-            let (host, container) = (port["host_port"].as_u64()?, port["container_port"].as_u64()?);
+            let host = port["host_port"].as_u64()?;
+            let container = port["container_port"].as_u64()?;
             let host_ip = port["host_ip"].as_str().unwrap_or_default();
             Some(
                 json!({"hostPort": host, "containerPort": container, "protocol": protocol, "hostIP": host_ip}),
@@ -125,7 +126,9 @@ impl HostPortRestorer {
                 return tracing::warn!(%error, "hostPorts will not be restored after a firewall reload");
             }
         };
-        let (mut known, mut backoff, mut reported) = (BTreeMap::new(), RETRY, None);
+        let mut known = BTreeMap::new();
+        let mut backoff = RETRY;
+        let mut reported = None;
         let mut recheck = true;
         loop {
             let error = self.sync(&mut known).await.err().map(|error| error.to_string());
@@ -245,11 +248,12 @@ impl HostPortRestorer {
         command.env.extend(variables.map(|(name, value)| (name.into(), value.into())));
         command.env.insert("CNI_PATH".into(), self.plugins.clone().into());
         let output = LinuxRunner.output(&command).await?;
-        match output.success() {
-            true => Ok(()),
-            false => Err(Error::Plugin(
+        if output.success() {
+            Ok(())
+        } else {
+            Err(Error::Plugin(
                 String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" "),
-            )),
+            ))
         }
     }
 }

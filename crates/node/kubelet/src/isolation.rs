@@ -130,7 +130,8 @@ impl PodIsolation {
 
     fn apply(&self, namespaces: &mut NamespaceOption, label: &mut Option<SeLinuxOption>) {
         if !self.id_mappings.is_empty() {
-            let (uids, gids) = (self.id_mappings.clone(), self.id_mappings.clone());
+            let uids = self.id_mappings.clone();
+            let gids = self.id_mappings.clone();
             namespaces.userns_options = Some(UserNamespace { mode: NamespaceMode::Pod.into(), uids, gids });
         }
         if label.is_none() {

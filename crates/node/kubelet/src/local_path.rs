@@ -72,7 +72,9 @@ async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error
             remove_from_node_path(&paths, &volume)
         };
         match small_code::spawn_blocking(removal).await.map_err(io::Error::other)? {
-            Ok(()) => drop(updates.insert(key, Removal::Done.as_str().to_owned())),
+            Ok(()) => {
+                updates.insert(key, Removal::Done.as_str().to_owned());
+            }
             Err(error) => outcome = Err(error.into()),
         }
     }

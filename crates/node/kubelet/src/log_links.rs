@@ -47,7 +47,8 @@ mod tests {
     #[test]
     fn a_link_names_its_container_and_is_removed_with_its_log() {
         let root = tempfile::tempdir().expect("a folder");
-        let (log, links) = (root.path().join("0.log"), links_beside(&root.path().join("pods")));
+        let log = root.path().join("0.log");
+        let links = links_beside(&root.path().join("pods"));
         std::fs::write(&log, "words").expect("a log");
         let pod =
             |name: &str| serde_json::from_value::<Pod>(json!({"metadata": {"name": name, "namespace": "n"}}));

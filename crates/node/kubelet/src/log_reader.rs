@@ -134,7 +134,9 @@ fn parse(line: &[u8]) -> Option<Line<'_>> {
         return parse_docker(line);
     }
     let mut fields = line.splitn(4, |byte| *byte == b' ');
-    let (time, stream, tag) = (fields.next()?, fields.next()?, fields.next()?);
+    let time = fields.next()?;
+    let stream = fields.next()?;
+    let tag = fields.next()?;
     let text = Cow::Borrowed(fields.next().unwrap_or_default());
     let stderr = match stream {
         b"stdout" => false,
@@ -521,7 +523,8 @@ mod tests {
     #[tokio::test]
     async fn following_survives_the_rotation_of_a_linked_docker_log() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (link, real) = (dir.path().join("0.log"), dir.path().join("docker/c-json.log"));
+        let link = dir.path().join("0.log");
+        let real = dir.path().join("docker/c-json.log");
         std::fs::create_dir(dir.path().join("docker")).expect("a directory");
         std::os::unix::fs::symlink(&real, &link).expect("a link");
         let write = |text: &str| {

@@ -36,7 +36,8 @@ pub(crate) async fn run(
     let mut reported = BTreeSet::<String>::new();
     loop {
         tokio::time::sleep(interval).await;
-        let (logs, mark) = (workers.logs(), clock.now().strftime("%Y%m%d-%H%M%S").to_string());
+        let logs = workers.logs();
+        let mark = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
         reported.retain(|known| logs.iter().any(|(id, _)| id == known));
         for (id, path) in logs {
             if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await

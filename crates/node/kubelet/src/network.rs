@@ -118,7 +118,8 @@ pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: 
 
 /// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.
 pub(crate) fn other_config(directory: &Path) -> io::Result<Option<PathBuf>> {
-    let (own, all) = (directory.join(FILE), files::list(directory)?);
+    let own = directory.join(FILE);
+    let all = files::list(directory)?;
     let is_installed = all.contains(&own);
     Ok(all.into_iter().find(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -153,7 +153,8 @@ impl ObjectCache {
         let selection = Selection { fields: Some(picked.fields.clone()), ..Selection::default() };
         let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
         let pods: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let (mentioning, workers) = (pods.clone(), self.workers.clone());
+        let mentioning = pods.clone();
+        let workers = self.workers.clone();
         informer.on_change(move |_| {
             let pods = mentioning.lock().unwrap_or_else(PoisonError::into_inner).clone();
             for uid in &pods {

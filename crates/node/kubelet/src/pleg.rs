@@ -80,9 +80,12 @@ async fn connected(
 ) -> cri::Error {
     let stop = context.shutdown.child_token();
     let _ends_with_us = stop.clone().drop_guard();
-    let (mut events, mut ending) = (None, PendingExits::default());
-    let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE_BACKOFF, Instant::now());
-    let (mut settled, mut last_relist) = (Instant::now(), None);
+    let mut events = None;
+    let mut ending = PendingExits::default();
+    let mut resubscribe = RESUBSCRIBE_BACKOFF;
+    let mut subscribe_at = Instant::now();
+    let mut settled = Instant::now();
+    let mut last_relist = None;
     loop {
         if events.is_none() && Instant::now() >= subscribe_at {
             match runtime.changes(&context.tasks, stop.clone()).await {

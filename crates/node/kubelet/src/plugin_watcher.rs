@@ -122,7 +122,8 @@ impl PluginWatcher {
         }
         let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
         let socket = resolve_kubelet_path(&self.paths.data_dir, endpoint);
-        let (name, versions) = (&info.name, &info.supported_versions);
+        let name = &info.name;
+        let versions = &info.supported_versions;
         let known = match info.r#type.as_str() {
             DRA_PLUGIN => self
                 .dra

@@ -60,7 +60,8 @@ impl PodStatusWriter {
         self.retry_at = None;
         let Some(patch) = self.pending(pod) else { return };
         let wanted = self.wanted.clone().unwrap_or_default();
-        let (manager, pod) = (manager.clone(), pod.clone());
+        let manager = manager.clone();
+        let pod = pod.clone();
         self.sending = Some((wanted, Box::pin(async move { manager.write(&pod, &patch).await })));
     }
 
@@ -182,7 +183,8 @@ fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
 /// them.
 fn items(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-    let (old, new) = (list(old), list(Some(new)));
+    let old = list(old);
+    let new = list(Some(new));
     let gone = old.iter().filter(|item| !new.iter().any(|other| other.get(key) == item.get(key)));
     let gone = gone.map(|item| json!({"$patch": "delete", key: item.get(key)}));
     let changed = new.iter().filter(|item| !old.contains(item)).map(|item| {

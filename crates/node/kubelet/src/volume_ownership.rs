@@ -44,7 +44,8 @@ pub(crate) async fn apply_fs_group(
     let Some(group) = fs_group(pod) else { return };
     let policy =
         spec(pod).security_context.as_ref().and_then(|context| context.fs_group_change_policy.as_deref());
-    let (only_on_mismatch, path) = (policy == Some("OnRootMismatch"), path.to_owned());
+    let only_on_mismatch = policy == Some("OnRootMismatch");
+    let path = path.to_owned();
     let walk = context.tasks.spawn_blocking(move || {
         if only_on_mismatch && host::fs_group::root_matches(&path, group) {
             return Ok(());

@@ -138,7 +138,8 @@ impl Controller {
             return repaired;
         }
         // In this order, the list is at least as new as the revision.
-        let (revision, policies) = (policies.revision(), self.effective_policies(policies));
+        let revision = policies.revision();
+        let policies = self.effective_policies(policies);
         if policies.is_empty() {
             self.remove_rules().await?;
             self.publish(revision);
@@ -165,7 +166,8 @@ impl Controller {
 
     /// An undecodable policy fails closed.
     fn effective_policies(&mut self, informer: &Informer<Policy>) -> Vec<Arc<Policy>> {
-        let (unreadable, mut policies) = (informer.unreadable(), informer.list());
+        let unreadable = informer.unreadable();
+        let mut policies = informer.list();
         for key in unreadable {
             self.warn(format!(
                 "NetworkPolicy {key} cannot be decoded and isolates all pods of its namespace"
@@ -224,7 +226,8 @@ impl Controller {
 
     /// Older servers and other distributions do not let nodes read policies. The informer logs all other failures.
     async fn check_access(&mut self) {
-        let (api, one) = (Api::<Policy>::all(self.context.client.clone()), ListParams::default().limit(1));
+        let api = Api::<Policy>::all(self.context.client.clone());
+        let one = ListParams::default().limit(1);
         let response = tokio::select! {
             response = timeout(ACCESS_TIMEOUT, api.list(&one)) => response,
             () = self.context.shutdown.cancelled() => return,

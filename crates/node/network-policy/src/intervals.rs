@@ -52,7 +52,8 @@ impl Intervals {
     pub fn from_cidrs<'a>(cidrs: impl IntoIterator<Item = &'a String>) -> Option<Self> {
         let ranges: Vec<Range> = cidrs.into_iter().map(|cidr| cidr.parse().ok()).collect::<Option<_>>()?;
         let addresses = |range: &Range| {
-            let (first, size) = (range.nth(0)?, if range.is_v4() { 32 } else { 128 });
+            let first = range.nth(0)?;
+            let size = if range.is_v4() { 32 } else { 128 };
             let host_bits = u128::MAX.checked_shr(128 - size + u32::from(range.prefix())).unwrap_or(0);
             Some(Self(vec![(number(first), number(first) | host_bits)]).of(IpFamily::of(first)))
         };
@@ -112,7 +113,8 @@ mod tests {
             ("fd00::7/128", "fd00::7", "fd00::8"),
         ] {
             let set = Intervals::from_cidrs([&cidr.to_owned()]).unwrap();
-            let (inside, outside): (IpAddr, IpAddr) = (inside.parse().unwrap(), outside.parse().unwrap());
+            let inside: IpAddr = inside.parse().unwrap();
+            let outside: IpAddr = outside.parse().unwrap();
             assert!(set.contains(number(inside)) && !set.contains(number(outside)), "{cidr}");
             assert_eq!(
                 IpFamily::ALL.map(|family| set.of(family).is_empty()),

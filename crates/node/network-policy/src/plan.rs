@@ -177,7 +177,8 @@ impl Planner<'_> {
         } else {
             Vec::new()
         };
-        let (mut allowed, mut used) = (Vec::new(), *usage);
+        let mut allowed = Vec::new();
+        let mut used = *usage;
         for (traffic, pods) in expanded.chain(dns.into_iter().map(|traffic| (traffic, addresses(selected)))) {
             let parts: Vec<_> =
                 IpFamily::ALL.iter().filter_map(|family| traffic.in_family(&pods, *family)).collect();

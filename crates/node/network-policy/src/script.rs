@@ -34,10 +34,11 @@ const ADDRESS: Notation = |number| intervals::address(number).to_string();
 const PORT: Notation = |number| number.to_string();
 
 fn elements(values: &Intervals, write: Notation) -> impl Iterator<Item = String> {
-    values.iter().map(move |(first, last)| match first == last {
-        true => write(first),
-        false => format!("{}-{}", write(first), write(last)),
-    })
+    values.iter().map(
+        move |(first, last)| {
+            if first == last { write(first) } else { format!("{}-{}", write(first), write(last)) }
+        },
+    )
 }
 
 /// Adds a condition to alternative matches: as a set, or as one alternative per interval.

@@ -22,7 +22,8 @@ pub(crate) fn watch<K: Object<DynamicType = ()>>(
     changed: &Arc<Notify>,
     equivalent: fn(&K, &K) -> bool,
 ) -> Informer<K> {
-    let (api, selection) = (Api::<K>::all(context.client.clone()), Selection { labels: None, fields });
+    let api = Api::<K>::all(context.client.clone());
+    let selection = Selection { labels: None, fields };
     let informer = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
     let notify = changed.clone();
     informer.on_change(move |change| {
@@ -30,7 +31,8 @@ pub(crate) fn watch<K: Object<DynamicType = ()>>(
             notify.notify_one();
         }
     });
-    let (waiting, notify) = (informer.clone(), changed.clone());
+    let waiting = informer.clone();
+    let notify = changed.clone();
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
         waiting.synced().await;
         notify.notify_one();

@@ -43,7 +43,8 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
     let changed = Arc::new(Notify::new());
     let service_cidrs = (!configured.is_empty()).then(|| follow_service_cidrs(&context, changed.clone()));
     let follow = async {
-        let (mut backoff, mut reported) = (RETRY, BTreeSet::new());
+        let mut backoff = RETRY;
+        let mut reported = BTreeSet::new();
         loop {
             config.services = with_added_cidrs(&configured, service_cidrs.iter().flat_map(Informer::list));
             let errors = sync(&config).await;

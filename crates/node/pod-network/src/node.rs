@@ -48,7 +48,8 @@ impl NodeNetwork {
         mut ranges: NodeRanges,
         bridge: &'static str,
     ) -> Result<Self, NodeNetworkError> {
-        let (pods, services) = (parse_cidrs(&ranges.pods)?, parse_cidrs(&ranges.services)?);
+        let pods = parse_cidrs(&ranges.pods)?;
+        let services = parse_cidrs(&ranges.services)?;
         let families: Vec<_> = pods.iter().map(|cidr| IpFamily::of(cidr.addr())).collect();
         let link = links::underlay(addresses[0]).await.map_err(NodeNetworkError::Address)?.link;
         let own = (addresses[0], addresses.get(1).copied());

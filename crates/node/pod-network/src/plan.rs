@@ -56,8 +56,8 @@ pub fn mac(address: IpAddr) -> MacAddress {
         IpAddr::V4(address) => address.octets(),
         IpAddr::V6(address) => {
             // Hosts in different subnets often share their last bytes, so the rest is mixed in.
-            let (subnet, host) =
-                ((address.to_bits() >> 32) & ((1 << 80) - 1), address.to_bits() & 0xffff_ffff);
+            let subnet = (address.to_bits() >> 32) & ((1 << 80) - 1);
+            let host = address.to_bits() & 0xffff_ffff;
             let mixed = subnet.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) >> 96;
             let [.., a, b, c, d] = (mixed ^ host).to_be_bytes();
             [a, b, c, d]
@@ -148,7 +148,9 @@ pub fn dual_stack_plan<'a>(
             let direct =
                 [underlay].into_iter().chain(secondary).find_map(|link| direct_route(node, range, link));
             match (direct.filter(|_| mode != Mode::Vxlan), endpoint) {
-                (Some(route), _) => drop(plan.routes.insert(route)),
+                (Some(route), _) => {
+                    plan.routes.insert(route);
+                }
                 (None, Some(endpoint)) if mode != Mode::Direct => plan.tunnel(node, endpoint, range),
                 (None, _) => {}
             }

@@ -120,7 +120,8 @@ fn direct_routes_use_the_nodes_address_in_each_family() {
         address: "fd30::3".into(),
         type_: "InternalIP".into(),
     });
-    let (primary, secondary) = (underlay("172.30.0.2", 24, 1500), underlay("fd30::2", 64, 1500));
+    let primary = underlay("172.30.0.2", 24, 1500);
+    let secondary = underlay("fd30::2", 64, 1500);
     for (mode, secondary, ipv6) in [
         (Mode::Direct, Some(&secondary), "fd30::3"),
         (Mode::Auto, Some(&secondary), "fd30::3"),

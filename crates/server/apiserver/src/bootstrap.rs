@@ -77,8 +77,8 @@ async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<V
         let objects = cache.by_name(group, plural).map(|cache| cache.list(&Selection::all(namespace)));
         objects.iter().flatten().filter_map(|object| object.content()).collect()
     };
-    let (services, slices) =
-        (stored("", "services", ""), stored("discovery.k8s.io", "endpointslices", NAMESPACE));
+    let services = stored("", "services", "");
+    let slices = stored("discovery.k8s.io", "endpointslices", NAMESPACE);
     let [services, slices] =
         [&services, &slices].map(|all| all.iter().map(Arc::as_ref).collect::<Vec<&Value>>());
     let plan = dns_service::plan(config, &services, &slices);
@@ -151,7 +151,8 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
 /// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
 /// goes on and the write is retried.
 async fn ensure_at_start(bootstrap: Bootstrap, wanted: Value) -> Result<(), StartError> {
-    let (result, cache) = (ensure(&bootstrap, &wanted).await, &bootstrap.context.cache);
+    let result = ensure(&bootstrap, &wanted).await;
+    let cache = &bootstrap.context.cache;
     if result.is_ok() || (cache.unreadable_count() == 0 && !has_dynamic_admission(cache)) {
         return result;
     }
@@ -238,7 +239,8 @@ fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
     let field = match meta::kind(wanted) {
         "ServiceCIDR" => {
             let ranges = |object: &Value| object["spec"]["cidrs"].as_array().cloned().unwrap_or_default();
-            let (wanted, existing_ones) = (ranges(wanted), ranges(existing));
+            let wanted = ranges(wanted);
+            let existing_ones = ranges(existing);
             let grows = wanted.len() == 2 && existing_ones == wanted[..1];
             let mut updated = existing.clone();
             updated["spec"]["cidrs"] = wanted.into();

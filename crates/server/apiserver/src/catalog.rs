@@ -151,9 +151,10 @@ impl Catalog {
             Some(group) => group.with(plural, custom),
             None => Group { name: group.into(), rank: usize::MAX, ..Group::default() }.with(plural, custom),
         };
-        match changed.resources.is_empty() && changed.customs.is_empty() {
-            true => groups.remove(group),
-            false => groups.insert(changed.name.clone(), Arc::new(changed)),
+        if changed.resources.is_empty() && changed.customs.is_empty() {
+            groups.remove(group)
+        } else {
+            groups.insert(changed.name.clone(), Arc::new(changed))
         };
         Catalog { groups, whole: OnceLock::new() }
     }

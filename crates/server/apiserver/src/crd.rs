@@ -49,8 +49,10 @@ impl Crd {
         let digest = digest(&effective);
         let terminating = is_true(object, "Terminating");
         if let Some(known) = known.filter(|known| known.digest == digest) {
-            let (definition, cached) = (known.definition.clone(), known.cached.clone());
-            let (since, conversion) = (known.since, known.conversion.clone());
+            let definition = known.definition.clone();
+            let cached = known.cached.clone();
+            let since = known.since;
+            let conversion = known.conversion.clone();
             return Some(Crd {
                 name: name.into(),
                 definition,

@@ -33,7 +33,8 @@ pub(crate) fn plan(config: &Config, services: &[&Value], slices: &[&Value]) -> P
     }
     let mut others = services.iter().copied().filter(|service| !is_named(service));
     if let Some(other) = others.find(|service| cluster_ips(service).iter().any(|ip| addresses.contains(ip))) {
-        let (namespace, name) = (meta::namespace(other), meta::name(other));
+        let namespace = meta::namespace(other);
+        let name = meta::name(other);
         tracing::warn!(
             "the Service {namespace}/{name} has the cluster DNS address; not creating {NAMESPACE}/{NAME}"
         );
@@ -89,10 +90,12 @@ mod tests {
 
     #[test]
     fn only_our_own_service_is_deleted() {
-        let (enabled, disabled) = (Config::default(), Config { dns_service: false, ..Config::default() });
+        let enabled = Config::default();
+        let disabled = Config { dns_service: false, ..Config::default() };
         let ours = service(&enabled.dns_addresses);
         let moved = service(&[IpAddr::from([10, 43, 0, 53])]);
-        let (mut coredns, mut renamed) = (ours.clone(), ours.clone());
+        let mut coredns = ours.clone();
+        let mut renamed = ours.clone();
         coredns["spec"]["selector"] = json!({"k8s-app": "kube-dns"});
         renamed["metadata"]["name"] = json!("coredns");
         for (config, stored, expected) in [

@@ -75,7 +75,8 @@ fn place(client: &Value) -> Result<(Target, String, String), String> {
     let service = &client["service"];
     let port = service["port"].as_u64().unwrap_or(443);
     let port = u16::try_from(port).map_err(|_| format!("{port} is not a valid port"))?;
-    let (namespace, name) = (text(service, "/namespace").to_owned(), text(service, "/name").to_owned());
+    let namespace = text(service, "/namespace").to_owned();
+    let name = text(service, "/name").to_owned();
     if namespace.is_empty() || name.is_empty() {
         return Err("clientConfig has neither a URL nor a Service".to_owned());
     }

@@ -86,8 +86,8 @@ pub fn default_pod(pod: &mut serde_json::Value) {
 /// Validates a static pod as this server would validate its creation.
 pub fn validate_pod(mut pod: serde_json::Value) -> Result<(), String> {
     use api_machinery::{field::Errors, meta, status::ApiError};
-    let (pods, mut errors) =
-        (api_catalog::catalog().get("", "v1", "pods").expect("pods are built in"), Errors::new());
+    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
+    let mut errors = Errors::new();
     decode::default(pods, &mut pod);
     meta::validate_meta(&pod, true, pods.rules.name, &mut errors);
     (pods.rules.validate)(&pod, &mut errors);

@@ -142,7 +142,8 @@ impl FlowControl {
 
     /// The read-only and the mutating requests of users that execute, and then those that wait.
     pub(crate) fn requests(&self) -> [[u32; 2]; 2] {
-        let (read_only, mutating) = (self.readonly.requests(), self.mutating.requests());
+        let read_only = self.readonly.requests();
+        let mutating = self.mutating.requests();
         [0, 1].map(|phase| [read_only[phase], mutating[phase]])
     }
 
@@ -238,7 +239,9 @@ mod tests {
 
     #[test]
     fn a_user_that_exhausts_a_limit_leaves_the_reserve_to_others() {
-        let (limit, ann, bob) = (UserLimit::new(20), UserInfo::new("ann", &[]), UserInfo::new("bob", &[]));
+        let limit = UserLimit::new(20);
+        let ann = UserInfo::new("ann", &[]);
+        let bob = UserInfo::new("bob", &[]);
         let take = |user| (0..100).map_while(|_| limit.acquire(user).ok()).collect::<Vec<_>>();
         let held = [take(&ann), take(&bob)];
         assert_eq!(held.each_ref().map(Vec::len), [20, 2]);

@@ -38,7 +38,8 @@ pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>>
 }
 
 pub(crate) fn merge_patch(path: &str, patch: &Value) -> Request<Vec<u8>> {
-    let (mut request, media) = (send("PATCH", path, patch), "application/merge-patch+json");
+    let mut request = send("PATCH", path, patch);
+    let media = "application/merge-patch+json";
     request.headers_mut().insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media));
     request
 }

@@ -75,7 +75,8 @@ pub async fn listen_reloading(
 ) {
     let limit = connection_limit(server.config(), server.node_count());
     let mut connections = JoinSet::new();
-    let (mut stopping, shutdown) = (pin!(delay(&server, shutdown)), CancellationToken::new());
+    let mut stopping = pin!(delay(&server, shutdown));
+    let shutdown = CancellationToken::new();
     let mut restricted = None;
     loop {
         let (stream, address, slot) = tokio::select! {

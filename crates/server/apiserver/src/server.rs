@@ -101,8 +101,8 @@ impl ApiServer {
     }
 
     async fn start_controllers(&self) -> Result<(), StartError> {
-        let (config, RequestHandler { registry, lifecycle, aggregation, backends, gate, .. }) =
-            (&self.config, &*self.handler);
+        let config = &self.config;
+        let RequestHandler { registry, lifecycle, aggregation, backends, gate, .. } = &*self.handler;
         let Registry { backend, cache, clock, allocator, .. } = &**registry;
         lifecycle.tasks.spawn_boxed(cache.clone().follow(lifecycle.shutdown.clone()));
         lifecycle.spawn_until_shutdown(registry.memory.outbox.clone().evict_stalled());
@@ -291,7 +291,8 @@ fn handler(
     kubelets: Arc<KubeletClient>,
 ) -> RequestHandler {
     let Registry { backend, cache, admission, gate, clock, .. } = &*registry;
-    let (routes, lifecycle) = (kubelets.routes.clone(), Arc::new(Lifecycle::default()));
+    let routes = kubelets.routes.clone();
+    let lifecycle = Arc::new(Lifecycle::default());
     let aggregation = Arc::new(ApiServiceIndex::new(cache));
     let backends = Arc::new(BackendClient {
         routes: routes.clone(),
@@ -362,7 +363,9 @@ fn computed_resources(
     registry: &Registry,
     kubelets: Arc<KubeletClient>,
 ) -> ComputedResources {
-    let (backend, cache, clock) = (registry.backend.clone(), registry.cache.clone(), registry.clock.clone());
+    let backend = registry.backend.clone();
+    let cache = registry.cache.clone();
+    let clock = registry.clock.clone();
     ComputedResources {
         metrics: ResourceMetrics {
             cache: cache.clone(),

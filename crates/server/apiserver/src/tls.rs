@@ -84,7 +84,8 @@ impl Tls {
             .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(clients.clone())))
             .with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let (authorities, connections) = (client_authorities.into(), Arc::default());
+        let authorities = client_authorities.into();
+        let connections = Arc::default();
         Ok(Tls { config: Arc::new(config), clients, authorities, proxies: None, connections })
     }
 
@@ -126,7 +127,8 @@ impl Tls {
 
     /// The `relevant` users with an open connection that needs another client CA than the first.
     pub fn users_of_other_cas(&self, relevant: &dyn Fn(&str) -> bool) -> Result<BTreeSet<String>, TlsError> {
-        let (first, connections) = (verifier(&self.authorities[..1])?, self.connections().clone());
+        let first = verifier(&self.authorities[..1])?;
+        let connections = self.connections().clone();
         let user = |connection: &VerifiedConnection| {
             let name = connection.certificate.upgrade()?.name().to_owned();
             (relevant(&name)

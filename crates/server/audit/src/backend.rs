@@ -75,9 +75,11 @@ pub(crate) struct Backend {
 
 impl Backend {
     pub(crate) fn start(name: &'static str, settings: QueueSettings, sink: Box<dyn Sink>) -> Backend {
-        let (usage, losses) = (watch::Sender::new(Usage::default()), LossReporter::new(name));
+        let usage = watch::Sender::new(Usage::default());
+        let losses = LossReporter::new(name);
         let shared = Arc::new(Shared { name, settings, usage, losses, closing: CancellationToken::new() });
-        let ((queue, events), mut task) = (mpsc::unbounded_channel(), JoinSet::new());
+        let (queue, events) = mpsc::unbounded_channel();
+        let mut task = JoinSet::new();
         task.spawn_boxed(deliver(shared.clone(), events, sink));
         Backend { shared, queue, _task: task }
     }
@@ -107,7 +109,8 @@ impl Backend {
     /// Queues an event. The result resolves when it is delivered, and fails if it is lost.
     pub(crate) fn push(&self, event: &mut Event, has_waited: bool) -> oneshot::Receiver<()> {
         let Shared { settings, usage, losses, .. } = &*self.shared;
-        let ((delivered, receipt), used) = (oneshot::channel(), *usage.borrow());
+        let (delivered, receipt) = oneshot::channel();
+        let used = *usage.borrow();
         if used.bytes >= HARD_LIMIT_BYTES || used.events >= settings.buffer_size {
             losses.report("buffered", 1, &"the buffer is full");
             return receipt;
@@ -165,7 +168,9 @@ impl Batcher<'_> {
             Some(event) => event,
             None => self.queue.recv().await?,
         };
-        let (mut batch, mut bytes, mut deadline) = (Vec::new(), 0, pin!(sleep(settings.max_wait)));
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut deadline = pin!(sleep(settings.max_wait));
         loop {
             bytes += event.line.len();
             if bytes > settings.max_batch_bytes && !batch.is_empty() {
@@ -251,7 +256,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batches_are_limited_in_size_rate_and_age() {
-        let ((backend, mut batches), started) = (start(SETTINGS), Instant::now());
+        let (backend, mut batches) = start(SETTINGS);
+        let started = Instant::now();
         let mut receipts: Vec<_> = (0..8).map(|_| backend.push(&mut event(0), false)).collect();
         assert!(receipts.remove(7).await.is_err(), "the buffer holds seven");
         for expected in [(3, 0), (3, 2), (1, 32)] {
@@ -267,12 +273,13 @@ mod tests {
     async fn large_events_lose_their_objects_and_large_batches_are_split() {
         let (backend, mut batches) =
             start(QueueSettings { max_event_bytes: 1000, max_batch_bytes: 1000, ..SETTINGS });
-        let (mut large, mut hopeless) = (event(1000), Event { verb: "x".repeat(1000), ..event(0) });
+        let mut large = event(1000);
+        let mut hopeless = Event { verb: "x".repeat(1000), ..event(0) };
         assert!(backend.push(&mut hopeless, false).await.is_err());
         drop([backend.push(&mut large, false), backend.push(&mut event(700), false)]);
         assert!(large.request_object.is_some() && large.annotations.is_empty(), "whole for another backend");
-        let (first, second) =
-            (batches.recv().await.expect("a batch"), batches.recv().await.expect("a batch"));
+        let first = batches.recv().await.expect("a batch");
+        let second = batches.recv().await.expect("a batch");
         assert!(matches!(&first[..], [line] if line.contains(TRUNCATED) && !line.contains("requestObject")));
         assert!(matches!(&second[..], [line] if !line.contains(TRUNCATED) && line.contains("requestObject")));
     }

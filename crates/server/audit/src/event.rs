@@ -168,7 +168,8 @@ mod tests {
         let user =
             User { username: hostile.to_owned(), groups: vec!["a".into(), "b".into()], ..User::default() };
         let event = Event { user, verb: "get".to_owned(), ..Event::default() };
-        let (json, legacy) = (event.encode(Format::Json), event.encode(Format::Legacy));
+        let json = event.encode(Format::Json);
+        let legacy = event.encode(Format::Legacy);
         for line in [&json, &legacy] {
             assert_eq!(&api_machinery::terminal::escape(line), line);
         }

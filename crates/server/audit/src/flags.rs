@@ -137,7 +137,9 @@ impl AuditFlags {
         let policy = self.audit_policy_file.as_deref().map(|path| {
             read_policy(path).with_context(|| format!("--audit-policy-file: {}", path.display()))
         });
-        let (policy, log, webhook) = (policy.transpose()?, self.log.settings()?, self.webhook.settings()?);
+        let policy = policy.transpose()?;
+        let log = self.log.settings()?;
+        let webhook = self.webhook.settings()?;
         let modes = [log.as_ref().map(|log| log.0.mode), webhook.as_ref().map(|webhook| webhook.0.mode)];
         match (policy, modes != [None; 2]) {
             (Some(policy), true) => {

@@ -46,7 +46,8 @@ impl LogFile {
             let mut stdout = io::stdout().lock();
             return stdout.write_all(lines).and_then(|()| stdout.flush()).map(|()| false);
         };
-        let (settings, held) = (&self.settings, file.metadata()?);
+        let settings = &self.settings;
+        let held = file.metadata()?;
         // A link such as `/dev/stdout` may lead to a regular file, but must not be renamed.
         let is_system = settings.path.starts_with("/dev") || settings.path.starts_with("/proc");
         if !held.is_file() || (is_system && settings.path.is_symlink()) {
@@ -56,7 +57,8 @@ impl LogFile {
         if !fs::metadata(&settings.path).is_ok_and(|found| found.ino() == held.ino()) {
             *file = open(&settings.path)?;
         }
-        let (mut length, mut rotated) = (file.metadata()?.len(), false);
+        let mut length = file.metadata()?.len();
+        let mut rotated = false;
         if settings.max_bytes > 0 && length > 0 && length + lines.len() as u64 > settings.max_bytes {
             match fs::rename(&settings.path, settings.unused_backup_path(now)) {
                 Ok(()) => (*file, length, rotated) = (open(&settings.path)?, 0, true),
@@ -79,7 +81,8 @@ impl LogFile {
 fn open(path: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(Path::new("")))?;
     let mut file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
-    let (found, mut last) = (file.metadata()?, [b'\n']);
+    let found = file.metadata()?;
+    let mut last = [b'\n'];
     if found.is_file() && found.len() > 0 {
         file.read_exact_at(&mut last, found.len() - 1)?;
     }
@@ -135,7 +138,8 @@ impl LogSettings {
         if self.path == Path::new("-") {
             return Ok(());
         }
-        let (mut kept, mut previous) = (Vec::new(), None);
+        let mut kept = Vec::new();
+        let mut previous = None;
         let mut count = 0;
         for (time, path) in self.backups()? {
             // After a crash a file may exist both plain and compressed.
@@ -218,7 +222,8 @@ mod tests {
     #[test]
     fn an_incomplete_line_is_terminated_and_a_moved_file_is_reopened() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (path, moved) = (directory.path().join("audit.log"), directory.path().join("audit.log.1"));
+        let path = directory.path().join("audit.log");
+        let moved = directory.path().join("audit.log.1");
         fs::write(&path, "cut").expect("written");
         let mut log =
             LogFile::open(LogSettings { path: path.clone(), ..LogSettings::default() }).expect("opened");

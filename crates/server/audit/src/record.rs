@@ -103,7 +103,8 @@ impl Record {
     /// A request that ends before authentication counts as one for a non-resource URL, without a user.
     fn select_by_default(&self, state: &mut State) {
         if state.selection.is_none() {
-            let (verb, uri) = (state.event.verb.clone(), state.event.request_uri.clone());
+            let verb = state.event.verb.clone();
+            let uri = state.event.request_uri.clone();
             let path = uri.split('?').next().unwrap_or_default();
             self.select(state, &Attributes { verb: &verb, path, ..Attributes::default() });
         }
@@ -132,7 +133,8 @@ impl Record {
 
     /// Adds an annotation. As upstream, the first value of a key stays.
     pub fn annotate(&self, key: &str, value: String) {
-        let (mut state, bytes) = (self.state(), key.len() + value.len());
+        let mut state = self.state();
+        let bytes = key.len() + value.len();
         if state.event.annotations.contains_key(key) {
             return;
         }
@@ -187,7 +189,8 @@ impl Record {
             }
         }
         list.push_str("]}");
-        let (held, bytes) = (&self.auditor.list_bytes, list.len());
+        let held = &self.auditor.list_bytes;
+        let bytes = list.len();
         if held.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_HELD_LIST_BYTES {
             held.fetch_sub(bytes, Ordering::Relaxed);
             return self.mark_truncated();
@@ -308,13 +311,10 @@ impl Drop for Record {
             self.select_by_default(&mut state);
             state.has_panicked |= std::thread::panicking();
             if state.event.response_status.is_null() {
-                state.event.response_status = match state.has_panicked {
-                    true => {
-                        json!({"metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500})
-                    }
-                    false => {
-                        json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200})
-                    }
+                state.event.response_status = if state.has_panicked {
+                    json!({"metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500})
+                } else {
+                    json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200})
                 };
             }
             let stage = state.final_stage();
@@ -339,9 +339,10 @@ impl State {
 }
 
 fn shorten(text: &str, max_bytes: usize) -> String {
-    match text.len() > max_bytes {
-        true => format!("{}...TRUNCATED", &text[..text.floor_char_boundary(max_bytes)]),
-        false => text.to_owned(),
+    if text.len() > max_bytes {
+        format!("{}...TRUNCATED", &text[..text.floor_char_boundary(max_bytes)])
+    } else {
+        text.to_owned()
     }
 }
 

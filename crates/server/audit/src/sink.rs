@@ -45,7 +45,8 @@ impl LogSink {
 
     /// Compression takes seconds, so events do not wait for it. The next start repeats an interrupted one.
     fn start_clean_up(&self) {
-        let (backups, now) = (self.backups.clone(), self.clock.now());
+        let backups = self.backups.clone();
+        let now = self.clock.now();
         drop(spawn_blocking(move || {
             let backups = backups.lock().unwrap_or_else(PoisonError::into_inner);
             if let Err(error) = backups.clean_up(now) {
@@ -61,7 +62,8 @@ impl Sink for LogSink {
         events: Vec<String>,
         _: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<(), String>> {
-        let (file, now) = (self.file.clone(), self.clock.now());
+        let file = self.file.clone();
+        let now = self.clock.now();
         let append = move || {
             let lines = events.join("\n") + "\n";
             file.lock().unwrap_or_else(PoisonError::into_inner).append(lines.as_bytes(), now)
@@ -96,7 +98,8 @@ impl Sink for WebhookSink {
             r#"{{"kind":"EventList","apiVersion":"{API_VERSION}","metadata":{{}},"items":[{items}]}}"#
         );
         Box::pin(async move {
-            let (list, mut backoff) = (Bytes::from(list), self.initial_backoff);
+            let list = Bytes::from(list);
+            let mut backoff = self.initial_backoff;
             let mut attempts = if self.blocks && self.is_failing { 1 } else { MAX_ATTEMPTS };
             while let Err(error) = self.webhook.post(list.clone(), WEBHOOK_TIMEOUT).await {
                 attempts -= 1;

@@ -64,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_expire_and_are_bounded() {
-        let (cache, minute) = (Cache::default(), Duration::from_secs(60));
+        let cache = Cache::default();
+        let minute = Duration::from_secs(60);
         let key = |number: u32| digest(&number.to_be_bytes());
         for number in 0..1000 {
             cache.insert(key(number), number, 10_000, minute);

@@ -42,7 +42,8 @@ pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<(), S
 pub fn report(errors: &Errors, text: &str) -> Result<(), String> {
     let describe = |error: &FieldError| {
         // Upstream's paths leave out the field `webhook`.
-        let (mut path, mut below) = (error.field.clone(), error.field.replacen("].", "].webhook.", 1));
+        let mut path = error.field.clone();
+        let mut below = error.field.replacen("].", "].webhook.", 1);
         loop {
             if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &below)) {
                 return format!("line {line}: {error}");

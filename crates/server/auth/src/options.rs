@@ -136,7 +136,8 @@ fn text(flag: &Option<String>) -> &str {
 impl SignInFlags {
     /// Validates the flags and loads their files. `disallowed` are the issuers of service account tokens.
     pub fn load(&self, disallowed: &[String]) -> Result<SignIn, String> {
-        let (authorizers, issuers) = (self.authorizers()?, self.issuers(disallowed)?);
+        let authorizers = self.authorizers()?;
+        let issuers = self.issuers(disallowed)?;
         let anonymous = match (
             issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone()),
             self.anonymous_auth,
@@ -191,8 +192,8 @@ impl SignInFlags {
                 Err("authentication-config file and oidc-* flags are mutually exclusive".to_owned())
             }
             (Some(path), false) => {
-                let (disallowed, metrics) =
-                    (disallowed.to_vec(), (&AUTHENTICATION_RELOADS, &AUTHENTICATION_RELOADED));
+                let disallowed = disallowed.to_vec();
+                let metrics = (&AUTHENTICATION_RELOADS, &AUTHENTICATION_RELOADED);
                 let parse =
                     move |text: &str, previous: Option<&Issuers>| Issuers::parse(text, &disallowed, previous);
                 Reloading::load("--authentication-config", path, Some(metrics), Box::new(parse)).map(Some)
@@ -207,7 +208,8 @@ impl SignInFlags {
     }
 
     fn oidc(&self) -> Result<JwtAuthenticator, String> {
-        let (url, client) = (text(&self.oidc_issuer_url), text(&self.oidc_client_id));
+        let url = text(&self.oidc_issuer_url);
+        let client = text(&self.oidc_client_id);
         if url.is_empty() || client.is_empty() {
             return Err(
                 "oidc-issuer-url and oidc-client-id must be specified together when any oidc-* flags are set"
@@ -242,17 +244,16 @@ impl SignInFlags {
         for required in &self.oidc_required_claim {
             let (claim, value) =
                 required.split_once('=').ok_or("--oidc-required-claim: expected CLAIM=VALUE")?;
-            let (claim, required_value) = (claim.trim().to_owned(), value.trim().to_owned());
+            let claim = claim.trim().to_owned();
+            let required_value = value.trim().to_owned();
             config.claim_validation_rules.push(ClaimRule { claim, required_value, ..ClaimRule::default() });
         }
         Ok(config)
     }
 
     fn token_webhook(&self) -> Result<Option<TokenWebhook>, String> {
-        let (version, ttl) = (
-            self.authentication_token_webhook_version.as_deref(),
-            self.authentication_token_webhook_cache_ttl,
-        );
+        let version = self.authentication_token_webhook_version.as_deref();
+        let ttl = self.authentication_token_webhook_cache_ttl;
         let flag = "--authentication-token-webhook-config-file";
         let Some(path) = &self.authentication_token_webhook_config_file else {
             if version.is_some() || ttl.is_some() {
@@ -276,8 +277,8 @@ impl SignInFlags {
         let is_tuned = self.authorization_webhook_version.is_some()
             || self.authorization_webhook_cache_authorized_ttl.is_some()
             || self.authorization_webhook_cache_unauthorized_ttl.is_some();
-        let (modes, has_webhook) =
-            (&self.authorization_mode, self.authorization_webhook_config_file.is_some());
+        let modes = &self.authorization_mode;
+        let has_webhook = self.authorization_webhook_config_file.is_some();
         let authorizers = match &self.authorization_config {
             Some(_) if is_tuned || has_webhook || !modes.is_empty() => {
                 let others = "--authorization-mode or --authorization-webhook-* flags";

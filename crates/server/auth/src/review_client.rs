@@ -103,7 +103,8 @@ impl ReviewClient {
         let probe = self.stalled.load(Ordering::Relaxed).then(|| self.probes.try_acquire());
         let _probe = probe.transpose().map_err(|_| ReviewError::Stalled)?;
         let body = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {}, "spec": spec});
-        let (body, started) = (Bytes::from(body.to_string()), Instant::now());
+        let body = Bytes::from(body.to_string());
+        let started = Instant::now();
         let mut attempts = 0;
         let result = loop {
             let result =

@@ -51,7 +51,8 @@ impl TestServer {
         ));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
-        let (script, mut tasks) = (Arc::new(Mutex::new(Script::default())), JoinSet::new());
+        let script = Arc::new(Mutex::new(Script::default()));
+        let mut tasks = JoinSet::new();
         let shared = script.clone();
         tasks.spawn(async move {
             let mut connections = JoinSet::new();

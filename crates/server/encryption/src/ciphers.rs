@@ -115,7 +115,8 @@ where
 fn gcm(direction: Direction, key: &[u8], nonce: &[u8], context: &str, input: &[u8]) -> Option<Vec<u8>> {
     let algorithm = if key.len() == 16 { &AES_128_GCM } else { &AES_256_GCM };
     let key = LessSafeKey::new(UnboundKey::new(algorithm, key).ok()?);
-    let (nonce, context) = (Nonce::try_assume_unique_for_key(nonce).ok()?, Aad::from(context.as_bytes()));
+    let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+    let context = Aad::from(context.as_bytes());
     let mut output = input.to_vec();
     match direction {
         Direction::Encrypt => key.seal_in_place_append_tag(nonce, context, &mut output).ok()?,

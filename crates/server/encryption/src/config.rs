@@ -151,14 +151,16 @@ impl<'a> Field<'a> {
 
 fn document(root: &Field<'_>) -> Result<Configuration, Invalid> {
     root.allow(&["apiVersion", "kind", "resources"])?;
-    let (version, kind) = (root.child("apiVersion"), root.child("kind"));
+    let version = root.child("apiVersion");
+    let kind = root.child("kind");
     match (version.text()?, kind.text()?) {
         // Upstream still accepts the second form.
         (API_VERSION, KIND) | ("v1", "EncryptionConfig") => {}
         (_, KIND) => return Err(version.invalid(format!("must be {API_VERSION}"))),
         _ => return Err(kind.invalid(format!("must be {KIND}"))),
     }
-    let (mut configuration, mut plugins) = (Configuration::default(), BTreeSet::new());
+    let mut configuration = Configuration::default();
+    let mut plugins = BTreeSet::new();
     for entry in root.child("resources").items()? {
         entry.allow(&["resources", "providers"])?;
         let mut providers = Vec::new();
@@ -243,10 +245,12 @@ fn provider(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<Vec<Pro
 
 fn key(field: &Field<'_>, algorithm: Algorithm) -> Result<ProviderConfig, Invalid> {
     field.allow(&["name", "secret"])?;
-    let (name, encoded) = (field.child("name").text()?.to_owned(), field.child("secret"));
+    let name = field.child("name").text()?.to_owned();
+    let encoded = field.child("secret");
     let secret = STANDARD.decode(encoded.text()?.replace(['\r', '\n'], ""));
     let secret = secret.map_err(|_| encoded.invalid("secrets must be base64 encoded"))?;
-    let (length, expected) = (secret.len(), algorithm.key_lengths());
+    let length = secret.len();
+    let expected = algorithm.key_lengths();
     if !expected.contains(&length) {
         return Err(encoded.invalid(format!(
             "secret is not of the expected length, got {length}, expected one of {expected:?}"

@@ -119,7 +119,8 @@ impl EncryptedStore {
             wake,
             random: store::system_random(),
         });
-        let (deadline, mut backoff) = (Instant::now() + STARTUP_TIMEOUT, Backoff::from_millis(100, 500));
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        let mut backoff = Backoff::from_millis(100, 500);
         while shared.probe(&providers).await.is_err() && Instant::now() < deadline {
             backoff.wait().await;
         }
@@ -172,7 +173,8 @@ impl Shared {
         key: &str,
         stored: &Bytes,
     ) -> Result<(Bytes, bool), String> {
-        let (layout, chain) = (&self.layout, self.chain(providers, key));
+        let layout = &self.layout;
+        let chain = self.chain(providers, key);
         if !stored.starts_with(PROVIDER_PREFIX) {
             let Some(chain) = chain.filter(|_| unreadable::reason(stored).is_none()) else {
                 return Ok((stored.clone(), false));
@@ -207,7 +209,9 @@ impl Shared {
 
     /// Follows the file and the plugins, and recovers unreadable values.
     async fn maintain(self: Arc<Self>, file: ConfigFile) {
-        let (mut backoff, mut next_recovery, mut reload_error) = (RECOVERY_BACKOFF, Instant::now(), None);
+        let mut backoff = RECOVERY_BACKOFF;
+        let mut next_recovery = Instant::now();
+        let mut reload_error = None;
         loop {
             let healthy_plugins = |providers: &Providers| {
                 providers.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
@@ -233,7 +237,8 @@ impl Shared {
                 reload_error = reloaded.err();
             }
             let providers = self.providers();
-            let (before, key_ids) = (healthy_plugins(&providers), providers.key_ids());
+            let before = healthy_plugins(&providers);
+            let key_ids = providers.key_ids();
             if let Err(error) = self.probe(&providers).await {
                 tracing::debug!(error, "KMS plugins are unhealthy");
             }
@@ -252,7 +257,8 @@ impl Shared {
 
     /// Applies the file if it has changed. As upstream, it is refused while a plugin that it adds is unhealthy.
     async fn reload(&self, file: &ConfigFile) -> Result<bool, String> {
-        let (configuration, current) = (ConfigFile::read(&file.path, true)?.configuration, self.providers());
+        let configuration = ConfigFile::read(&file.path, true)?.configuration;
+        let current = self.providers();
         if configuration == current.configuration {
             return Ok(false);
         }
@@ -342,7 +348,8 @@ impl Store for EncryptedStore {
     }
 
     async fn commit(&self, mut txn: Txn) -> Result<Outcome, StoreError> {
-        let (shared, providers) = (&*self.shared, self.shared.providers());
+        let shared = &*self.shared;
+        let providers = self.shared.providers();
         for op in &mut txn.ops {
             if let Op::Put(key, value) = op
                 && let Some(chain) = shared.chain(&providers, key)
@@ -395,7 +402,8 @@ impl Store for EncryptedStore {
     }
 
     async fn is_stale(&self, key: &str) -> Result<bool, StoreError> {
-        let (shared, providers) = (&*self.shared, self.shared.providers());
+        let shared = &*self.shared;
+        let providers = self.shared.providers();
         if shared.chain(&providers, key).is_some()
             && let Some(item) = shared.store.get(key).await?
             && shared.decrypt(&providers, key, &item.value).await.is_ok_and(|(_, is_stale)| is_stale)

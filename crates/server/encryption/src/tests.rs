@@ -61,7 +61,8 @@ async fn value(store: &dyn Store, key: &str) -> Bytes {
 
 #[test]
 fn errors_name_line_and_field_and_never_the_key() {
-    let (good, secrets) = (key("aescbc", "a", 32), |providers: &str| rule("secrets", providers));
+    let good = key("aescbc", "a", 32);
+    let secrets = |providers: &str| rule("secrets", providers);
     let plugin = |fields: &str| secrets(&format!("{{kms: {{name: k, endpoint: 'unix:///s', {fields}}}}}"));
     for (rules, expected) in [
         (String::new(), "resources: Required value"),
@@ -98,7 +99,8 @@ fn errors_name_line_and_field_and_never_the_key() {
 #[tokio::test]
 async fn every_cipher_reads_its_values_and_old_ones_are_stale() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (raw, mut previous) = (raw_store(directory.path()), "{identity: {}}".to_owned());
+    let raw = raw_store(directory.path());
+    let mut previous = "{identity: {}}".to_owned();
     raw.commit(Txn::new().put(SECRET, "hunter2")).await.expect("written");
     let aes =
         ["aescbc", "aesgcm"].into_iter().flat_map(|provider| [16, 24, 32].map(|length| (provider, length)));
@@ -148,8 +150,11 @@ async fn the_most_specific_rule_applies_and_only_to_objects() {
 #[tokio::test]
 async fn a_data_key_follows_the_key_of_secrets() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (path, raw, random) = (directory.path(), raw_store(directory.path()), store::system_random());
-    let (old, new) = (key("aescbc", "old", 32), key("aesgcm", "new", 32));
+    let path = directory.path();
+    let raw = raw_store(directory.path());
+    let random = store::system_random();
+    let old = key("aescbc", "old", 32);
+    let new = key("aesgcm", "new", 32);
     let mut keys = Vec::new();
     for providers in [old.clone(), format!("{new}, {old}"), new] {
         let store = open(&raw, path, &rule("secrets", &providers)).await;
@@ -188,7 +193,8 @@ async fn next_value(watch: &mut store::Watch) -> Option<Bytes> {
 #[tokio::test]
 async fn a_plugin_that_is_down_fails_closed_and_recovers() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (path, raw) = (directory.path(), raw_store(directory.path()));
+    let path = directory.path();
+    let raw = raw_store(directory.path());
     let plugin = start_plugin(path);
     let first = open(&raw, path, &rule("secrets", &kms(path))).await;
     first.commit(Txn::new().put(SECRET, "hunter2")).await.expect("written");
@@ -210,8 +216,10 @@ async fn a_plugin_that_is_down_fails_closed_and_recovers() {
 #[tokio::test]
 async fn a_reload_that_adds_the_missing_key_publishes_the_value() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (path, raw) = (directory.path(), raw_store(directory.path()));
-    let (old, new) = (key("aescbc", "old", 32), key("aesgcm", "new", 32));
+    let path = directory.path();
+    let raw = raw_store(directory.path());
+    let old = key("aescbc", "old", 32);
+    let new = key("aesgcm", "new", 32);
     open(&raw, path, &rule("secrets", &old))
         .await
         .commit(Txn::new().put(SECRET, "a"))

@@ -55,7 +55,8 @@ pub struct DemandIntegrator {
 
 impl DemandIntegrator {
     pub fn add(&mut self, demand: u32, elapsed: Nanos) {
-        let (seats, duration) = (f64::from(demand), seconds(elapsed));
+        let seats = f64::from(demand);
+        let duration = seconds(elapsed);
         self.duration += duration;
         self.sum += seats * duration;
         self.squares += seats * seats * duration;
@@ -107,8 +108,10 @@ pub fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
     };
     let all: f64 = claims.iter().map(|claim| f64::from(claim.bounds.nominal)).sum();
     let available = all - sum(true, &Claim::floor);
-    let (lowers, floors) = (sum(false, &|claim| f64::from(claim.bounds.lower)), sum(false, &Claim::floor));
-    let (mut fraction, mut too_large) = (0.0, all);
+    let lowers = sum(false, &|claim| f64::from(claim.bounds.lower));
+    let floors = sum(false, &Claim::floor);
+    let mut fraction = 0.0;
+    let mut too_large = all;
     while available > floors && too_large - fraction > 1e-6 * too_large {
         let middle = (fraction + too_large) / 2.0;
         if sum(false, &|claim| claim.scaled(middle)) <= available {

@@ -92,7 +92,8 @@ impl Dispatcher {
 
     /// Applies all FlowSchemas and PriorityLevelConfigurations. Requests that have arrived stay in their level.
     pub fn configure(&self, schemas: &[Arc<Value>], configurations: &[Arc<Value>]) {
-        let (default_schemas, default_levels) = (defaults::schemas(), defaults::levels());
+        let default_schemas = defaults::schemas();
+        let default_levels = defaults::levels();
         let configurations = with_mandatory(configurations, &default_levels);
         let mut levels = self.levels();
         self.configure_levels(&mut levels, &configurations);
@@ -166,7 +167,8 @@ impl Dispatcher {
 
     /// Does what is due, and returns the time of the next tick.
     fn tick(&self, adjustment: &mut Nanos) -> Nanos {
-        let (mut levels, now) = (self.levels(), self.timer.now());
+        let mut levels = self.levels();
+        let now = self.timer.now();
         if now >= *adjustment {
             levels.all().for_each(|level| level.with(Level::end_period));
             levels.adjust();
@@ -236,7 +238,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_level_borrows_and_a_request_that_waits_too_long_is_rejected() {
-        let (dispatcher, mut tasks) = (with_defaults(600), JoinSet::new());
+        let dispatcher = with_defaults(600);
+        let mut tasks = JoinSet::new();
         tasks.spawn(dispatcher.clone().run());
         let groups = ["system:authenticated".to_owned()];
         let request = Attributes { user: "ann", groups: &groups, path: "/version", ..Attributes::default() };
@@ -249,7 +252,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_deleted_level_serves_its_queue_as_seats_expire() {
-        let (dispatcher, mut tasks) = (with_defaults(1), JoinSet::new());
+        let dispatcher = with_defaults(1);
+        let mut tasks = JoinSet::new();
         tasks.spawn(dispatcher.clone().run());
         let groups = ["system:authenticated".to_owned()];
         let request = Attributes { user: "ann", groups: &groups, path: "/version", ..Attributes::default() };

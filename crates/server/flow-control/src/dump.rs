@@ -32,7 +32,8 @@ pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp)
         _ => return None,
     };
     let mut rows: Vec<Vec<String>> = vec![columns.split(' ').map(str::to_owned).collect()];
-    let (levels, origin) = (dispatcher.levels(), now - Duration::from_nanos(dispatcher.timer.now()));
+    let levels = dispatcher.levels();
+    let origin = now - Duration::from_nanos(dispatcher.timer.now());
     for shared in levels.all() {
         let own = shared.with(|level| match name {
             "dump_priority_levels" => vec![level_row(level, levels.quiescing.contains_key(&shared.name))],
@@ -124,7 +125,8 @@ fn request_rows(level: &Level, with_details: bool, origin: Timestamp) -> Vec<Vec
 fn align(rows: &[Vec<String>]) -> String {
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count() + 2).max().unwrap_or(0).max(8);
-    let (widths, mut text): (Vec<_>, _) = ((0..rows[0].len() - 1).map(width).collect(), String::new());
+    let widths: Vec<_> = (0..rows[0].len() - 1).map(width).collect();
+    let mut text = String::new();
     for row in rows {
         for (cell, width) in row.iter().zip(&widths) {
             text.extend([cell.as_str(), ",", &" ".repeat(width - cell.chars().count() - 1)]);

@@ -96,9 +96,10 @@ pub fn defaults(resource: Resource, stored: &[Arc<Value>]) -> Vec<Write> {
 /// The status to apply to a FlowSchema, unless its `Dangling` condition is up to date.
 pub fn status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Option<Value> {
     let level = schema["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
-    let (status, reason, outcome) = match levels.iter().any(|known| meta::name(known) == level) {
-        true => ("False", "Found", "and it exists"),
-        false => ("True", "NotFound", "but there is no such object"),
+    let (status, reason, outcome) = if levels.iter().any(|known| meta::name(known) == level) {
+        ("False", "Found", "and it exists")
+    } else {
+        ("True", "NotFound", "but there is no such object")
     };
     let message =
         format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?} {outcome}");

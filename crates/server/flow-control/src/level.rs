@@ -232,7 +232,8 @@ impl Level {
         let statistics = &mut self.schemas[flow.schema];
         statistics.seats.observe(work.seats().into(), 1);
         watches.into_iter().for_each(|count| statistics.watches.observe(count.into(), 1));
-        let (id, mutating) = (self.free.last().copied().unwrap_or(self.records.len()), request.is_mutating());
+        let id = self.free.last().copied().unwrap_or(self.records.len());
+        let mutating = request.is_mutating();
         let (phase, queue) =
             match self.set.arrive(id, || hash(flow.seed, flow.distinguisher), work, unbounded) {
                 Arrival::Rejected(reason) => {
@@ -257,8 +258,13 @@ impl Level {
         let mut details =
             self.free.pop().map(|id| std::mem::take(&mut self.records[id].details)).unwrap_or_default();
         write_details(&mut details, &flow, request);
-        let (serial, schema, watch) = (self.serial, flow.schema, request.verb == "watch");
-        let (arrived, started, expires, waker) = (self.now, self.now, None, None);
+        let serial = self.serial;
+        let schema = flow.schema;
+        let watch = request.verb == "watch";
+        let arrived = self.now;
+        let started = self.now;
+        let expires = None;
+        let waker = None;
         let record = Record {
             serial,
             phase,
@@ -374,7 +380,8 @@ impl Level {
         if let Phase::Lingering(duration) = record.phase {
             return duration;
         }
-        let (duration, statistics) = (self.now - record.started, &mut self.schemas[record.schema]);
+        let duration = self.now - record.started;
+        let statistics = &mut self.schemas[record.schema];
         statistics.executing_requests -= 1;
         statistics.execution[usize::from(record.watch)].observe(seconds(duration), 1);
         self.executing[usize::from(record.mutating)] -= 1;
@@ -444,7 +451,10 @@ mod tests {
 
     #[test]
     fn every_seat_is_returned_whatever_the_order_of_events() {
-        let (mut level, random, mut tickets, mut arrivals) = (level(4), Entropy::seeded(1), Vec::new(), 0);
+        let mut level = level(4);
+        let random = Entropy::seeded(1);
+        let mut tickets = Vec::new();
+        let mut arrivals = 0;
         for step in 0..20_000 {
             level.advance(step * MILLISECOND);
             let chosen = random.below(tickets.len().max(1) as u64) as usize;

@@ -172,7 +172,8 @@ impl Collector for Dispatcher {
                 schemas: level.schemas.clone(),
             })
         });
-        let (snapshots, fair_fraction): (Vec<_>, _) = (snapshots.collect(), levels.fair_fraction);
+        let snapshots: Vec<_> = snapshots.collect();
+        let fair_fraction = levels.fair_fraction;
         drop(levels);
         write_levels(page, &snapshots);
         write_schemas(page, &snapshots);

@@ -152,7 +152,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_delays_each_wake_up_of_another_user_only_briefly() {
-        let (tasks, clock) = (TaskTracker::new(), Arc::new(AtomicU64::new(0)));
+        let tasks = TaskTracker::new();
+        let clock = Arc::new(AtomicU64::new(0));
         let pacer = Arc::new(Pacer::new(tasks.clone()));
         for _ in 0..200 {
             tasks.spawn(work(pacer.clone(), "noisy", 20, clock.clone()));

@@ -74,7 +74,8 @@ fn hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
     let mut sorted: Vec<u32> = Vec::with_capacity(queuing.hand_size as usize);
     let deal = |dealt: u32| {
         let remaining = u64::from(queuing.queues - dealt);
-        let (mut card, mut position) = ((flow % remaining) as u32, 0);
+        let mut card = (flow % remaining) as u32;
+        let mut position = 0;
         flow /= remaining;
         while sorted.get(position).is_some_and(|taken| *taken <= card) {
             (card, position) = (card + 1, position + 1);
@@ -256,7 +257,8 @@ mod tests {
         }
         assert_eq!(noisy(&mut set, 41), Arrival::Rejected(Reason::QueueFull));
         assert!(matches!(set.arrive(42, || hash(0, "quiet"), Work::MINIMAL, false), Arrival::Queued(_)));
-        let (mut running, mut ahead) = (0, 0);
+        let mut running = 0;
+        let mut ahead = 0;
         while running != 42 {
             set.advance(MILLISECOND);
             set.release(Some(queue_of[&running]), Work::MINIMAL, MILLISECOND);
@@ -268,11 +270,13 @@ mod tests {
 
     #[test]
     fn backlogged_flows_get_equal_time_whatever_their_requests_cost() {
-        let (mut set, durations) = (queued(2, 1, 1000, 1), [MILLISECOND, 20 * MILLISECOND]);
+        let mut set = queued(2, 1, 1000, 1);
+        let durations = [MILLISECOND, 20 * MILLISECOND];
         for id in 0..2000 {
             set.arrive(id, || id as u64 % 2, Work::MINIMAL, false);
         }
-        let (mut running, mut served) = (0, [0, 0]);
+        let mut running = 0;
+        let mut served = [0, 0];
         for _ in 0..800 {
             let flow = running % 2;
             set.advance(durations[flow]);
@@ -285,7 +289,8 @@ mod tests {
 
     #[test]
     fn a_wide_request_is_not_overtaken_and_may_exceed_the_limit_alone() {
-        let (mut set, wide) = (queued(1, 1, 10, 2), Work::list(1_000_000, 5));
+        let mut set = queued(1, 1, 10, 2);
+        let wide = Work::list(1_000_000, 5);
         assert_eq!(set.arrive(0, || 0, Work::MINIMAL, false), Arrival::Dispatched(Some(0)));
         assert_eq!(set.arrive(1, || 0, wide, false), Arrival::Queued(0));
         assert_eq!(set.arrive(2, || 0, Work::MINIMAL, false), Arrival::Queued(0));

@@ -38,7 +38,8 @@ impl WatchTracker {
 
     /// The number of watches that may get the event of a write.
     pub fn interested(&self, write: &Attributes<'_>) -> u32 {
-        let (keys, counts) = (keys(write), self.lock());
+        let keys = keys(write);
+        let counts = self.lock();
         keys.chunk_by(u64::eq).filter_map(|same| counts.get(&same[0])).sum()
     }
 }

@@ -109,8 +109,8 @@ impl Differ {
         if let Some((old_names, new_names)) = named {
             for name in old_names.iter().chain(new_names.iter().filter(|name| !old_names.contains(name))) {
                 let find = |names: &[&str]| names.iter().position(|other| other == name);
-                let (before, after) =
-                    (find(&old_names).map(|at| &old[at]), find(&new_names).map(|at| &new[at]));
+                let before = find(&old_names).map(|at| &old[at]);
+                let after = find(&new_names).map(|at| &new[at]);
                 self.item(&format!("{path}[name={name}]"), before, after);
             }
         } else if old.len() != new.len() && !old.iter().chain(new).any(Value::is_object) {
@@ -167,7 +167,8 @@ mod tests {
     #[test]
     fn confidential_values_appear_nowhere() {
         let secret = |value: &str| json!({"metadata": {"annotations": {"copy": value}}, "data": {"key": value}, "list": [{"name": value}]});
-        let (before, after) = (secret("hunter2"), secret("hunter3"));
+        let before = secret("hunter2");
+        let after = secret("hunter3");
         let shown = listed(&before, &after, true);
         assert_eq!(shown[0], r#"data.key ["(hidden)","(hidden)"]"#);
         assert!(shown.len() == 3 && !format!("{shown:?} {}", hidden(&after)).contains("hunter"));

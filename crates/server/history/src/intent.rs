@@ -41,7 +41,8 @@ fn is_component(user: &str) -> bool {
 /// Whether the entry is a user's change. A creation or deletion counts whoever made it, since earlier entries are about
 /// another object.
 pub fn ends_search(entry: &Entry) -> bool {
-    let (before, after) = (entry.before.as_ref(), entry.after.as_ref());
+    let before = entry.before.as_ref();
+    let after = entry.after.as_ref();
     before.is_none()
         || after.is_none()
         || (!is_component(&entry.user) && timeline::transition(before, after, false).is_some())

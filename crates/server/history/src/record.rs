@@ -65,7 +65,8 @@ pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>)
     }
     parts.iter().for_each(|part| body.put_slice(part));
     let body = sealer.seal(&change.key, &body)?;
-    let (start, lengths) = (out.len(), [length(change.key.as_bytes())?, length(&body)?]);
+    let start = out.len();
+    let lengths = [length(change.key.as_bytes())?, length(&body)?];
     out.put_slice(MARKER);
     out.put_u32_le(0);
     lengths.into_iter().for_each(|length| out.put_u32_le(length));
@@ -109,8 +110,11 @@ pub fn parse(file: &[u8]) -> FileContent<'_> {
 fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
     let (header, rest) = bytes.split_first_chunk::<32>().ok_or(Defect::CutOff)?;
     let mut fields = header.strip_prefix(MARKER).ok_or(Defect::Invalid)?;
-    let (checksum, key_length, body_length) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
-    let (revision, time) = (fields.get_u64_le(), fields.get_i64_le());
+    let checksum = fields.get_u32_le();
+    let key_length = fields.get_u32_le();
+    let body_length = fields.get_u32_le();
+    let revision = fields.get_u64_le();
+    let time = fields.get_i64_le();
     let (key, rest) = rest.split_at_checked(key_length as usize).ok_or(Defect::CutOff)?;
     let (body, rest) = rest.split_at_checked(body_length as usize).ok_or(Defect::CutOff)?;
     if crc32fast::hash(&bytes[PREFIX_BYTES..bytes.len() - rest.len()]) != checksum {

@@ -135,7 +135,8 @@ impl Recorder {
     async fn query(&self, query: HistoryQuery) -> io::Result<Bytes> {
         // It moves to the thread, which continues if the client disconnects.
         let turn = self.reading.clone().lock_owned().await;
-        let (state, key) = (self.state.clone(), self.key().await?);
+        let state = self.state.clone();
+        let key = self.key().await?;
         let is_complete = self.flush(false).await.is_ok();
         let read = move || {
             let _turn = turn;
@@ -188,7 +189,8 @@ impl History for Recorder {
 
 impl State {
     fn flush(&self, key: Option<&DataKey>, close: bool) -> io::Result<()> {
-        let (mut writer, now) = (lock(&self.writer), self.clock.now().as_second());
+        let mut writer = lock(&self.writer);
+        let now = self.clock.now().as_second();
         let mut outcome = Ok(());
         if let Some(key) = key {
             let Queue { changes, dropped, .. } = std::mem::take(&mut *lock(&self.queue));
@@ -198,7 +200,8 @@ impl State {
                     "changes are missing from the history: they came faster than they were written"
                 );
             }
-            let (count, mut records) = (changes.len(), Vec::new());
+            let count = changes.len();
+            let mut records = Vec::new();
             let mut sealer = key.sealer(count)?;
             for (at, change) in changes.into_iter().enumerate() {
                 record::encode(&change, &mut sealer, &mut records)?;
@@ -217,8 +220,11 @@ impl State {
     fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
         let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
         let oldest = oldest.max(query.not_before.as_second());
-        let (mut out, mut file) = (br#"{"kind":"History","items":["#.to_vec(), Vec::new());
-        let (mut count, mut last, mut next) = (0, 0, None);
+        let mut out = br#"{"kind":"History","items":["#.to_vec();
+        let mut file = Vec::new();
+        let mut count = 0;
+        let mut last = 0;
+        let mut next = None;
         'files: for segment in segments::list(&self.directory)?.iter().rev() {
             file.clear();
             if let Err(error) =
@@ -297,7 +303,8 @@ mod tests {
     async fn changes_are_encrypted_paged_filtered_and_survive_a_restart_and_damage() {
         let root = tempfile::tempdir().expect("a directory");
         let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
-        let (store, now): (Arc<dyn Store>, _) = (Arc::new(store), Clock::system().now());
+        let store: Arc<dyn Store> = Arc::new(store);
+        let now = Clock::system().now();
         let start = || {
             let limits = Limits { max_age_seconds: 3600, max_bytes: 64 << 20 };
             let recorder = Arc::new(Recorder::new(root.path().into(), limits, false, Clock::system()));

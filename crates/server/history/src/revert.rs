@@ -214,8 +214,8 @@ pub fn desired(version: &Value, current: Option<&Value>) -> Value {
             .filter_map(|field| Some(((*field).to_owned(), object["metadata"].get(field)?.clone())))
             .collect_btree()
     };
-    let (mut object, mut metadata) =
-        (version.as_object().cloned().unwrap_or_default(), pick(version, &RESTORED_METADATA));
+    let mut object = version.as_object().cloned().unwrap_or_default();
+    let mut metadata = pick(version, &RESTORED_METADATA);
     object.remove("status");
     if let Some(current) = current {
         metadata.extend(pick(current, &KEPT_METADATA));

@@ -87,7 +87,8 @@ impl SegmentWriter {
 
     fn try_append(&mut self, records: &[u8], now: i64) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let (size, max_seconds) = (records.len() as u64, self.limits.segment_seconds());
+        let size = records.len() as u64;
+        let max_seconds = self.limits.segment_seconds();
         let capacity = self.prune(size + FILE_HEADER.len() as u64, now)?;
         let max_bytes = MAX_SEGMENT_BYTES.min(capacity / u64::from(MIN_SEGMENTS));
         let last = self.segments.as_ref().and_then(VecDeque::back);
@@ -163,8 +164,8 @@ mod tests {
     #[test]
     fn files_are_bounded_by_size_and_age_across_restarts() {
         let root = tempfile::tempdir().expect("a directory");
-        let (directory, limits) =
-            (root.path().join("history"), Limits { max_age_seconds: 1600, max_bytes: 100_000 });
+        let directory = root.path().join("history");
+        let limits = Limits { max_age_seconds: 1600, max_bytes: 100_000 };
         let total = || list(&directory).expect("listed").iter().map(|segment| segment.bytes).sum::<u64>();
         for _start in 0..3 {
             let mut writer = SegmentWriter::new(directory.clone(), limits);

@@ -66,8 +66,9 @@ mod tests {
     #[test]
     fn users_text_is_escaped_and_long_values_show_their_difference() {
         let state = |end: &str| json!({"data": {"a\u{9b}": format!("{}{end}", "x".repeat(500))}});
-        let (time, user, manager) =
-            ("2027-01-15T08:00:07Z".into(), "eve\n7  forged".into(), "\u{1b}[2J".into());
+        let time = "2027-01-15T08:00:07Z".into();
+        let user = "eve\n7  forged".into();
+        let manager = "\u{1b}[2J".into();
         let entries = [Entry {
             revision: 7,
             time,

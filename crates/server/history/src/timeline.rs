@@ -19,7 +19,8 @@ pub struct Entry {
 impl Entry {
     pub fn parse(mut item: Value) -> Option<Entry> {
         let mut state = |field: &str| item.get_mut(field).map(Value::take).filter(Value::is_object);
-        let (before, after) = (state("before"), state("after"));
+        let before = state("before");
+        let after = state("after");
         let text = |field: &str| item[field].as_str().map(str::to_owned);
         Some(Entry {
             revision: item["revision"].as_u64()?,
@@ -34,9 +35,10 @@ impl Entry {
 
     /// The state that a revision stands for, if this entry has it. That of a deletion is the last one.
     pub fn state_at(&self, revision: u64) -> Option<&Value> {
-        match revision == self.revision {
-            true => self.after.as_ref().or(self.before.as_ref()),
-            false => self.before.as_ref().filter(|_| self.before_revision == Some(revision)),
+        if revision == self.revision {
+            self.after.as_ref().or(self.before.as_ref())
+        } else {
+            self.before.as_ref().filter(|_| self.before_revision == Some(revision))
         }
     }
 }
@@ -97,7 +99,8 @@ pub fn rows<'a>(entries: &'a [Entry], current: Option<&Value>, hide: bool) -> Ve
         let (action, fields) = transition(last.after.as_ref(), next, hide)?;
         Some(Row { entry: None, revision, action, fields })
     };
-    let (mut rows, mut last) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut last = None;
     for entry in entries {
         rows.extend(last.and_then(|last| gap(last, entry.before.as_ref(), entry.before_revision)));
         let (action, fields) =

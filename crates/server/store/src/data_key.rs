@@ -89,8 +89,8 @@ mod tests {
     async fn a_key_is_created_once_and_never_replaced() {
         let directory = tempfile::tempdir().expect("a directory");
         let disk = Arc::new(FileDisk::new(directory.path()).expect("a disk"));
-        let (store, random) =
-            (EmbeddedStore::open(disk, Options::default()).expect("a store"), system_random());
+        let store = EmbeddedStore::open(disk, Options::default()).expect("a store");
+        let random = system_random();
         let load = |name| DataKey::load(&store, name, &random);
         let key = load("a").await.expect("created");
         let mut sealer = key.sealer(2).expect("nonces");

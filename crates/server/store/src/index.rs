@@ -73,7 +73,8 @@ pub(crate) struct Restored {
 
 impl Restored {
     pub(crate) fn add(&mut self, item: Item) {
-        let (value, mut versions) = (self.packer.pack(&item.key, item.value, None), Versions::default());
+        let value = self.packer.pack(&item.key, item.value, None);
+        let mut versions = Versions::default();
         self.usage.replace(Usage::default(), Usage::of(&item.key, &value));
         self.bases.add(&value);
         versions.push(item.mod_revision, Some(value));
@@ -433,7 +434,8 @@ mod tests {
 
     #[test]
     fn a_small_store_keeps_little_history_unless_a_watch_needs_it() {
-        let (mut index, retention) = (sample(), Retention { min_events: 2, ..Retention::manual() });
+        let mut index = sample();
+        let retention = Retention { min_events: 2, ..Retention::manual() };
         index.trim(&retention, 2);
         assert_eq!(index.compacted(), 2);
         index.trim(&retention, Revision::MAX);

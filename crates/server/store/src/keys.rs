@@ -53,7 +53,8 @@ impl EncryptionKey {
 }
 
 fn create(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
-    let (mut id, mut secret) = ([0; 4], [0; 32]);
+    let mut id = [0; 4];
+    let mut secret = [0; 32];
     random(&mut id)
         .and_then(|()| random(&mut secret))
         .map_err(|error| failed("generating a key for", path, error))?;

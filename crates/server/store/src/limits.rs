@@ -110,7 +110,8 @@ impl Quota {
 
     /// The bytes that count against the quota.
     pub(crate) fn used(&self, usage: Usage) -> u64 {
-        let (all, shared) = (charge(usage.keys, usage.bytes), charge(usage.shared_keys, usage.shared_bytes));
+        let all = charge(usage.keys, usage.bytes);
+        let shared = charge(usage.shared_keys, usage.shared_bytes);
         match self.counting {
             Counting::Stored => all,
             Counting::Resident => {
@@ -186,9 +187,13 @@ impl Admission {
         current: &dyn Fn(&str) -> Option<Item>,
         shares_base: &dyn Fn(&str) -> bool,
     ) -> Result<(), StoreError> {
-        let (mut added, mut removed, mut creates, mut marks) = (0, 0, false, false);
+        let mut added = 0;
+        let mut removed = 0;
+        let mut creates = false;
+        let mut marks = false;
         // The part of `removed` that was never counted. Whether a new value shares memory too is known only after the commit.
-        let (mut uncounted, mut rewrites) = (0, false);
+        let mut uncounted = 0;
+        let mut rewrites = false;
         for op in ops {
             let old = current(op.key());
             let old_charge = old.as_ref().map_or(0, |old| charge_of(&old.key, &old.value));
@@ -209,9 +214,10 @@ impl Admission {
         }
         let growth = added.saturating_sub(removed);
         let is_small = growth == 0 || (!creates && growth <= SMALL_GROWTH);
-        let fits_disk = match self.deletions_only {
-            true => is_small && is_deletion(ops, self.is_terminating),
-            false => is_small || growth <= self.disk_budget,
+        let fits_disk = if self.deletions_only {
+            is_small && is_deletion(ops, self.is_terminating)
+        } else {
+            is_small || growth <= self.disk_budget
         };
         if !fits_disk {
             self.refused_by_disk = Some(growth);

@@ -29,7 +29,8 @@ const BATCH_BYTES: usize = 512 << 10;
 
 /// Copies all keys to an empty store that nothing else uses, compares them, and records the offset. Returns their number.
 pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError> {
-    let (mut copied, mut after) = (0, None::<Arc<str>>);
+    let mut copied = 0;
+    let mut after = None::<Arc<str>>;
     loop {
         let options = ListOptions { at: None, limit: BATCH_KEYS, after: after.as_deref() };
         let mut items = from.list("", options).await?.items;
@@ -79,7 +80,8 @@ pub async fn finish_restore(
     entries: &mut dyn Iterator<Item = Result<(Arc<str>, Bytes), StoreError>>,
     offset: Revision,
 ) -> Result<(), StoreError> {
-    let (mut txn, mut bytes) = (Txn::new(), 0);
+    let mut txn = Txn::new();
+    let mut bytes = 0;
     loop {
         let entry = entries.next().transpose()?;
         let fits = entry.as_ref().is_some_and(|(_, value)| bytes + value.len() <= BATCH_BYTES);
@@ -272,7 +274,8 @@ mod tests {
     #[tokio::test]
     async fn a_copy_has_all_keys_and_continues_the_revisions() {
         let root = tempfile::tempdir().expect("a directory");
-        let (old, new) = (open(&root.path().join("old")), open(&root.path().join("new")));
+        let old = open(&root.path().join("old"));
+        let new = open(&root.path().join("new"));
         let many = (0..250).fold(Txn::new(), |txn, number| txn.put(format!("/k/{number}"), "v"));
         old.commit(many.put("/k/large", vec![7; 2 * BATCH_BYTES])).await.expect("written");
         for _ in 0..20 {
@@ -295,8 +298,8 @@ mod tests {
             let conflict = Outcome::Conflict { key: "/k/0".into(), current: Some(item.clone()) };
             assert_eq!(new.commit(update(stale)).await, Ok(conflict));
         }
-        let (mut watch, revision) =
-            (new.watch("/k/", listing.revision).await.expect("a watch"), listing.revision + 1);
+        let mut watch = new.watch("/k/", listing.revision).await.expect("a watch");
+        let revision = listing.revision + 1;
         assert_eq!(new.commit(update(item.mod_revision)).await, Ok(Outcome::Committed { revision }));
         assert_eq!(watch.next().await.expect("an event").expect("no error").revision, revision);
     }

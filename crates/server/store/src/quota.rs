@@ -146,7 +146,8 @@ impl QuotaStore {
     }
 
     async fn measure(&self, revision: Revision) -> Result<(), StoreError> {
-        let (mut scan, mut measured) = (Scan::new(&*self.store, revision, PAGE_KEYS), State::default());
+        let mut scan = Scan::new(&*self.store, revision, PAGE_KEYS);
+        let mut measured = State::default();
         while let Some(items) = scan.next_page().await? {
             items.iter().for_each(|item| measured.set(&item.key, Some(&item.value)));
         }

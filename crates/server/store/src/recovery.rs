@@ -295,7 +295,8 @@ impl Replay<'_> {
         last: &Segment,
         watermark: Option<Revision>,
     ) -> Result<(), StoreError> {
-        let (found, file) = (self.next.saturating_sub(1), self.disk.describe(&layout::segment(first)));
+        let found = self.next.saturating_sub(1);
+        let file = self.disk.describe(&layout::segment(first));
         if found < self.index.revision() {
             let what = format!("the WAL ends at revision {found}, before its snapshot");
             return Err(StoreError::corrupt(file, last.bytes.len() as u64, what));

@@ -142,7 +142,8 @@ impl<'a> Salvage<'a> {
         revision: Revision,
         apply: Apply<'a, '_>,
     ) -> Result<(), StoreError> {
-        let (path, bytes) = (self.disk.describe(name), self.read(name)?);
+        let path = self.disk.describe(name);
+        let bytes = self.read(name)?;
         let salt = match FileHeader::decode(&bytes, kind, revision) {
             Ok(header) => header.salt,
             // An intact header of another format or name is not damage that can be repaired.
@@ -179,7 +180,8 @@ impl<'a> Salvage<'a> {
     }
 
     fn snapshot(&mut self, revision: Revision) -> Result<(), StoreError> {
-        let (name, mut total) = (layout::snapshot(revision), None);
+        let name = layout::snapshot(revision);
+        let mut total = None;
         self.frames(&name, FileKind::Snapshot, revision, &mut |salvage, frame| {
             if frame.count == 0 {
                 total = frame.payload.try_into().ok().map(u64::from_le_bytes);
@@ -192,7 +194,8 @@ impl<'a> Salvage<'a> {
             Ok(())
         })?;
         let State { items, suspects, pending, loss } = &mut self.state;
-        let (path, found) = (self.disk.describe(&name), items.len() as u64);
+        let path = self.disk.describe(&name);
+        let found = items.len() as u64;
         match total {
             Some(total) if total <= found => {}
             Some(total) => {

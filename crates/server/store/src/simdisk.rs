@@ -326,7 +326,8 @@ impl Contents {
                 1 | 2 => bytes[range.clone()].copy_from_slice(&self.current[range]),
                 _ => {
                     let torn = usize::try_from(chance.below(range.len() as u64 + 1)).unwrap_or(0);
-                    let (start, end) = (range.start, range.end);
+                    let start = range.start;
+                    let end = range.end;
                     bytes[start..start + torn].copy_from_slice(&self.current[start..start + torn]);
                     if chance.below(4) == 0 {
                         chance.fill(&mut bytes[start + torn..end]);
@@ -507,7 +508,9 @@ mod tests {
 
     #[test]
     fn only_what_was_synced_is_sure_to_survive() {
-        let (mut kept, mut lost, mut torn) = (0, 0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
+        let mut torn = 0;
         for seed in 0..200 {
             let disk = SimDisk::new(seed);
             let mut file = disk.create("a").expect("created");

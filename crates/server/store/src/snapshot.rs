@@ -89,7 +89,8 @@ impl<'a> Writer<'a> {
         let doing = || format!("writing snapshot {}", disk.describe(name));
         let mut file = disk.create(name).map_err(|error| layout::failed(doing(), error))?;
         file.write_all_at(header.as_ref(), 0).map_err(|error| layout::failed(doing(), error))?;
-        let (end, block) = (SECTOR as u64, FrameBuffer::new());
+        let end = SECTOR as u64;
+        let block = FrameBuffer::new();
         Ok(Writer { disk, cipher, name, file, salt, end, block, block_number: 0, block_items: 0, items: 0 })
     }
 

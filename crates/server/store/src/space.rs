@@ -207,9 +207,10 @@ impl SpaceTracker {
 
     /// The admission for a group of this size, or `None` if all of it certainly fits.
     pub(crate) fn admission(&mut self, size: Size, incoming: Usage) -> Option<Admission> {
-        let (used, most) = (self.quota.used(size.usage), self.quota.used(incoming));
-        let (disk_budget, deletions_only) =
-            (self.disk_budget(size), self.available <= incoming.bytes + MIN_AVAILABLE);
+        let used = self.quota.used(size.usage);
+        let most = self.quota.used(incoming);
+        let disk_budget = self.disk_budget(size);
+        let deletions_only = self.available <= incoming.bytes + MIN_AVAILABLE;
         (!self.quota.fits(used + most) || most > disk_budget || deletions_only).then(|| Admission {
             disk_budget,
             deletions_only,

@@ -113,7 +113,8 @@ impl Writer {
     pub(crate) fn set_limits(&mut self, limits: Limits, report: Arc<SpaceReport>) {
         let retention = &mut self.options.retention;
         retention.max_bytes = retention.max_bytes.min(limits.history_bytes);
-        let (disk, random) = (self.disk.clone(), self.options.random.clone());
+        let disk = self.disk.clone();
+        let random = self.options.random.clone();
         self.space = Some(SpaceTracker::new(limits, disk, random, report));
         self.commit(Vec::new());
     }
@@ -142,7 +143,8 @@ impl Writer {
             bytes: group.iter().map(|txn| group::size(txn) as u64).sum(),
             ..Usage::default()
         };
-        let (now, mut size) = ((self.options.clock)(), self.size());
+        let now = (self.options.clock)();
+        let mut size = self.size();
         let mut is_due = space.begin_compaction(size, incoming.bytes, now);
         // A partial snapshot may be what fills the disk.
         if space.is_short(size, incoming.bytes) && self.cancel_snapshot() {
@@ -186,7 +188,8 @@ impl Writer {
         }
         self.frame.clear();
         let index = self.shared.read();
-        let (first, mut decided) = (index.revision() + 1, Group::new(&index, &self.cipher));
+        let first = index.revision() + 1;
+        let mut decided = Group::new(&index, &self.cipher);
         decided.admission = admission;
         let responses = group.into_iter().map(|txn| decided.add(txn, self.frame.payload())).collect();
         if let Some((space, admission)) = space.as_mut().zip(decided.admission.as_ref()) {
@@ -278,7 +281,9 @@ impl Writer {
     fn begin_snapshot(&mut self, revision: Revision) {
         let cancelled = Arc::new(AtomicBool::new(false));
         let work = {
-            let (disk, cipher, shared) = (self.disk.clone(), self.cipher.clone(), self.shared.clone());
+            let disk = self.disk.clone();
+            let cipher = self.cipher.clone();
+            let shared = self.shared.clone();
             let cancelled = cancelled.clone();
             move || write_snapshot(&*disk, &cipher, &shared, revision, &cancelled)
         };

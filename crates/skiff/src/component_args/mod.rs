@@ -154,7 +154,8 @@ fn warn_about_nodes(methods: &Methods) {
 impl ComponentSettings {
     /// The controllers' configuration, without the server's certificates and addresses.
     pub fn controllers(&self, server: &Arc<ApiServer>) -> (controllers::Config, Embedded) {
-        let ((config, embedded), server) = (self.controllers.clone(), server.clone());
+        let (config, embedded) = self.controllers.clone();
+        let server = server.clone();
         let accounts = Accounts::in_process(move |name| server.client(gate::controller(name)));
         (
             controllers::Config { accounts: self.service_account_credentials.then_some(accounts), ..config },

@@ -19,9 +19,11 @@ use tokio_util::sync::CancellationToken;
 use crate::why::Explainer;
 
 pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Result<()> {
-    let (clock, entropy) = (Clock::system(), Entropy::from_os());
+    let clock = Clock::system();
+    let entropy = Entropy::from_os();
     let files = [&flags.tls_cert_file, &flags.tls_private_key_file, &flags.client_ca_file];
-    let (files, tls_flags) = (files.into_iter().chain(&flags.requestheader_client_ca_file), flags.clone());
+    let files = files.into_iter().chain(&flags.requestheader_client_ca_file);
+    let tls_flags = flags.clone();
     let tls = Reloading::from_files(files.cloned(), move || tls_flags.tls())?;
     let mut config = flags.config(host::system::primary_address())?;
     if let (Some(chain), Some(key)) = (&flags.proxy_client_cert_file, &flags.proxy_client_key_file) {
@@ -35,11 +37,13 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let identity = Identity::from_files(&flags.kubelet_client_certificate, &flags.kubelet_client_key);
     let kubelets =
         Arc::new(kubelets.with_certificate_resolver(identity.context("--kubelet-client-certificate")?));
-    let (tokens, admission) = (Arc::new(flags.tokens(&entropy)?), flags.settings.admission()?);
+    let tokens = Arc::new(flags.tokens(&entropy)?);
+    let admission = flags.settings.admission()?;
     let methods = flags.methods()?;
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let (ca, store_flags) = (config.authentication.client_ca.clone(), datastore_flags(&flags));
+    let ca = config.authentication.client_ca.clone();
+    let store_flags = datastore_flags(&flags);
     let datastore = store_flags.open(flags.data_dir.as_deref(), &ca).await?;
     let store = backup::quota::LimitedStore::new(
         &datastore,

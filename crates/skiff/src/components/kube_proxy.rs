@@ -27,8 +27,8 @@ pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Resu
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
     let context =
         BaseContext::new(&shutdown).connect_as(instrumentation::Component::KubeProxy, kubeconfig)?;
-    let (name, ranges) =
-        (node_name(flags.hostname_override.as_deref())?, ranges(&flags, &context.client).await?);
+    let name = node_name(flags.hostname_override.as_deref())?;
+    let ranges = ranges(&flags, &context.client).await?;
     let mut config = kube_proxy::Config::new(name, ranges, flags.cluster_dns.clone());
     settings.start(&mut config, &[], &context).await?;
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));

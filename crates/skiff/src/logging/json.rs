@@ -12,7 +12,8 @@ const RESERVED_KEYS: [&str; 6] = ["ts", "caller", "logger", "level", "msg", "v"]
 
 /// Writes `event`, which happened `micros` microseconds after the epoch.
 pub(crate) fn write(out: &mut dyn fmt::Write, event: &Event<'_>, micros: i64) -> fmt::Result {
-    let (metadata, mut fields) = (event.metadata(), Fields::default());
+    let metadata = event.metadata();
+    let mut fields = Fields::default();
     event.record(&mut fields);
     // As upstream's, an error record has no verbosity.
     let (level, verbosity) = match *metadata.level() {

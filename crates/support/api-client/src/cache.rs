@@ -81,7 +81,8 @@ impl Cache {
                 (key.clone(), slot.clone(), Some(old.get()))
             }
             None => {
-                let (key, slot) = (Arc::new(key.clone()), Arc::new(Slot(Mutex::new(stored))));
+                let key = Arc::new(key.clone());
+                let slot = Arc::new(Slot(Mutex::new(stored)));
                 self.objects.insert(key.clone(), slot.clone());
                 (key, slot, None)
             }
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn an_index_follows_adds_updates_and_deletes() {
         let mut cache = Cache::default();
-        let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
+        let a = ObjectKey::new("x", "a");
+        let b = ObjectKey::new("x", "b");
         cache.insert(&b, stored("b1", &["n1"]));
         let index =
             cache.index(Box::new(|object| object.object_meta().finalizers.clone().unwrap_or_default()));

@@ -54,7 +54,8 @@ impl Clients {
                 CertificateDer::pem_slice_iter(pem.unwrap_or_default()).collect::<Result<Vec<_>, _>>();
             found.map_err(|error| error.to_string())
         };
-        let (own, others) = (certificates(users)?, certificates(front_proxies)?);
+        let own = certificates(users)?;
+        let others = certificates(front_proxies)?;
         let all = [own.clone(), others.clone()].concat();
         Ok(Clients {
             users: users.map(|_| verifier(own)).transpose()?,
@@ -173,8 +174,9 @@ mod tests {
 
     #[test]
     fn each_ca_authenticates_only_its_own_clients() {
-        let ((users, ann), (proxies, proxy), (_, stranger)) =
-            (authority("ann"), authority("proxy"), authority("stranger"));
+        let (users, ann) = authority("ann");
+        let (proxies, proxy) = authority("proxy");
+        let (_, stranger) = authority("stranger");
         let clients = Clients::new(Some(users.as_bytes()), Some(proxies.as_bytes())).expect("authorities");
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));
         let of = |certificate: &CertificateDer<'static>| clients.of(std::slice::from_ref(certificate), now);

@@ -108,7 +108,8 @@ impl Recorder {
 
     /// Records that something happened to an object.
     pub fn event(&self, object: &ObjectReference, kind: EventType, reason: &str, note: impl Into<String>) {
-        let (note, at) = (shortened(note.into()), self.clock.now());
+        let note = shortened(note.into());
+        let at = self.clock.now();
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
         if let Err(error) = self.records.try_send(record) {
             tracing::warn!(%error, reason, "dropped an event");
@@ -210,10 +211,12 @@ struct Writer {
 
 impl Writer {
     async fn run(self, mut records: mpsc::Receiver<Box<Record>>) {
-        let (mut correlator, mut taken) = (Correlator::default(), Vec::new());
+        let mut correlator = Correlator::default();
+        let mut taken = Vec::new();
         while records.recv_many(&mut taken, MAX_CONCURRENT_WRITES).await > 0 {
             // Each series is written once, with its latest record.
-            let (known, mut due) = (correlator.stamp, BTreeMap::new());
+            let known = correlator.stamp;
+            let mut due = BTreeMap::new();
             for record in taken.drain(..) {
                 let series = correlator.count(&record, &self.entropy);
                 due.insert(series.stamp, (series, record));
@@ -275,10 +278,12 @@ mod tests {
 
     #[test]
     fn repeats_are_counted_and_many_similar_events_combined() {
-        let (mut correlator, entropy) = (Correlator::default(), Entropy::seeded(1));
+        let mut correlator = Correlator::default();
+        let entropy = Entropy::seeded(1);
         let mut emit = |reason: &str, note: usize, minute: i64| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
-            let (object, reason) = (ObjectReference::default(), reason.to_owned());
+            let object = ObjectReference::default();
+            let reason = reason.to_owned();
             correlator.count(
                 &Record { object, kind: EventType::Normal, reason, note: note.to_string(), at },
                 &entropy,

@@ -172,8 +172,8 @@ impl Server {
         loop {
             let (stream, _, slot) = limit.accept(&self.listener).await;
             let tls = self.tls.as_ref().map(Reloading::get);
-            let (serving, shutdown) =
-                (connection(stream, tls, context.clone(), routes.clone()), context.shutdown.clone());
+            let serving = connection(stream, tls, context.clone(), routes.clone());
+            let shutdown = context.shutdown.clone();
             context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(slot.run(serving)));
         }
     }

@@ -122,8 +122,8 @@ impl Kubeconfig {
         let extensions = &cluster["extensions"];
         let cluster: Cluster =
             decode_entry(cluster).map_err(|error| invalid(format!("invalid cluster: {error}")))?;
-        let (data, file) =
-            (cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref());
+        let data = cluster.certificate_authority_data.as_deref();
+        let file = cluster.certificate_authority.as_deref();
         let endpoint = Endpoint {
             server: cluster.server.ok_or_else(|| invalid("the cluster has no server".to_owned()))?,
             authority: data_or_file(path, data, file, "certificate-authority")?,

@@ -101,7 +101,8 @@ impl Candidate {
     /// A candidate for `namespace/name` that calls itself `identity`, which must be unique among the candidates.
     pub fn new(context: Context, namespace: &str, name: &str, identity: String) -> Self {
         let api = Api::namespaced(context.client.clone(), namespace);
-        let (name, timing) = (name.to_owned(), Timing::default());
+        let name = name.to_owned();
+        let timing = Timing::default();
         Self { context, api, name, identity, timing, observed: None, written: None, failing: false }
     }
 
@@ -113,16 +114,20 @@ impl Candidate {
 
     /// Waits until this candidate leads; `None` after the shutdown.
     pub async fn lead(mut self) -> Option<Leadership> {
-        let (shutdown, lease) = (self.context.shutdown.clone(), self.name.clone());
+        let shutdown = self.context.shutdown.clone();
+        let lease = self.name.clone();
         tracing::info!(lease, identity = self.identity, "waiting to acquire the leader lease");
         // An attempt is never cancelled: it may have acquired the Lease, which must then be released.
         while self.attempt().await != Attempt::Held {
             shutdown.run_until_cancelled(tokio::time::sleep(self.jittered())).await?;
         }
         tracing::info!(lease, identity = self.identity, "leading");
-        let (leading, lost, finished) =
-            (shutdown.child_token(), CancellationToken::new(), CancellationToken::new());
-        let (token, at_loss, until) = (leading.clone(), lost.clone(), finished.clone());
+        let leading = shutdown.child_token();
+        let lost = CancellationToken::new();
+        let finished = CancellationToken::new();
+        let token = leading.clone();
+        let at_loss = lost.clone();
+        let until = finished.clone();
         let mut renewal = JoinSet::new();
         renewal.spawn(async move {
             let held = self.renew_until_lost(&until).await;

@@ -33,8 +33,8 @@ impl RateLimiter {
         let Some(rate) = self.rate else { return };
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let debt = {
-            let (mut full_at, now) =
-                (self.full_at.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let now = Instant::now();
             *full_at = (*full_at).max(now) + interval;
             *full_at - now
         };
@@ -53,7 +53,8 @@ mod tests {
     async fn a_burst_passes_at_once_and_the_rest_at_the_rate() {
         let limiter = RateLimiter::new(Some(Rate { per_second: 2, burst: 3 }));
         for _ in 0..2 {
-            let (began, mut millis) = (Instant::now(), Vec::new());
+            let began = Instant::now();
+            let mut millis = Vec::new();
             for _ in 0..5 {
                 limiter.acquire().await;
                 millis.push(began.elapsed().as_millis());

@@ -68,7 +68,8 @@ mod tests {
     /// Sends to a server that throttles `busy` times. Returns the last status, the number of attempts and the elapsed
     /// time.
     async fn send_request(busy: usize, code: u16, after: &str) -> (u16, usize, u64) {
-        let (requested, began) = (Cell::new(0), Instant::now());
+        let requested = Cell::new(0);
+        let began = Instant::now();
         let request =
             Request::post("/a?b").header("c", "d").body(Body::from(b"e".to_vec())).expect("a request");
         let response = send_with_retries(request, async |request: Request<Body>| {

@@ -118,7 +118,8 @@ impl<T: Ord + Clone> WorkQueue<T> {
 
     /// Holds a key back for a time: if it is added meanwhile, it is queued when the time is over.
     pub fn rest(&self, key: &T, time: Duration) {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         state.resting.retain(|_, until| *until > now);
         state.resting.insert(key.clone(), now + time);
     }
@@ -345,7 +346,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_resting_key_waits_and_holds_up_no_other() {
-        let (queue, start) = (WorkQueue::new(), Instant::now());
+        let queue = WorkQueue::new();
+        let start = Instant::now();
         queue.rest(&"large", Duration::from_secs(2));
         queue.add_after("large", Duration::from_secs(1));
         ["large", "small", "large"].into_iter().for_each(|key| queue.add(key));

@@ -181,7 +181,9 @@ mod tests {
         let data = [0, 0, 2, 0, 1, 0, 0, 0, 1, 7, 7];
         let sent = [vec![b'x'; PREFACE], frame(4, &[b"\x41\x02/a"]), data.to_vec()].concat();
         let wanted = [vec![b'x'; PREFACE], frame(4, &[b"\x41\x01u"]), data.to_vec()].concat();
-        let (mut frames, mut bytes, mut seen) = (Frames::default(), BytesMut::new(), Vec::new());
+        let mut frames = Frames::default();
+        let mut bytes = BytesMut::new();
+        let mut seen = Vec::new();
         for byte in sent {
             bytes.extend([byte]);
             while let Some(part) = frames.decode(&mut bytes).expect("sound") {

@@ -385,12 +385,11 @@ mod tests {
             pids: None,
         };
         let Some(real) = Real::new("limits", &limits) else { return };
-        let (weight, quota, memory) = (
-            ["cpu.shares", "cpu.weight"],
-            ["cpu.cfs_quota_us", "cpu.max"],
-            ["memory.limit_in_bytes", "memory.max"],
-        );
-        let (v1, all) = (matches!(real.hierarchy, Hierarchy::V1(_)), 32 << 20);
+        let weight = ["cpu.shares", "cpu.weight"];
+        let quota = ["cpu.cfs_quota_us", "cpu.max"];
+        let memory = ["memory.limit_in_bytes", "memory.max"];
+        let v1 = matches!(real.hierarchy, Hierarchy::V1(_));
+        let all = 32 << 20;
         assert_eq!(real.read("cpu", weight), if v1 { "512" } else { "20" });
         assert_eq!(real.read("cpu", quota), if v1 { "20000" } else { "20000 100000" });
         assert_eq!(real.read("memory", memory), all.to_string());
@@ -427,7 +426,8 @@ mod tests {
 
         let mut quiet = real.start("echo here; exec cat");
         // Its output stays open: busybox's cat notices one that is closed before it has anything to write.
-        let (mut output, mut line) = (BufReader::new(quiet.stdout.take().expect("piped")), String::new());
+        let mut output = BufReader::new(quiet.stdout.take().expect("piped"));
+        let mut line = String::new();
         output.read_line(&mut line).expect("it says so");
         assert_eq!(line, "here\n");
         assert!(real.hierarchy.remove(&real.top).is_err(), "a group with a process stays");

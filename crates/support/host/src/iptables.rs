@@ -56,7 +56,8 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
 
 /// The script that deletes the selected chains of a listing and every jump to them; `None` if there are none.
 pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
-    let (mut script, mut any) = (String::new(), false);
+    let mut script = String::new();
+    let mut any = false;
     for table in saved.split_inclusive("COMMIT\n") {
         let Some(name) = table.lines().find(|line| line.starts_with('*')) else { continue };
         let chains: BTreeSet<&str> = table

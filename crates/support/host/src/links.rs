@@ -151,7 +151,8 @@ async fn blocking<T: Send + 'static>(
 /// Lists all links.
 pub async fn all() -> Result<Vec<Link>, LinkError> {
     blocking(RouteSocket::open()?, |socket| {
-        let (links, addresses) = (socket.links()?, socket.addresses(None)?);
+        let links = socket.links()?;
+        let addresses = socket.addresses(None)?;
         let link = |LinkDetails { index, name, up, .. }| {
             let own = addresses.iter().filter(|address| address.link == index);
             Link { name, up, addresses: own.filter_map(LinkAddress::ipv4).collect() }
@@ -191,7 +192,9 @@ pub async fn overlay_state(device: &'static str, protocol: u8) -> Result<Overlay
 }
 
 fn vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> {
-    let (mut id, mut port, mut local) = (None, None, None);
+    let mut id = None;
+    let mut port = None;
+    let mut local = None;
     for setting in &link.vxlan {
         match *setting {
             InfoVxlan::Id(value) => id = Some(value),

@@ -76,7 +76,9 @@ impl Networks {
             match File::open(network_path(*process)) {
                 // After an exit, the PID may be another process's.
                 _ if !process.alive() => {}
-                Ok(file) => drop(held.insert(file.metadata()?.ino(), file)),
+                Ok(file) => {
+                    held.insert(file.metadata()?.ino(), file);
+                }
                 // It is exiting.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),

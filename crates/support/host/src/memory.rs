@@ -202,7 +202,8 @@ mod tests {
     fn freed_memory_is_returned_to_the_kernel() {
         let before = resident();
         // Small ones between others that stay.
-        let (mut kept, mut small) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut small = Vec::new();
         for _ in 0..2000 {
             small.push(vec![1_u8; 30 << 10]);
             kept.push(vec![1_u8; 32]);

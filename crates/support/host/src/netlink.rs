@@ -87,7 +87,8 @@ impl Socket {
     /// Reads the acknowledgements up to sequence number `last` and returns the first error. All of them are queued by
     /// the time [`Self::send`] returns.
     pub(crate) fn acknowledgements(&self, last: u32) -> Result<(), Refused> {
-        let (mut outcome, mut complete) = (Ok(()), false);
+        let mut outcome = Ok(());
+        let mut complete = false;
         self.receive(|message| {
             if message.kind == ERROR {
                 let code = message.code();
@@ -100,12 +101,13 @@ impl Socket {
             true
         })
         .map_err(|source| Refused { sequence: last, source })?;
-        match complete {
-            true => outcome,
-            false => Err(Refused {
+        if complete {
+            outcome
+        } else {
+            Err(Refused {
                 sequence: last,
                 source: io::Error::other("no netlink acknowledgement from the kernel"),
-            }),
+            })
         }
     }
 
@@ -149,7 +151,9 @@ fn collect_dump<T>(
     mut exchange: impl FnMut(&mut dyn FnMut(&Message<'_>) -> bool) -> io::Result<()>,
 ) -> io::Result<Vec<T>> {
     for _ in 0..MAX_DUMP_ATTEMPTS {
-        let (mut found, mut code, mut interrupted) = (Vec::new(), None, false);
+        let mut found = Vec::new();
+        let mut code = None;
+        let mut interrupted = false;
         exchange(&mut |message| {
             interrupted |= message.flags & DUMP_INTERRUPTED != 0;
             match message.kind {
@@ -230,7 +234,9 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
         let word =
             |at: usize| u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let length = usize::try_from(word(0)).ok().filter(|length| *length >= HEADER_BYTES)?;
-        let (kind, sequence, port) = (u16::from_ne_bytes([header[4], header[5]]), word(8), word(12));
+        let kind = u16::from_ne_bytes([header[4], header[5]]);
+        let sequence = word(8);
+        let port = word(12);
         let end = length.min(bytes.len());
         let body = &bytes[HEADER_BYTES..end];
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];

@@ -112,7 +112,8 @@ pub async fn hold(held: &NodeRanges) -> Result<(), NetworkError> {
     if !Path::new("/proc/sys/net/bridge").exists() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
-    let (pods, services) = (parse_cidrs(&held.pods)?, parse_cidrs(&held.services)?);
+    let pods = parse_cidrs(&held.pods)?;
+    let services = parse_cidrs(&held.services)?;
     let has = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
     if has(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").exists() {
         return Err(NetworkError::Ipv6Disabled);

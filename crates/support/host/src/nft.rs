@@ -125,9 +125,10 @@ impl Nft for NftProgram {
             stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
         }
         let output = child.wait_with_output().await.map_err(NftError::Start)?;
-        match output.status.success() {
-            true => Ok(()),
-            false => Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned())),
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned()))
         }
     }
 
@@ -138,9 +139,10 @@ impl Nft for NftProgram {
             return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }
         let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
-        match complaint.contains("No such file or directory") {
-            true => Ok(None),
-            false => Err(NftError::Refused(complaint)),
+        if complaint.contains("No such file or directory") {
+            Ok(None)
+        } else {
+            Err(NftError::Refused(complaint))
         }
     }
 
@@ -150,7 +152,8 @@ impl Nft for NftProgram {
         table: &str,
         changes: Vec<ElementChange>,
     ) -> Result<(), NftError> {
-        let (connection, table) = (self.connection()?, table.to_owned());
+        let connection = self.connection()?;
+        let table = table.to_owned();
         let work = small_code::spawn_blocking(move || connection.change(family, &table, &changes));
         work.await.map_err(|error| NftError::Elements(error.into()))?.map_err(NftError::Elements)
     }
@@ -160,7 +163,8 @@ impl Nft for NftProgram {
         let mut monitor = Monitor::open().map_err(NftError::Connection)?;
         let port = self.connection()?.port();
         let (sender, receiver) = mpsc::channel(1);
-        let (stop, own) = (self.stop.clone(), self.own.clone());
+        let stop = self.stop.clone();
+        let own = self.own.clone();
         self.tasks.spawn_boxed(async move {
             let follow = async {
                 loop {

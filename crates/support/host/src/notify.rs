@@ -105,7 +105,8 @@ mod tests {
     #[tokio::test]
     async fn directory_entries_that_come_move_and_go_are_noticed() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (file, other) = (dir.path().join("a"), dir.path().join("b"));
+        let file = dir.path().join("a");
+        let other = dir.path().join("b");
         let mut watch = Watch::of_directory(dir.path()).expect("it is there");
         std::fs::write(&file, "1").expect("written");
         watch.changed().await.expect("a new file");

@@ -23,7 +23,8 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 
 /// A TLS configuration that trusts these CAs (in PEM), or the system's if there are none.
 pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
-    let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
+    let mut roots = RootCertStore::empty();
+    let mut listed = Vec::new();
     let unusable = |why: &dyn std::fmt::Display| format!("unable to load root certificates: {why}");
     if authorities.is_empty() {
         let named = std::env::var("SSL_CERT_FILE").ok().filter(|file| !file.is_empty());
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_listed_self_signed_certificate_is_valid_for_its_name_and_period() {
-        let (listed, other) = (self_signed(), self_signed());
+        let listed = self_signed();
+        let other = self_signed();
         let mut roots = RootCertStore::empty();
         roots.add(listed.clone()).expect("a root");
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;

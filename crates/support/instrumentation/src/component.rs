@@ -127,7 +127,8 @@ impl Component {
 /// Adds `kubernetes_build_info` for a version such as `v1.37.0+skiff`.
 pub fn write_build_info(page: &mut Page, version: &str) {
     let mut numbers = version.trim_start_matches('v').split('.');
-    let (major, minor) = (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default());
+    let major = numbers.next().unwrap_or_default();
+    let minor = numbers.next().unwrap_or_default();
     let platform = if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" };
     let labels = [
         ("compiler", "rustc"),
@@ -149,7 +150,8 @@ mod tests {
         Component::Kubelet.record_request("a:6443", "GET", Some("200"), Duration::from_millis(7));
         Component::KubeProxy.record_request("a:6443", "PUT", None, Duration::ZERO);
         Component::KubeProxy.record_health_check("livez", "ping", false);
-        let (kubelet, proxy) = (KUBELET.page().text(), Component::KubeProxy.page("v1.37.0").text());
+        let kubelet = KUBELET.page().text();
+        let proxy = Component::KubeProxy.page("v1.37.0").text();
         assert!(
             kubelet.contains("rest_client_requests_total{code=\"200\",host=\"a:6443\",method=\"GET\"} 1\n")
         );

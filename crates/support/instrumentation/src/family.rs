@@ -16,7 +16,8 @@ pub const DEFAULT_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 
 
 /// `N` upper bounds, each `factor` times the one before. Rounding matches Go's, so `le` labels match upstream's.
 pub const fn exponential_buckets<const N: usize>(start: f64, factor: f64) -> [f64; N] {
-    let (mut bounds, mut index) = ([start; N], 1);
+    let mut bounds = [start; N];
+    let mut index = 1;
     while index < N {
         bounds[index] = bounds[index - 1] * factor;
         index += 1;

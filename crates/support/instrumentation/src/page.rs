@@ -115,11 +115,13 @@ impl Page {
     }
 
     fn flush(&mut self) {
-        let (name, kind) = (self.batch.name, self.batch.kind);
+        let name = self.batch.name;
+        let kind = self.batch.kind;
         let batch = std::mem::replace(&mut self.batch, Batch { name, kind, ..Batch::default() });
         let has_header = batch.help.is_some();
         let times: Vec<_> = batch.samples.iter().map(|sample| sample.at).collect();
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(batch));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
         let mut lines = text.split_terminator('\n');

@@ -13,7 +13,8 @@ pub(crate) fn write(page: &mut Page, prefix: &str) {
     // The kernel's boot time moves when the clock is set, which would look like a restart.
     static BOOT_TIME: OnceLock<Option<f64>> = OnceLock::new();
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+    let stat = read("/proc/self/stat");
+    let status = read("/proc/self/status");
     let seconds = |field: usize| Some(stat_field(&stat, field)? / TICKS_PER_SECOND);
     let bytes = |key: &str| Some(number_after(&status, key)? * 1024.0);
     let boot_time = *BOOT_TIME.get_or_init(|| number_after(&read("/proc/stat"), "btime"));

@@ -76,7 +76,8 @@ impl Family {
     /// The value of the series with these label values, which is created if necessary.
     pub fn value(&self, values: &[&str]) -> &Value {
         let hash = hash(values);
-        let (mut slot, mut path) = (&self.root, hash);
+        let mut slot = &self.root;
+        let mut path = hash;
         loop {
             let series = match slot.get() {
                 Some(series) => series,

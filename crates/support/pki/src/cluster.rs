@@ -248,7 +248,8 @@ impl Pki {
 
     /// Renews in memory the certificates that are due, and returns whether there were any.
     pub fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<bool, PkiError> {
-        let (tls, lifetime) = (self.directory.join("tls"), self.lifetime);
+        let tls = self.directory.join("tls");
+        let lifetime = self.lifetime;
         let mut certificates = CertificateIssuer {
             directory: &tls,
             now: clock.now(),

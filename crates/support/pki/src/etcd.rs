@@ -28,7 +28,8 @@ impl EtcdPki {
             CertificateIssuer { directory, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
         let authority = certificates.authority("ca", "skiff-ca")?;
         certificates.unsaved.save_all()?;
-        let (clock, entropy) = (clock.clone(), entropy.clone());
+        let clock = clock.clone();
+        let entropy = entropy.clone();
         Ok(EtcdPki { directory: directory.to_owned(), authority, clock, entropy })
     }
 

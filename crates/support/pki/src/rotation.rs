@@ -84,7 +84,8 @@ pub fn switch_authority(
     now: Timestamp,
     entropy: &Entropy,
 ) -> Result<(), PkiError> {
-    let (old, new) = (Credential::parse(&file.current, path)?, Credential::parse(&file.other, path)?);
+    let old = Credential::parse(&file.current, path)?;
+    let new = Credential::parse(&file.other, path)?;
     let bridge = with_issuer(path, now, entropy, |issuer| issuer.cross_sign(&new, &old))?;
     file.bridges.insert(0, bridge);
     file.bridges.truncate(MAX_BRIDGES);

@@ -178,8 +178,8 @@ async fn outputs(
     tokio::pin!(begin);
     // Clients wait for an initial empty message.
     to.send(&[&[open.first().copied().unwrap_or(STATUS)]]).await?;
-    let (mut reported, mut why) =
-        (false, "the connection to the kubelet closed before the command exited".to_owned());
+    let mut reported = false;
+    let mut why = "the connection to the kubelet closed before the command exited".to_owned();
     while !open.is_empty() {
         let frame = tokio::select! {
             frame = from.next() => frame,
@@ -251,8 +251,9 @@ mod tests {
 
     /// The data frames that a kubelet receives.
     fn received(bytes: &[u8]) -> String {
-        let (mut frames, mut source, mut received) =
-            (Frames::default(), BytesMut::from(bytes), String::new());
+        let mut frames = Frames::default();
+        let mut source = BytesMut::from(bytes);
+        let mut received = String::new();
         while let Some(frame) = tokio_util::codec::Decoder::decode(&mut frames, &mut source).expect("a frame")
         {
             received.push_str(&match frame {
@@ -301,8 +302,8 @@ mod tests {
     }
 
     async fn converse(case: Case) {
-        let ((mut client, of_client), (mut kubelet, of_kubelet)) =
-            (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
+        let (mut client, of_client) = tokio::io::duplex(1 << 16);
+        let (mut kubelet, of_kubelet) = tokio::io::duplex(1 << 16);
         let Case { streams, .. } = case;
         let mut wanted = BytesMut::new();
         streams.open(&mut wanted);
@@ -384,8 +385,8 @@ mod tests {
             (vec![0x88, 0x80, 0, 0, 0, 0], "1000"),
         ];
         for (sent, wanted) in table {
-            let ((mut client, of_client), (mut kubelet, of_kubelet)) =
-                (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
+            let (mut client, of_client) = tokio::io::duplex(1 << 16);
+            let (mut kubelet, of_kubelet) = tokio::io::duplex(1 << 16);
             let node = async {
                 let replies = [1, 3, 5, 7].map(|stream| [0x80, 3, 0, 2, 0, 0, 0, 4, 0, 0, 0, stream]);
                 kubelet.write_all(replies.as_flattened()).await.expect("taken");
@@ -407,8 +408,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_kubelet_that_reads_nothing_times_out() {
-        let ((client, of_client), (_kubelet, of_kubelet)) =
-            (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
+        let (client, of_client) = tokio::io::duplex(1 << 16);
+        let (_kubelet, of_kubelet) = tokio::io::duplex(1 << 16);
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
         let ((), reported) = tokio::join!(carrying, async { reported(&all(client).await) });
         assert!(reported.contains("timed out waiting for the kubelet to accept the streams"), "{reported}");

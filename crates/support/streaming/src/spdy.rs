@@ -172,7 +172,9 @@ mod tests {
     /// The decoded frames, which must be the same whether the bytes arrive together or one by one.
     fn read(bytes: &[u8]) -> String {
         let output = |size: usize| {
-            let (mut frames, mut source, mut output) = (Frames::default(), BytesMut::new(), String::new());
+            let mut frames = Frames::default();
+            let mut source = BytesMut::new();
+            let mut output = String::new();
             let mut of = None;
             for piece in bytes.chunks(size) {
                 source.extend_from_slice(piece);

@@ -98,7 +98,8 @@ impl Head {
     /// `None` if the header is incomplete.
     fn read(source: &[u8]) -> Result<Option<Head>, FrameError> {
         let [first, second, rest @ ..] = source else { return Ok(None) };
-        let (last, code) = (first & 0x80 != 0, first & 0x0f);
+        let last = first & 0x80 != 0;
+        let code = first & 0x0f;
         if first & 0x70 != 0 {
             return Err(FrameError::Broken("frame uses an extension that was not negotiated"));
         }
@@ -298,7 +299,9 @@ mod tests {
     /// The decoded frames, which must be the same whether the bytes arrive together or one by one. `|` starts a message.
     fn read(bytes: &[u8]) -> String {
         let output = |size: usize| {
-            let (mut frames, mut source, mut output) = (Frames::default(), BytesMut::new(), String::new());
+            let mut frames = Frames::default();
+            let mut source = BytesMut::new();
+            let mut output = String::new();
             for piece in bytes.chunks(size) {
                 source.extend_from_slice(piece);
                 loop {

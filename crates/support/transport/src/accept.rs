@@ -101,7 +101,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn errors_are_retried_and_the_limit_holds_until_a_permit_is_dropped() {
-        let (limit, listener) = (ConnectionLimit::new(1), Flaky::default());
+        let limit = ConnectionLimit::new(1);
+        let listener = Flaky::default();
         let (first, (), permit) = limit.accept(&listener).await;
         assert_eq!(first, 2);
         assert!(timeout(Duration::from_secs(60), limit.accept(&listener)).await.is_err());

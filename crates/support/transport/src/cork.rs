@@ -128,7 +128,8 @@ mod tests {
         let (ours, mut theirs) = duplex(64);
         let (mut reading, mut writing) = split(Corked::new(ours));
         let talking = async {
-            let (mut received, began) = ([0; 4], tokio::time::Instant::now());
+            let mut received = [0; 4];
+            let began = tokio::time::Instant::now();
             for frame in [b"ab", b"cd"] {
                 writing.write_all(frame).await.expect("written");
                 writing.flush().await.expect("flushed");

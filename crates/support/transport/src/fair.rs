@@ -174,10 +174,13 @@ impl FairConnectionLimit {
             state.closing += 1;
             evicted.notify_one();
         }
-        let (id, source, evicted) = (state.next_id, source(address), Arc::new(Notify::new()));
+        let id = state.next_id;
+        let source = source(address);
+        let evicted = Arc::new(Notify::new());
         state.next_id += 1;
         state.unauthenticated.insert((source, None), id, evicted.clone());
-        let (limit, owner) = (self.0.clone(), Mutex::new((source, None)));
+        let limit = self.0.clone();
+        let owner = Mutex::new((source, None));
         let entry = Entry { limit, id, owner, authenticated: AtomicBool::new(false) };
         ConnectionSlot { handle: ConnectionHandle(Arc::new(entry)), evicted }
     }

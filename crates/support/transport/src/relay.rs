@@ -20,7 +20,8 @@ const BUFFER_SIZE: usize = 8 << 10;
 /// # Errors
 /// A connection failed. Data read from it has been delivered.
 pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + AsyncWrite) -> io::Result<()> {
-    let ((mut from_one, mut to_one), (mut from_other, mut to_other)) = (split(one), split(other));
+    let (mut from_one, mut to_one) = split(one);
+    let (mut from_other, mut to_other) = split(other);
     let mut there = pin!(carry(&mut from_one, &mut to_other));
     let mut back = pin!(carry(&mut from_other, &mut to_one));
     let (ended, rest) = tokio::select! {

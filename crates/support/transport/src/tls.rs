@@ -67,7 +67,8 @@ impl TlsOptions {
                 return Err(format!("unknown TLS version {min_version:?}: use VersionTLS12 or VersionTLS13"));
             }
         }
-        let (mut suites, mut missing) = (Vec::new(), Vec::new());
+        let mut suites = Vec::new();
+        let mut missing = Vec::new();
         for name in cipher_suites.iter().map(|name| name.trim()) {
             match IMPLEMENTED.iter().find(|(known, _)| *known == name) {
                 Some((_, suite)) => suites.push(*suite),

@@ -22,7 +22,8 @@ pub struct NodeHeartbeat {
 impl NodeHeartbeat {
     /// Registers the node, and keeps it ready until `context.shutdown`.
     pub fn start(context: Context, script: NodeScript) {
-        let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
+        let tasks = context.tasks.clone();
+        let shutdown = context.shutdown.clone();
         let presence = Self { context, script };
         tasks.spawn_boxed(async move {
             shutdown.run_until_cancelled(presence.beat()).await;

@@ -131,8 +131,10 @@ impl Network {
     pub fn client(&self, caller: Caller, user: UserInfo, alive: CancellationToken) -> kube::Client {
         let network = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
-            let (network, caller, user, alive) =
-                (network.clone(), caller.clone(), user.clone(), alive.clone());
+            let network = network.clone();
+            let caller = caller.clone();
+            let user = user.clone();
+            let alive = alive.clone();
             async move {
                 let passed = network.pass(&caller, user, request, &alive);
                 alive.run_until_cancelled(passed).await.unwrap_or_else(|| Err(Unreachable))

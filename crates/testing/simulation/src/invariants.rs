@@ -62,7 +62,8 @@ impl Invariants {
         }
         let Some(pod) = pod else { return };
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (uid, node) = (text(&pod["metadata"]["uid"]), text(&pod["spec"]["nodeName"]));
+        let uid = text(&pod["metadata"]["uid"]);
+        let node = text(&pod["spec"]["nodeName"]);
         let comes = before.as_ref().is_none_or(|before| before.uid != uid);
         if let Some(before) = before.filter(|before| before.uid == uid && before.node != node) {
             self.report(format!("{key} went from {} to {node:?}", before.node));
@@ -77,7 +78,8 @@ impl Invariants {
         let takes = takes(&pod["spec"]);
         let taken = self.taken.entry(node.clone()).or_default();
         *taken = taken.plus(takes, 1);
-        let (taken, has) = (*taken, self.allocatable.get(&node).copied());
+        let taken = *taken;
+        let has = self.allocatable.get(&node).copied();
         if let Some(has) = has.filter(|has| !taken.fits(*has)) {
             self.report(format!("{node} has {has:?} and its pods take {taken:?} with {key}"));
         }

@@ -77,8 +77,12 @@ impl Observer {
         let object: Option<Value> = value.and_then(|bytes| serde_json::from_slice(bytes).ok());
         self.invariants.see(key, object.as_ref());
         match object {
-            Some(object) => drop(self.objects.insert(key.to_owned(), object)),
-            None => drop(self.objects.remove(key)),
+            Some(object) => {
+                self.objects.insert(key.to_owned(), object);
+            }
+            None => {
+                self.objects.remove(key);
+            }
         }
     }
 

@@ -232,8 +232,12 @@ fn node(name: &str, number: usize, settings: &[&str]) -> Result<NodeScript, Stri
             "start" => node.start = duration(value)?,
             "stop" => node.stop = duration(value)?,
             _ => match key.strip_prefix("label:") {
-                Some(label) => drop(node.labels.insert(label.to_owned(), value.to_owned())),
-                None => drop(node.capacity.insert(key.to_owned(), value.to_owned())),
+                Some(label) => {
+                    node.labels.insert(label.to_owned(), value.to_owned());
+                }
+                None => {
+                    node.capacity.insert(key.to_owned(), value.to_owned());
+                }
             },
         }
     }
@@ -324,7 +328,9 @@ fn condition(words: &[&str]) -> Result<Condition, String> {
             };
             let tests = tests.split(|word| *word == "and").filter(|words| !words.is_empty());
             let tests = tests.map(self::test).collect::<Result<_, _>>()?;
-            let (kind, labels, new) = ((*kind).to_owned(), labels(selector)?, *count == "new");
+            let kind = (*kind).to_owned();
+            let labels = labels(selector)?;
+            let new = *count == "new";
             Ok(Condition::Count { kind, labels, tests, new, operator, number })
         }
         _ => Err(format!("no such condition: {}", words.join(" "))),

@@ -99,9 +99,10 @@ impl Api {
         let is_services = request.uri().path().ends_with("/services");
         if parameter("watch") == Some("true") {
             // Services do not change, and one watch of endpoints is enough.
-            let receiver = match is_services {
-                true => None,
-                false => self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take(),
+            let receiver = if is_services {
+                None
+            } else {
+                self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
             };
             return changes(receiver);
         }
@@ -143,7 +144,8 @@ mod tests {
     #[tokio::test]
     async fn endpoints_are_paginated_and_watched() {
         let api = Api::new(1200, place);
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let all = api_client::Api::all(api.clone().client());
         let slices: Informer<EndpointSlice> =
             Informer::start(&tasks, stop.clone(), all, Selection::default());

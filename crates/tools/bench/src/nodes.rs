@@ -101,7 +101,8 @@ fn pod(number: u32, spread: bool) -> Value {
 /// Registers the nodes, and measures scheduling if `--pods` is set.
 pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     let base = BaseContext::new(&shutdown.child_token());
-    let (tasks, stop) = (&base.tasks, &base.shutdown);
+    let tasks = &base.tasks;
+    let stop = &base.shutdown;
     let own = base.connect(&flags.kubeconfig)?;
     let measuring = async {
         let began = Instant::now();

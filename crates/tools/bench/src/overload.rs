@@ -155,8 +155,9 @@ async fn measure(load: Load, flags: &OverloadFlags, shutdown: &CancellationToken
     let clients = (0..CONNECTIONS).map(|_| connect::from_kubeconfig(&flags.kubeconfig));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
     let capacity = capacity(load, &clients[0]).await?;
-    let (duration, kubeconfig, shutdown) =
-        (Duration::from_secs(flags.seconds), flags.kubeconfig.clone(), shutdown.clone());
+    let duration = Duration::from_secs(flags.seconds);
+    let kubeconfig = flags.kubeconfig.clone();
+    let shutdown = shutdown.clone();
     // On a thread of their own, so that the tenant's client does not delay them.
     let renewals = small_code::spawn_blocking(move || -> Result<(Vec<Duration>, usize)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -207,7 +208,9 @@ struct Flood {
 
 impl Flood {
     async fn run(load: Load, clients: &[kube::Client], rate: f64, duration: Duration) -> Flood {
-        let (began, mut flood, mut in_flight) = (Instant::now(), Flood::default(), FuturesUnordered::new());
+        let began = Instant::now();
+        let mut flood = Flood::default();
+        let mut in_flight = FuturesUnordered::new();
         while began.elapsed() < duration {
             let due = (began.elapsed().as_secs_f64() * rate) as u64;
             while flood.sent < due && in_flight.len() < MAX_IN_FLIGHT {
@@ -248,7 +251,8 @@ fn renewal(number: u64) -> Result<Request<Body>> {
 /// The latency of each renewal from the time at which it was due, and the number that failed.
 async fn renew_leases(kubeconfig: &Path, duration: Duration) -> Result<(Vec<Duration>, usize)> {
     let client = &connect::from_kubeconfig(kubeconfig)?;
-    let (began, count) = (Instant::now(), duration.div_duration_f64(RENEWAL_INTERVAL) as u32);
+    let began = Instant::now();
+    let count = duration.div_duration_f64(RENEWAL_INTERVAL) as u32;
     let renew = |number: u32| async move {
         let due = began + RENEWAL_INTERVAL * number;
         sleep_until(due).await;

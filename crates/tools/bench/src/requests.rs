@@ -113,7 +113,8 @@ struct Client(kube::Client);
 
 impl Client {
     async fn send(&self, request: Request<Body>) -> Result<http::Response<Body>> {
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         let response = self.0.send(request).await.with_context(|| format!("{method} {path}"))?;
         ensure!(response.status().is_success(), "{method} {path}: {}", response.status());
         Ok(response)
@@ -196,8 +197,11 @@ impl Load {
         clients: u16,
         send_request: impl AsyncFn(&Client, u32) -> Result<Bytes>,
     ) -> Result<()> {
-        let (numbers, busy, began) = (AtomicU32::new(0), processor_time()?, Instant::now());
-        let (send_request, numbers) = (&send_request, &numbers);
+        let numbers = AtomicU32::new(0);
+        let busy = processor_time()?;
+        let began = Instant::now();
+        let send_request = &send_request;
+        let numbers = &numbers;
         let end = began + self.time;
         let requesting = stream::iter(0..clients).map(|client| async move {
             let mut times = Vec::new();
@@ -210,7 +214,8 @@ impl Load {
             anyhow::Ok(times)
         });
         let times: Vec<Vec<Duration>> = requesting.buffer_unordered(clients.into()).try_collect().await?;
-        let (mut times, took) = (times.concat(), began.elapsed());
+        let mut times = times.concat();
+        let took = began.elapsed();
         let count = times.len().max(1);
         figure(name, format!("{:.0}", times.len() as f64 / took.as_secs_f64()), "requests/s");
         figure(&format!("{name}-median"), milliseconds(percentile(&mut times, 50)), "ms");
@@ -221,7 +226,8 @@ impl Load {
 
     /// Measures a list of all ConfigMaps created so far; the best of ten.
     async fn list(&self) -> Result<()> {
-        let (mut best, mut size) = (Duration::MAX, 0);
+        let mut best = Duration::MAX;
+        let mut size = 0;
         for _ in 0..10 {
             let started_at = Instant::now();
             size = self.client(0).get(&format!("{CONFIG_MAPS}?limit=6000")).await?.len();
@@ -239,7 +245,8 @@ impl Load {
         let revision =
             revision["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?;
         let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}");
-        let (path, began) = (&path, Instant::now());
+        let path = &path;
+        let began = Instant::now();
         let following = stream::iter(0..watchers).map(|watcher| async move {
             let reported = self.client(watcher).follow(path, CHANGES).await?;
             ensure!(reported >= CHANGES, "a watch ended after {reported} events");

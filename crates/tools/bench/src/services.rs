@@ -125,7 +125,8 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     let mut machine = FakeNode::make(&ranges, dns).await?;
     let api = Api::new(flags.services, |number| (service(number), endpoints(number)));
     let context = BaseContext::new(&shutdown.child_token()).context(api.clone().client());
-    let (tasks, stop) = (context.tasks.clone(), context.shutdown.clone());
+    let tasks = context.tasks.clone();
+    let stop = context.shutdown.clone();
     let config = Config {
         node_name: "node-1".to_owned(),
         ranges,
@@ -137,7 +138,8 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();
-    let (busy, began) = (processor_time()?, Instant::now());
+    let busy = processor_time()?;
+    let began = Instant::now();
     proxy.spawn(kube_proxy::run(context, config, nft));
     let measuring = async {
         programmed(&mut machine, &flags, busy, began).await?;
@@ -167,7 +169,8 @@ async fn programmed(
 ) -> Result<()> {
     let last = flags.services - 1;
     machine.until_reached(last, endpoints(last)[0]).await?;
-    let (took, worked) = (began.elapsed(), processor_time()?.saturating_sub(busy));
+    let took = began.elapsed();
+    let worked = processor_time()?.saturating_sub(busy);
     for number in 0..flags.services {
         let reached = machine.reached(number).await?;
         ensure!(

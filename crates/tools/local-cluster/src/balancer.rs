@@ -88,7 +88,8 @@ impl Balancer {
     }
 
     async fn take(self: Arc<Self>, listener: TcpListener) -> Result<()> {
-        let (limit, mut connections) = (FairConnectionLimit::new(MAX_CONNECTIONS), JoinSet::new());
+        let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 (near, _, slot) = limit.accept(&listener) => {

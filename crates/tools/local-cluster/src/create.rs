@@ -123,7 +123,8 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
 }
 
 fn share(layout: &Layout, server: &str, node: &str) -> Result<()> {
-    let (from, to) = (layout.data_dir(server), layout.data_dir(node));
+    let from = layout.data_dir(server);
+    let to = layout.data_dir(node);
     SHARED.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
 }
 
@@ -135,7 +136,8 @@ fn copy_private(from: &Path, to: &Path) -> Result<()> {
 
 /// Waits until all nodes are ready. On timeout, returns those that are not.
 async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<Result<(), String>> {
-    let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let shutdown = CancellationToken::new();
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
     let known: Informer<Node> =
         Informer::start(&tasks, shutdown.clone(), Api::all(client), Selection::default());

@@ -52,7 +52,8 @@ fn has_certificates(layout: &Layout, node: &str) -> bool {
 
 /// Writes a node's etcd certificates, renewing those that expire soon.
 fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
-    let (clock, entropy) = (Clock::system(), Entropy::from_os());
+    let clock = Clock::system();
+    let entropy = Entropy::from_os();
     let directory = layout.directory.join("etcd-ca");
     if has_certificates(layout, node) && !directory.join("ca.pem").exists() {
         bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", directory.display());

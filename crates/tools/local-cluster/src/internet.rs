@@ -161,9 +161,10 @@ impl Uplink {
         let name = format!("{}{GUARD}", self.name);
         let before = links.iter().filter(|link| **link != "lo" && !link.starts_with(PREFIX));
         let before: Vec<String> = before.map(|link| format!("\"{link}\"")).collect();
-        let drop = match before.is_empty() {
-            true => String::new(),
-            false => format!("iifname {{ {} }} drop", before.join(", ")),
+        let drop = if before.is_empty() {
+            String::new()
+        } else {
+            format!("iifname {{ {} }} drop", before.join(", "))
         };
         format!(
             "table ip {name}; delete table ip {name}

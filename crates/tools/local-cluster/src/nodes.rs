@@ -137,7 +137,8 @@ async fn run_skiff(
 ) -> Result<()> {
     let network = clap::ValueEnum::to_possible_value(&description.pod_network);
     let network = network.map(|value| value.get_name().to_owned()).unwrap_or_default();
-    let (address, cgroup) = (layout::address(number).to_string(), format!("{}/{node}", layout.cgroup()));
+    let address = layout::address(number).to_string();
+    let cgroup = format!("{}/{node}", layout.cgroup());
     let usual = [
         // The host's config.yaml is not meant for these nodes.
         "--config",

@@ -45,7 +45,8 @@ mod tests {
     fn the_kubeconfig_and_etcd_certificates_are_renewed() {
         let root = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(root.path(), "test").expect("a layout");
-        let (servers, entropy) = (["node-1".to_owned()], Entropy::from_os());
+        let servers = ["node-1".to_owned()];
+        let entropy = Entropy::from_os();
         let past = Clock::simulated(Clock::system().now() - Duration::from_hours(300 * 24));
         let data = layout.data_dir("node-1");
         let mut pki = Pki::load_or_create(&data, &Names::default(), &past, &entropy).expect("certificates");
@@ -58,7 +59,8 @@ mod tests {
         assert_eq!(read(&layout.kubeconfig()), pki.kubeconfig(Client::Admin, "https://switch"));
 
         let ca = EtcdPki::load_or_create(&layout.directory.join("etcd-ca"), &past, &entropy).expect("a CA");
-        let (client, old) = (data.join("etcd/client.pem"), ca.client().expect("issued"));
+        let client = data.join("etcd/client.pem");
+        let old = ca.client().expect("issued");
         write_if_changed(&client, &old).expect("written");
         etcd::renew(&layout, &servers).expect("renewed");
         assert_ne!(read(&client), old);

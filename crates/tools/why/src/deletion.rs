@@ -78,7 +78,8 @@ fn waits_for(
         let because = match finalizer {
             "foregroundDeletion" => dependents(),
             "kubernetes.io/pv-protection" if !text("/spec/claimRef/name").is_empty() => {
-                let (namespace, name) = (text("/spec/claimRef/namespace"), text("/spec/claimRef/name"));
+                let namespace = text("/spec/claimRef/namespace");
+                let name = text("/spec/claimRef/name");
                 let claim =
                     Cause::new("is bound to it").about(format!("PersistentVolumeClaim {namespace}/{name}"));
                 vec![claim.because(vec![Reference::object("persistentvolumeclaims", namespace, name)])]

@@ -74,7 +74,9 @@ impl<'a> Follower<'a> {
             let mut found = BTreeMap::new();
             for reference in level.difference(&earlier) {
                 match self.follow(reference).await {
-                    Ok(causes) => drop(found.insert(reference, causes)),
+                    Ok(causes) => {
+                        found.insert(reference, causes);
+                    }
                     Err(unseen) if explanation.unseen.contains(&unseen) => {}
                     Err(unseen) => explanation.unseen.push(unseen),
                 }

@@ -47,7 +47,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Caus
 }
 
 fn failing(condition: &Value) -> Option<Cause> {
-    let (kind, status) = (text(&condition["type"]), text(&condition["status"]));
+    let kind = text(&condition["type"]);
+    let status = text(&condition["status"]);
     let fails = (HEALTHY_CONDITIONS.contains(&kind) && status == "False")
         || (FAILURE_CONDITIONS.contains(&kind) && status == "True");
     let message = [text(&condition["reason"]), text(&condition["message"])];
@@ -62,7 +63,8 @@ pub fn service(reference: &Value) -> Option<Cause> {
 
 /// What an object depends on. Kinds whose status is reliable are only followed if they fail.
 fn references(object: &Value, fails: bool) -> Vec<Cause> {
-    let (spec, namespace) = (&object["spec"], text(&object["metadata"]["namespace"]));
+    let spec = &object["spec"];
+    let namespace = text(&object["metadata"]["namespace"]);
     let group =
         |value: &Value| text(&value["apiVersion"]).rsplit_once('/').map_or("", |(group, _)| group).to_owned();
     match (group(object).as_str(), text(&object["kind"])) {

@@ -109,7 +109,8 @@ fn fallback(
 
 fn in_cluster(variable: impl Fn(&str) -> Option<OsString>) -> Option<Value> {
     let text = |name: &str| variable(name)?.into_string().ok();
-    let (host, port) = (text("KUBERNETES_SERVICE_HOST")?, text("KUBERNETES_SERVICE_PORT")?);
+    let host = text("KUBERNETES_SERVICE_HOST")?;
+    let port = text("KUBERNETES_SERVICE_PORT")?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
     let file = |name: &str| format!("{SERVICE_ACCOUNT}/{name}");
     let namespace = text("POD_NAMESPACE").or_else(|| std::fs::read_to_string(file("namespace")).ok());

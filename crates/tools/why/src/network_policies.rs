@@ -71,9 +71,10 @@ pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
     for service in services {
         let backends = evaluator.backends(service);
         for client in &clients {
-            let other = match is_pod {
-                true => format!("Service {}", full_name(&service.metadata)),
-                false => format!("Pod {}", full_name(&client.metadata)),
+            let other = if is_pod {
+                format!("Service {}", full_name(&service.metadata))
+            } else {
+                format!("Pod {}", full_name(&client.metadata))
             };
             for direction in [Direction::Egress, Direction::Ingress] {
                 causes
@@ -130,7 +131,9 @@ impl Evaluator<'_> {
 
     fn blocked(&self, client: &PolicyPod, backends: &[Backend<'_>], direction: Direction) -> Option<Cause> {
         let egress_policies = self.isolating(client, Direction::Egress);
-        let (mut names, mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut blocked = BTreeSet::new();
+        let mut open = BTreeSet::new();
         let mut uncertain = false;
         for backend in backends {
             let to = backend.endpoint.address;
@@ -157,7 +160,8 @@ impl Evaluator<'_> {
         let names: Vec<_> = names.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
         let ports: Vec<_> =
             blocked.iter().map(|(protocol, port)| format!("{port}/{}", protocol.name())).collect();
-        let (names, ports) = (names.join(", "), ports.join(", "));
+        let names = names.join(", ");
+        let ports = ports.join(", ");
         let extent = if blocked.is_disjoint(&open) { "" } else { " of some endpoints" };
         let verb = if uncertain { "may be" } else { "is" };
         let (kind, peer) = match direction {

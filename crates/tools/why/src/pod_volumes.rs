@@ -23,7 +23,8 @@ fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a Per
 
 /// The PVCs of a pod that keep it from running on any node.
 pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
-    let (uid, namespace) = (pod.metadata.uid.as_deref(), pod.metadata.namespace.as_deref());
+    let uid = pod.metadata.uid.as_deref();
+    let namespace = pod.metadata.namespace.as_deref();
     let causes = volumes::uses(pod).into_iter().filter_map(|used| {
         let cause = match find(snapshot, &used.claim) {
             None if !snapshot.has_listed("persistentvolumeclaims") => return None,

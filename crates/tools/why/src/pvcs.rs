@@ -11,7 +11,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
     if let Some(diagnosis) = pod_volumes::of_claim(snapshot, claim) {
         return diagnosis;
     }
-    let (name, class) = (claim.metadata.name.as_deref().unwrap_or_default(), volumes::class_of_claim(claim));
+    let name = claim.metadata.name.as_deref().unwrap_or_default();
+    let class = volumes::class_of_claim(claim);
     let users: Vec<_> = snapshot
         .pods
         .iter()
@@ -31,7 +32,8 @@ pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Di
 pub fn volume(volume: &PersistentVolume) -> Diagnosis {
     let status = volume.status.clone().unwrap_or_default();
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-    let (namespace, claim) = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
+    let namespace = claim.namespace.unwrap_or_default();
+    let claim = claim.name.unwrap_or_default();
     let phase = status.phase.unwrap_or_else(|| "Pending".to_owned());
     let cause = match phase.as_str() {
         "Failed" => Some(Cause::new(format!("reclaiming it failed: {}", status.message.unwrap_or_default()))),

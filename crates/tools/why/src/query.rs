@@ -120,7 +120,8 @@ pub async fn survey(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<(Vec<Explanation>, Vec<String>), Error> {
-    let (mut all, mut unseen) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut unseen = Vec::new();
     for resource in WORKLOADS {
         all.extend(read_collection(client, resource, namespace).await?);
     }
@@ -137,7 +138,8 @@ pub async fn survey(
     }
     let mut whole = ClusterSnapshot { workloads, ..reader::read_snapshot(client, namespace).await };
     let mut snapshots = whole.split_by_namespace();
-    let (mut found, mut follower) = (Vec::new(), Follower::new(client));
+    let mut found = Vec::new();
+    let mut follower = Follower::new(client);
     for (namespace, objects) in uncovered(&all, &whole) {
         let snapshot = snapshots.remove(namespace).unwrap_or_else(|| whole.cluster_scoped());
         for object in objects {

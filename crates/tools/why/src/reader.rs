@@ -74,9 +74,10 @@ pub struct ResourcePath {
 impl ResourcePath {
     /// The path of a collection. `namespace` is ignored for cluster-scoped kinds.
     pub fn collection(&self, namespace: &str) -> String {
-        match self.is_namespaced {
-            true => self.path.replace("{}", &format!("namespaces/{namespace}/")),
-            false => self.path.replace("{}", ""),
+        if self.is_namespaced {
+            self.path.replace("{}", &format!("namespaces/{namespace}/"))
+        } else {
+            self.path.replace("{}", "")
         }
     }
 
@@ -114,7 +115,8 @@ pub async fn read_health(client: &Client) -> Result<String, Error> {
 pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error> {
     let mut list = read(client, path).await?;
     let kind = list["kind"].as_str().unwrap_or_default();
-    let (version, kind) = (list["apiVersion"].clone(), kind.strip_suffix("List").unwrap_or(kind).to_owned());
+    let version = list["apiVersion"].clone();
+    let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
     let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
         // They are half of an object, and no rule reads them.
@@ -163,8 +165,8 @@ pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Err
     let wanted = wanted.to_lowercase();
     let (name, group) =
         wanted.split_once('.').map_or((wanted.as_str(), None), |(name, group)| (name, Some(group)));
-    let (core, others) =
-        (client.list_core_api_versions_aggregated().await?, client.list_api_groups_aggregated().await?);
+    let core = client.list_core_api_versions_aggregated().await?;
+    let others = client.list_api_groups_aggregated().await?;
     for known in core.items.iter().chain(&others.items) {
         let known_group =
             known.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()).unwrap_or_default();
@@ -285,7 +287,8 @@ async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<Strin
 where
     K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {
-    let (plural, before) = (K::plural(&()), unseen.len());
+    let plural = K::plural(&());
+    let before = unseen.len();
     let all = list(Api::all(client.clone()), &format!("{plural} of other namespaces"), unseen).await;
     if unseen.len() == before {
         return all;

@@ -69,9 +69,10 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
     if there.is_empty() {
         let cause = Cause::new(format!("no pod of the namespace has the labels {wanted}"));
         let because = workloads::without_pods(snapshot, selector);
-        return match because.is_empty() {
-            true => cause.fix("Make its selector match the labels of the pod template."),
-            false => cause.because(because),
+        return if because.is_empty() {
+            cause.fix("Make its selector match the labels of the pod template.")
+        } else {
+            cause.because(because)
         };
     }
     if there.iter().any(status::is_ready) {

@@ -106,9 +106,10 @@ fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, wanted: i64) -> V
     let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < wanted);
     let message = workload.condition("ReplicaFailure", "True").or_else(|| refused?.message.as_deref());
     causes.extend(message.map(|message| {
-        let what = match i64::try_from(active).unwrap_or(i64::MAX) < wanted {
-            true => format!("only {active} of its pods could be created"),
-            false => "its new pods cannot be created".to_owned(),
+        let what = if i64::try_from(active).unwrap_or(i64::MAX) < wanted {
+            format!("only {active} of its pods could be created")
+        } else {
+            "its new pods cannot be created".to_owned()
         };
         Cause::new(what).because(vec![admission::explained(message)])
     }));
@@ -144,7 +145,8 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String
     });
     let cause = |object: &Value| {
         let workload = Workload(object);
-        let (kind, name) = (workload.text("/kind"), workload.text("/metadata/name"));
+        let kind = workload.text("/kind");
+        let name = workload.text("/metadata/name");
         let cause = if object["spec"]["replicas"] == 0 {
             Cause::new("is scaled to 0")
                 .fix(format!("kubectl scale {}/{name} --replicas=1", kind.to_lowercase()))
@@ -161,7 +163,8 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String
 pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
     let known = to_json_value(&budget.status).unwrap_or_default();
     let number = |field: &str| known[field].as_i64().unwrap_or(0);
-    let (healthy, wanted) = (number("currentHealthy"), number("desiredHealthy"));
+    let healthy = number("currentHealthy");
+    let wanted = number("desiredHealthy");
     let state = format!("allows {} disruptions", number("disruptionsAllowed"));
     if healthy >= wanted {
         return (state, Vec::new());

@@ -49,7 +49,8 @@ pub fn validate_policy(policy: &Value, e: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
     constraints(&spec, e);
-    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    let validations = spec.get("validations");
+    let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         validations.required(e, NO_VALIDATIONS);
         annotations.required(e, NO_VALIDATIONS);
@@ -108,7 +109,8 @@ fn mutation(one: &At, e: &mut Errors) {
         "" => return kind.required(e, ""),
         _ => return kind.not_supported(e, &["ApplyConfiguration", "JSONPatch"]),
     };
-    let (wanted, unwanted) = (one.get(own), one.get(other));
+    let wanted = one.get(own);
+    let unwanted = one.get(other);
     if !wanted.is_set() {
         wanted.required(e, &format!("must be specified when patchType is {}", kind.text()));
     } else if wanted.get("expression").text().trim().is_empty() {
@@ -214,7 +216,8 @@ fn match_resources(resources: &At, e: &mut Errors) {
 
 fn validation(one: &At, e: &mut Errors) {
     said(&one.get("expression"), "expression", e);
-    let (expression, message) = (one.get("messageExpression"), one.get("message"));
+    let expression = one.get("messageExpression");
+    let message = one.get("message");
     if !expression.is_empty() && expression.text().trim().is_empty() {
         expression.invalid(e, "must be non-empty if specified");
     }
@@ -233,7 +236,8 @@ fn audit_annotations(policy: &str, list: &At, e: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for one in list.items() {
-        let (key, value) = (one.get("key"), one.get("valueExpression"));
+        let key = one.get("key");
+        let value = one.get("valueExpression");
         let full = if policy.is_empty() { key.text().to_owned() } else { format!("{policy}/{}", key.text()) };
         for wrong in names::is_qualified_name(&full) {
             key.invalid_as(e, full.as_str(), wrong);
@@ -277,7 +281,8 @@ fn bound(binding: &Value, e: &mut Errors) {
 }
 
 fn param_ref(reference: &At, e: &mut Errors) {
-    let (name, selector) = (reference.get("name"), reference.get("selector"));
+    let name = reference.get("name");
+    let selector = reference.get("selector");
     let exclusive = "name and selector are mutually exclusive";
     if !name.is_empty() {
         name.all_invalid(e, names::path_segment_name(name.text(), false));

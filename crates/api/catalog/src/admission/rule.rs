@@ -37,7 +37,8 @@ fn alone(list: &At, what: &str, e: &mut Errors) {
 /// No resource or subresource may be covered by another entry's wildcard.
 fn resources(list: &At, e: &mut Errors) {
     list.must_be_set(e);
-    let (mut all_of, mut of_all) = (BTreeSet::new(), BTreeSet::new());
+    let mut all_of = BTreeSet::new();
+    let mut of_all = BTreeSet::new();
     // As upstream does, only the last one without a slash counts.
     let mut plain = false;
     for item in list.items() {

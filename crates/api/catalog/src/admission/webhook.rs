@@ -129,7 +129,8 @@ fn review_versions(versions: &At, e: &mut Errors) {
 }
 
 pub fn client(client: &At, e: &mut Errors) {
-    let (url, service) = (client.get("url"), client.get("service"));
+    let url = client.get("url");
+    let service = client.get("service");
     match (url.is_set(), service.is_set()) {
         (true, false) => validate_url(&url, e),
         (false, true) => validate_service(&service, e),

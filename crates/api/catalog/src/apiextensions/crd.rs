@@ -17,7 +17,8 @@ const REVIEW: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 
 pub fn validate_create(definition: &Value, e: &mut Errors) {
     let root = At::root(definition);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let wanted = format!("{}.{}", spec.get("names").get("plural").text(), spec.get("group").text());
     for name in [metadata.get("generateName"), metadata.get("name")] {
         if !name.is_empty() && name.text() != wanted {
@@ -31,8 +32,10 @@ pub fn validate_create(definition: &Value, e: &mut Errors) {
 pub fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     validate(new, Some(old), e);
     let (root, before) = (At::root(new), At::root(old));
-    let (spec, was) = (root.get("spec"), before.get("spec"));
-    let (names, named) = (spec.get("names"), was.get("names"));
+    let spec = root.get("spec");
+    let was = before.get("spec");
+    let names = spec.get("names");
+    let named = was.get("names");
     if is_established(old) {
         check::immutable(&spec.get("scope"), &was.get("scope"), e);
         check::immutable(&names.get("kind"), &named.get("kind"), e);
@@ -134,12 +137,15 @@ fn kind_names(names: &At, e: &mut Errors) {
 }
 
 fn stored_versions(definition: &At, e: &mut Errors) {
-    let (spec, status) = (definition.get("spec"), definition.get("status"));
-    let (versions, stored) = (spec.get("versions"), status.get("storedVersions"));
+    let spec = definition.get("spec");
+    let status = definition.get("status");
+    let versions = spec.get("versions");
+    let stored = status.get("storedVersions");
     if stored.is_empty() {
         return stored.invalid(e, "must have at least one stored version");
     }
-    let (mut known, stored_names) = (BTreeSet::<&str>::new(), BTreeSet::from_iter(stored.texts()));
+    let mut known = BTreeSet::<&str>::new();
+    let stored_names = BTreeSet::from_iter(stored.texts());
     for version in versions.items() {
         let name = version.get("name").text();
         // A stored version accounts for only the first version of its name.
@@ -186,7 +192,8 @@ impl Approval {
 }
 
 fn approval(definition: &At, old: Option<&At>, e: &mut Errors) {
-    let (spec, metadata) = (definition.get("spec"), definition.get("metadata"));
+    let spec = definition.get("spec");
+    let metadata = definition.get("metadata");
     let group = spec.get("group").text();
     let is_protected = ["k8s.io", "kubernetes.io"]
         .iter()

@@ -278,7 +278,8 @@ fn lists(schema: &At, e: &mut Errors) {
 
 fn set_items(items: &At, e: &mut Errors) {
     let whole = "must be atomic as item of a list with x-kubernetes-list-type=set";
-    let (list, map) = (items.get("x-kubernetes-list-type"), items.get("x-kubernetes-map-type"));
+    let list = items.get("x-kubernetes-list-type");
+    let map = items.get("x-kubernetes-map-type");
     match items.get("type").text() {
         "array" if list.is_set() && list.text() != "atomic" => list.invalid(e, whole),
         "object" if map.text() != "atomic" => {
@@ -325,7 +326,8 @@ fn keyed_items(keys: &At, items: &At, e: &mut Errors) {
 
 /// Every item of a map list has a value for each key.
 fn keys_are_present(keys: &At, items: &At, e: &mut Errors) {
-    let (properties, required) = (items.get("properties"), items.get("required"));
+    let properties = items.get("properties");
+    let required = items.get("required");
     for key in keys.texts() {
         let property = properties.key(key);
         let known = required.texts().any(|name| name == key) || property.get("default").is_set();
@@ -345,7 +347,8 @@ fn keys_are_present(keys: &At, items: &At, e: &mut Errors) {
 fn validations(schema: &At, e: &mut Errors) {
     let all = schema.get("x-kubernetes-validations");
     for rule in all.items() {
-        let (source, message) = (rule.get("rule"), rule.get("message"));
+        let source = rule.get("rule");
+        let message = rule.get("message");
         let breaks = |text: &str| text.trim().contains(['\n', '\r']);
         if source.text().trim().is_empty() {
             source.required(e, "rule is not specified");
@@ -360,7 +363,8 @@ fn validations(schema: &At, e: &mut Errors) {
         if !expression.is_empty() && expression.text().trim().is_empty() {
             expression.required(e, "messageExpression must be non-empty if specified");
         }
-        let (reason, path) = (rule.get("reason"), rule.get("fieldPath"));
+        let reason = rule.get("reason");
+        let path = rule.get("fieldPath");
         if reason.is_set() && !REASONS.contains(&reason.text()) {
             reason.not_supported(e, &REASONS);
         }

@@ -56,7 +56,9 @@ fn flag(schema: &At, extension: &str) -> bool {
 }
 
 fn invariants(schema: &At, level: Level, e: &mut Errors) {
-    let (kind, items, properties) = (schema.get("type"), schema.get("items"), schema.get("properties"));
+    let kind = schema.get("type");
+    let items = schema.get("items");
+    let properties = schema.get("properties");
     if kind.text() == "array" && items.object().is_none() {
         items.required(e, "must be specified");
     }
@@ -74,7 +76,8 @@ fn invariants(schema: &At, level: Level, e: &mut Errors) {
         invariants(&values, Level::Field, e);
     }
     let keep = flag(schema, "preserve-unknown-fields");
-    let (embedded, either) = (flag(schema, "embedded-resource"), flag(schema, "int-or-string"));
+    let embedded = flag(schema, "embedded-resource");
+    let either = flag(schema, "int-or-string");
     for extension in ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"] {
         if either && schema.get(extension).flag() {
             schema.get(extension).invalid(e, "must be false if x-kubernetes-int-or-string is true");

@@ -161,7 +161,9 @@ fn subresources(subresources: &At, e: &mut Errors) {
 fn columns(columns: &At, e: &mut Errors) {
     for column in columns.items() {
         column.get("name").must_be_set(e);
-        let (kind, format, path) = (column.get("type"), column.get("format"), column.get("jsonPath"));
+        let kind = column.get("type");
+        let format = column.get("format");
+        let path = column.get("jsonPath");
         let types = format!("must be one of {COLUMN_TYPES}");
         if kind.is_empty() {
             kind.required(e, &types);
@@ -182,9 +184,10 @@ fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
         return;
     }
     if schema.is_null() {
-        let condition = match fields.path().starts_with("spec.versions") {
-            true => "`version.schema.openAPIV3Schema` is not included",
-            false => "validations.schema is included",
+        let condition = if fields.path().starts_with("spec.versions") {
+            "`version.schema.openAPIV3Schema` is not included"
+        } else {
+            "validations.schema is included"
         };
         return fields.invalid_as(e, "", format!("may only be set when {condition}"));
     }

@@ -43,6 +43,7 @@ pub(crate) fn validate_create(revision: &Value, e: &mut Errors) {
 }
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     check::immutable(&new.get("data"), &old.get("data"), e);
 }

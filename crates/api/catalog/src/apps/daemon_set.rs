@@ -144,7 +144,8 @@ pub(crate) fn validate(set: &Value, e: &mut Errors) {
 
 /// Exactly one of `maxUnavailable` and `maxSurge` is in use.
 fn rolling_update(rolling: &At, e: &mut Errors) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     for at in [&unavailable, &surge] {
         check::int_or_percent(at, e);
         check::at_most_all(at, e);

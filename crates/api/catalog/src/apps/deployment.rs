@@ -87,7 +87,8 @@ pub(crate) fn validate(deployment: &Value, e: &mut Errors) {
     check::not_negative(&spec.get("minReadySeconds"), e);
     check::not_negative(&spec.get("revisionHistoryLimit"), e);
     rollback(&root.get("metadata").get("annotations").key("deprecated.deployment.rollback.to"), &spec, e);
-    let (deadline, ready) = (spec.get("progressDeadlineSeconds"), spec.get("minReadySeconds"));
+    let deadline = spec.get("progressDeadlineSeconds");
+    let ready = spec.get("minReadySeconds");
     check::not_negative(&deadline, e);
     if let Some(seconds) = deadline.int()
         && seconds <= ready.int().unwrap_or(0)
@@ -123,7 +124,8 @@ fn strategy(strategy: &At, e: &mut Errors) {
 
 /// `maxUnavailable` and `maxSurge`, not both zero.
 fn rolling_update(rolling: &At, e: &mut Errors) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     check::int_or_percent(&unavailable, e);
     check::int_or_percent(&surge, e);
     let zero = |at: &At| check::int_or_percent_value(at) == 0;

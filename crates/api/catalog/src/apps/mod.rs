@@ -167,8 +167,10 @@ pub(crate) fn empty_replica_status(object: &mut Value) {
 }
 
 pub(crate) fn validate_selector_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
     check::immutable(&spec.get("selector"), &before.get("selector"), e);
 }
 
@@ -181,7 +183,8 @@ pub(crate) fn template_defaults(object: &mut Value) {
 /// Validates a non-empty selector that matches the template's labels, and the template. Most kinds skip the template if
 /// the selector is invalid.
 pub(crate) fn selector_and_template(spec: &At, kind: &str, e: &mut Errors) {
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     let before = e.len();
     check::label_selector(&selector, e);
     if e.len() > before {
@@ -245,7 +248,8 @@ pub(crate) fn counts(
     e: &mut Errors,
 ) {
     let (root, before) = (At::root(new), At::root(old));
-    let (status, was) = (root.get("status"), before.get("status"));
+    let status = root.get("status");
+    let was = before.get("status");
     let count = |field| status.get(field).int().unwrap_or(0);
     for field in
         all.iter().chain(of_replicas).chain(&["observedGeneration", "collisionCount", "terminatingReplicas"])

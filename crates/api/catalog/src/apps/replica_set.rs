@@ -86,7 +86,8 @@ pub(crate) fn validate_controller(controller: &Value, e: &mut Errors) {
     let spec = root.get("spec");
     check::not_negative(&spec.get("replicas"), e);
     check::not_negative(&spec.get("minReadySeconds"), e);
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     if selector.must_be_set(e) {
         let metadata = template.get("metadata");
         let labels = metadata.get("labels");

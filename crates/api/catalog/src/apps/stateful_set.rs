@@ -113,7 +113,8 @@ pub(crate) fn validate(set: &Value, e: &mut Errors) {
 }
 
 fn strategy(strategy: &At, e: &mut Errors) {
-    let (kind, rolling) = (strategy.get("type"), strategy.get("rollingUpdate"));
+    let kind = strategy.get("type");
+    let rolling = strategy.get("rollingUpdate");
     match kind.text() {
         "" => kind.required(e, ""),
         "OnDelete" if rolling.is_set() => {

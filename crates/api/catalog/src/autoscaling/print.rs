@@ -48,7 +48,8 @@ pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
 /// One metric as `current/target`.
 fn target(spec: &Value, status: &Value) -> String {
     let Some(kind) = source(text(spec, "type")) else { return "<unknown type>".to_owned() };
-    let (source, current) = (&spec[kind.field], &status[kind.field]["current"]);
+    let source = &spec[kind.field];
+    let current = &status[kind.field]["current"];
     let aim = &source["target"];
     let average = get(aim, "averageValue").is_some();
     match kind.field {

@@ -14,7 +14,8 @@ const MAX_PERIOD_SECONDS: i64 = 1800;
 pub(super) fn autoscaler(autoscaler: &Value, e: &mut Errors) {
     let root = At::root(autoscaler);
     let spec = root.get("spec");
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let least = spec.get("minReplicas");
+    let most = spec.get("maxReplicas");
     if least.int().is_some_and(|n| n < 0) {
         least.invalid(e, "must be greater than or equal to 0");
     }

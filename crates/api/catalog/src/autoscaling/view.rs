@@ -27,7 +27,8 @@ const CPU_CURRENT: &str = "currentCPUUtilizationPercentage";
 
 fn to_stored(autoscaler: &mut Value) {
     let metrics = take(autoscaler, METRICS);
-    let (current, conditions) = (take(autoscaler, CURRENT), take(autoscaler, CONDITIONS));
+    let current = take(autoscaler, CURRENT);
+    let conditions = take(autoscaler, CONDITIONS);
     let behavior = take(autoscaler, BEHAVIOR);
     if let Some(spec) = at_mut(autoscaler, &["spec"]) {
         let cpu = remove(spec, CPU_TARGET).filter(|percent| !percent.is_null()).map(|percent| {

@@ -73,7 +73,8 @@ pub(crate) fn default(job: &mut Value) {
 
 pub(crate) fn validate(job: &Value, e: &mut Errors) {
     let root = At::root(job);
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     if metadata.get("name").text().len() > MAX_NAME {
         metadata.get("name").invalid(e, "must be no more than 52 characters");
     }

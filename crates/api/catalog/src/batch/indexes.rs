@@ -39,7 +39,8 @@ pub(super) fn overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
     let [mut one, mut other] = [one, other]
         .map(|text| text.split(',').filter_map(move |part| interval(part, completions).ok()).peekable());
     loop {
-        let (a, b) = (*one.peek()?, *other.peek()?);
+        let a = *one.peek()?;
+        let b = *other.peek()?;
         if a.1 < b.0 {
             one.next();
         } else if b.1 < a.0 {

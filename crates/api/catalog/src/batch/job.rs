@@ -44,7 +44,8 @@ fn state(job: &Value, _: Timestamp) -> Value {
 
 fn completions(job: &Value, _: Timestamp) -> Value {
     let done = number(&job["status"]["succeeded"]);
-    let (wanted, parallel) = (get(&job["spec"], "completions"), number(&job["spec"]["parallelism"]));
+    let wanted = get(&job["spec"], "completions");
+    let parallel = number(&job["spec"]["parallelism"]);
     Value::from(match wanted {
         Some(wanted) => format!("{done}/{}", number(wanted)),
         None if parallel > 1 => format!("{done}/1 of {parallel}"),
@@ -98,7 +99,8 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
 /// Generates the selector and the pod labels from the Job's UID.
 pub(crate) fn prepare_create(job: &mut Value) {
     set(job, "status", json!({}));
-    let (uid, name) = (meta::uid(job).to_owned(), meta::name(job).to_owned());
+    let uid = meta::uid(job).to_owned();
+    let name = meta::name(job).to_owned();
     if job["spec"]["manualSelector"] == true || uid.is_empty() {
         return;
     }
@@ -123,7 +125,8 @@ fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str)
 /// Unless the selector is manual, it and the template's labels are the generated ones.
 fn generated_selector(job: &Value, has_prefixed_labels: bool, e: &mut Errors) {
     let spec = At::named("spec", &job["spec"]);
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     if spec.get("manualSelector").flag() || !selector.is_set() {
         return;
     }
@@ -150,7 +153,8 @@ pub(crate) fn validate_create(job: &Value, e: &mut Errors) {
 
 /// A Job keeps the selector and labels that it was stored with. It needs the prefixed labels only if it had them.
 fn generated_selector_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (spec, before) = (&new["spec"], &old["spec"]);
+    let spec = &new["spec"];
+    let before = &old["spec"];
     let labels = &before["template"]["metadata"]["labels"];
     if spec["selector"] != before["selector"]
         || spec["template"]["metadata"]["labels"] != *labels
@@ -163,7 +167,8 @@ fn generated_selector_update(new: &Value, old: &Value, e: &mut Errors) {
 pub(crate) fn validate(job: &Value, e: &mut Errors) {
     let root = At::root(job);
     let spec = root.get("spec");
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
     let parsed = LabelSelector::from_object(selector.value());
@@ -195,8 +200,10 @@ const IMMUTABLE_FIELDS: [&str; 6] =
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     generated_selector_update(new, old, e);
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
     for field in IMMUTABLE_FIELDS {
         check::immutable(&spec.get(field), &before.get(field), e);
     }
@@ -209,7 +216,8 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     let started = old.get("status").get("startTime").is_set();
     let suspended = before.get("suspend").flag() && !started;
-    let (template, template_before) = (spec.get("template"), before.get("template"));
+    let template = spec.get("template");
+    let template_before = before.get("template");
     let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
     if !check::equivalent(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
         template.invalid(e, check::IMMUTABLE);

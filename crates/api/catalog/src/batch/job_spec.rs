@@ -50,7 +50,8 @@ pub(super) fn validate(spec: &At, e: &mut Errors) {
         }
     }
     completion_mode(spec, e);
-    let (failure, success) = (spec.get("podFailurePolicy"), spec.get("successPolicy"));
+    let failure = spec.get("podFailurePolicy");
+    let success = spec.get("successPolicy");
     at_most(&failure.get("rules"), MAX_RULES, e);
     failure.get("rules").items().for_each(|rule| failure_rule(&rule, spec, e));
     match spec.get("completionMode").text() {
@@ -82,9 +83,11 @@ fn at_most(list: &At, most: usize, e: &mut Errors) {
 }
 
 fn completion_mode(spec: &At, e: &mut Errors) {
-    let (mode, completions) = (spec.get("completionMode"), spec.get("completions"));
-    let (parallelism, per_index, failed) =
-        (spec.get("parallelism"), spec.get("backoffLimitPerIndex"), spec.get("maxFailedIndexes"));
+    let mode = spec.get("completionMode");
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
+    let per_index = spec.get("backoffLimitPerIndex");
+    let failed = spec.get("maxFailedIndexes");
     check::one_of(&mode, &["NonIndexed", "Indexed"], e);
     if !mode.is_set() || mode.text() == "NonIndexed" {
         [&per_index, &failed]
@@ -132,8 +135,9 @@ fn required_choice(at: &At, supported: &[&str], e: &mut Errors) {
 }
 
 fn failure_rule(rule: &At, spec: &At, e: &mut Errors) {
-    let (action, codes, conditions) =
-        (rule.get("action"), rule.get("onExitCodes"), rule.get("onPodConditions"));
+    let action = rule.get("action");
+    let codes = rule.get("onExitCodes");
+    let conditions = rule.get("onPodConditions");
     required_choice(&action, &["Count", "FailIndex", "FailJob", "Ignore"], e);
     if action.text() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set() {
         action.invalid(e, "requires the backoffLimitPerIndex to be set");
@@ -158,8 +162,9 @@ fn failure_rule(rule: &At, spec: &At, e: &mut Errors) {
 }
 
 fn exit_codes(codes: &At, pod: &At, e: &mut Errors) {
-    let (operator, container, values) =
-        (codes.get("operator"), codes.get("containerName"), codes.get("values"));
+    let operator = codes.get("operator");
+    let container = codes.get("containerName");
+    let values = codes.get("values");
     required_choice(&operator, &["In", "NotIn"], e);
     let named_in = |list: &str| pod.get(list).array().iter().any(|one| one["name"] == container.text());
     if container.is_set() && !named_in("containers") && !named_in("initContainers") {
@@ -189,7 +194,8 @@ fn success_rules(rules: &At, completions: i64, e: &mut Errors) {
     }
     at_most(rules, MAX_RULES, e);
     for rule in rules.items() {
-        let (count, listed) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+        let count = rule.get("succeededCount");
+        let listed = rule.get("succeededIndexes");
         if !count.is_set() && !listed.is_set() {
             rule.required(e, "at least one of succeededCount or succeededIndexes must be specified");
         }

@@ -23,7 +23,9 @@ fn has(job: &Value, kind: &str) -> bool {
 
 pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     let (root, old_root) = (At::root(new), At::root(old));
-    let (spec, status, before) = (root.get("spec"), root.get("status"), old_root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
+    let before = old_root.get("status");
     counts(&spec, &status, &before, e);
     conditions(&status.get("conditions"), new, old, e);
     times(&status, &before, new, old, e);
@@ -110,7 +112,8 @@ fn conditions(list: &At, new: &Value, old: &Value, e: &mut Errors) {
 }
 
 fn times(status: &At, before: &At, new: &Value, old: &Value, e: &mut Errors) {
-    let (start, end) = (status.get("startTime"), status.get("completionTime"));
+    let start = status.get("startTime");
+    let end = status.get("completionTime");
     match (end.is_set(), has(new, COMPLETE)) {
         (true, false) => end.invalid(e, "cannot set completionTime when there is no Complete=True condition"),
         (false, true) => end.required(e, "completionTime is required for Complete jobs"),
@@ -130,7 +133,8 @@ fn times(status: &At, before: &At, new: &Value, old: &Value, e: &mut Errors) {
 }
 
 fn index_sets(spec: &At, status: &At, e: &mut Errors) {
-    let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
+    let completed = status.get("completedIndexes");
+    let failed = status.get("failedIndexes");
     let per_index = spec.get("backoffLimitPerIndex").is_set();
     if let Some(completions) = spec.get("completions").int() {
         if let Err(problem) = indexes::parse(completed.text(), completions) {

@@ -39,7 +39,8 @@ pub(super) fn entry(family: &GroupVersion) -> Resource {
 
 fn names_and_signer(bundle: &Value, e: &mut Errors) {
     let root = At::root(bundle);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let signer = spec.get("signerName");
     for (field, prefix) in [("generateName", true), ("name", false)] {
         let name = metadata.get(field);
@@ -60,9 +61,10 @@ pub(crate) fn bundle_name(name: &str) -> Vec<String> {
 
 fn name_for(signer: &str, name: &str, prefix: bool) -> Vec<String> {
     if signer.is_empty() {
-        return match name.contains(':') {
-            true => vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()],
-            false => names::dns_subdomain_name(name, prefix),
+        return if name.contains(':') {
+            vec!["ClusterTrustBundle without signer name must not have \":\" in its name".to_owned()]
+        } else {
+            names::dns_subdomain_name(name, prefix)
         };
     }
     let wanted = format!("{}:", signer.replace('/', ":"));
@@ -75,8 +77,10 @@ fn name_for(signer: &str, name: &str, prefix: bool) -> Vec<String> {
 }
 
 fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
     let bundle = spec.get("trustBundle");
     if bundle.text() != before.get("trustBundle").text() {
         anchors(&bundle, e);

@@ -148,9 +148,10 @@ fn set_conditions(request: &mut Value, all: Vec<Value>) {
         *status = json!({});
     }
     let Some(status) = status.as_object_mut() else { return };
-    match all.is_empty() {
-        true => status.remove("conditions"),
-        false => status.insert("conditions".to_owned(), all.into()),
+    if all.is_empty() {
+        status.remove("conditions")
+    } else {
+        status.insert("conditions".to_owned(), all.into())
     };
 }
 

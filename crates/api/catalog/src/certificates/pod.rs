@@ -49,7 +49,8 @@ pub(super) fn entry(family: &GroupVersion) -> Resource {
             },
             validate_create,
             validate_update: |new, old, e| {
-                let (new, old) = (At::root(new), At::root(old));
+                let new = At::root(new);
+                let old = At::root(old);
                 check::immutable(&new.get("spec"), &old.get("spec"), e);
             },
             validate_status_update,
@@ -69,7 +70,8 @@ fn validate_create(request: &Value, e: &mut Errors) {
     for (name, uid) in
         [("podName", "podUID"), ("serviceAccountName", "serviceAccountUID"), ("nodeName", "nodeUID")]
     {
-        let (name, uid) = (spec.get(name), spec.get(uid));
+        let name = spec.get(name);
+        let uid = spec.get(uid);
         name.all_invalid(e, names::dns_subdomain_name(name.text(), false));
         if uid.is_empty() {
             uid.invalid_text(e, "must not be empty");
@@ -78,7 +80,8 @@ fn validate_create(request: &Value, e: &mut Errors) {
             uid.too_long(e, MAX_UID_BYTES);
         }
     }
-    let (life, longest) = (spec.get("maxExpirationSeconds"), longest_of(&spec.get("signerName")));
+    let life = spec.get("maxExpirationSeconds");
+    let longest = longest_of(&spec.get("signerName"));
     if !life.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=longest).contains(&seconds)) {
         life.invalid(e, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {longest}]"));
     }
@@ -95,8 +98,9 @@ fn longest_of(signer: &At) -> i64 {
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
 pub(crate) fn projected(part: &At, e: &mut Errors) {
-    let (signer, kind, life) =
-        (part.get("signerName"), part.get("keyType"), part.get("maxExpirationSeconds"));
+    let signer = part.get("signerName");
+    let kind = part.get("keyType");
+    let life = part.get("maxExpirationSeconds");
     super::validate_signer(&signer, e);
     user_annotations(&part.get("userAnnotations"), e);
     if !KEY_TYPES.contains(&kind.text()) {
@@ -188,7 +192,8 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     let before = e.len();
     let conditions = status.get("conditions");
     for (place, condition) in conditions.items().enumerate() {
-        let (kind, state) = (condition.get("type"), condition.get("status"));
+        let kind = condition.get("type");
+        let state = condition.get("status");
         if !TERMINAL_CONDITIONS.contains(&kind.text()) {
             kind.not_supported(e, &TERMINAL_CONDITIONS);
             continue;
@@ -254,7 +259,8 @@ fn issued(status: &At, spec: &At, e: &mut Errors) {
         return chain.invalid(e, "leaf certificate was not issued to the requested public key");
     }
     let validity = leaf.validity();
-    let (begins, ends) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    let begins = validity.not_before.timestamp();
+    let ends = validity.not_after.timestamp();
     times(status, (begins, ends), e);
     if ends - begins < MIN_LIFETIME_SECONDS {
         chain.invalid_as(e, format!("{}s", ends - begins), "leaf certificate lifetime must be >= 1 hour");

@@ -242,7 +242,8 @@ pub(crate) fn conditions(list: &At, most: usize, e: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for condition in list.items() {
-        let (kind, reason) = (condition.get("type"), condition.get("reason"));
+        let kind = condition.get("type");
+        let reason = condition.get("reason");
         if !seen.insert(kind.text()) {
             kind.duplicate(e);
         }

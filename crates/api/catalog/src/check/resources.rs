@@ -123,7 +123,8 @@ fn whole_pages(at: &At, name: &str, e: &mut Errors) {
 }
 
 pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
-    let (requests, limits) = (at.get("requests"), at.get("limits"));
+    let requests = at.get("requests");
+    let limits = at.get("limits");
     let mut basic = false;
     let check_name = if pod_level { pod_level_name } else { container_name };
     for (name, limit) in limits.entries() {
@@ -176,7 +177,8 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
     declared.dedup();
     let mut seen = std::collections::BTreeSet::<String>::new();
     for claim in at.get("claims").items() {
-        let (name, request) = (claim.get("name").text(), claim.get("request").text());
+        let name = claim.get("name").text();
+        let request = claim.get("request").text();
         if name.is_empty() {
             claim.required(e, "");
             continue;

@@ -27,7 +27,8 @@ pub(crate) fn service_account_secrets(object: &Value, _: Timestamp) -> Value {
 
 pub(crate) fn validate_config_map(object: &Value, e: &mut Errors) {
     let root = At::root(object);
-    let (data, binary) = (root.get("data"), root.get("binaryData"));
+    let data = root.get("data");
+    let binary = root.get("binaryData");
     let mut total = 0;
     for (name, value) in data.entries() {
         value_key(&value, name, e);
@@ -154,7 +155,8 @@ fn docker_config(data: &At, key: &str, e: &mut Errors) {
 }
 
 pub(crate) fn validate_secret_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new_at, old_at) = (At::root(new), At::root(old));
+    let new_at = At::root(new);
+    let old_at = At::root(old);
     immutable(&new_at.get("type"), &old_at.get("type"), e);
     frozen(new, old, &["data"], e);
 }

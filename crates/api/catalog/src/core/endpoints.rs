@@ -22,9 +22,12 @@ pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
             all.extend(addresses().map(str::to_owned));
         }
         for port in ports {
-            all.extend(addresses().map(|ip| match ip.contains(':') {
-                true => format!("[{ip}]:{}", number(&port["port"])),
-                false => format!("{ip}:{}", number(&port["port"])),
+            all.extend(addresses().map(|ip| {
+                if ip.contains(':') {
+                    format!("[{ip}]:{}", number(&port["port"]))
+                } else {
+                    format!("{ip}:{}", number(&port["port"]))
+                }
             }));
         }
     }
@@ -48,7 +51,8 @@ pub(crate) fn default(endpoints: &mut Value) {
 pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
     let root = At::root(endpoints);
     for subset in root.get("subsets").items() {
-        let (ready, other) = (subset.get("addresses"), subset.get("notReadyAddresses"));
+        let ready = subset.get("addresses");
+        let other = subset.get("notReadyAddresses");
         if ready.is_empty() && other.is_empty() {
             subset.required(e, "must specify `addresses` or `notReadyAddresses`");
         }

@@ -210,7 +210,8 @@ fn series(series: &At, e: &mut Errors) {
 /// Through `events.k8s.io`, only the series and the metadata may change.
 pub(crate) fn validate_view_update(new: &Value, old: &Value, e: &mut Errors) {
     reporting_controller(new, "reportingController", e);
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     if new.get("series").value() != old.get("series").value() {
         series(&new.get("series"), e);
     }

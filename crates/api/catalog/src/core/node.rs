@@ -189,7 +189,8 @@ fn avoided_pods(entries: &At, e: &mut Errors) {
 fn taints(taints: &At, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
-        let (key, value) = (taint.get("key"), taint.get("value"));
+        let key = taint.get("key");
+        let value = taint.get("value");
         key.all_invalid(e, names::is_qualified_name(key.text()));
         let messages = names::is_valid_label_value(value.text());
         if !messages.is_empty() {
@@ -214,10 +215,13 @@ fn validate_status(status: &At, e: &mut Errors) {
 }
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     for (field, word) in [("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
-        let (now, before) = (spec.get(field), old_spec.get(field));
+        let now = spec.get(field);
+        let before = old_spec.get(field);
         if !before.is_empty() && !check::same(now.value(), before.value()) {
             now.forbidden(e, &format!("node updates may not change {word} except from \"\" to valid"));
         }

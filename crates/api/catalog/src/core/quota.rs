@@ -60,7 +60,8 @@ const CONTRADICTIONS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Termi
 const OPERATOR: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
 
 fn scopes(spec: &At, e: &mut Errors) {
-    let (plain, selector) = (spec.get("scopes"), spec.get("scopeSelector"));
+    let plain = spec.get("scopes");
+    let selector = spec.get("scopeSelector");
     let named: Vec<&str> = plain.items().map(|scope| scope.text()).collect();
     for scope in &named {
         if !SCOPES.contains(scope) {
@@ -72,7 +73,8 @@ fn scopes(spec: &At, e: &mut Errors) {
     let expressions = selector.get("matchExpressions");
     let mut selected = Vec::new();
     for requirement in expressions.items() {
-        let (scope, operator) = (requirement.get("scopeName"), requirement.get("operator"));
+        let scope = requirement.get("scopeName");
+        let operator = requirement.get("operator");
         if !SCOPES.contains(&scope.text()) {
             expressions.get("scopeName").invalid_as(e, scope.text(), "unsupported scope");
         }
@@ -133,9 +135,12 @@ fn quota_name(at: &At, name: &str, e: &mut Errors) {
 }
 
 pub(crate) fn validate_quota_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let (scopes, scopes_before) = (spec.get("scopes"), before.get("scopes"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
+    let scopes = spec.get("scopes");
+    let scopes_before = before.get("scopes");
     if scopes.texts().collect_btree::<BTreeSet<_>>() != scopes_before.texts().collect_btree::<BTreeSet<_>>() {
         scopes.invalid(e, check::IMMUTABLE);
     }

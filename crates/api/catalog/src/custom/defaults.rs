@@ -77,7 +77,8 @@ fn metadata_error(steps: &[Step<'_>], default: &Value) -> Option<String> {
     for (field, value) in [("apiVersion", "validation/v1"), ("kind", "Validation")] {
         crate::fill::set_if_absent(&mut object, field, value);
     }
-    let (arena, metadata) = (crate::schemas::arena(), object.get("metadata"));
+    let arena = crate::schemas::arena();
+    let metadata = object.get("metadata");
     let undecodable = metadata
         .zip(arena.definition(OBJECT_META))
         .and_then(|(metadata, schema)| unmarshal::first_error(metadata, arena.view(schema)));

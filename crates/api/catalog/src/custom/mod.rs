@@ -134,7 +134,8 @@ fn text_or(from: &Value, otherwise: impl FnOnce() -> String) -> Text {
 
 fn entry(spec: &Value, version: &Value, schema: Bytes) -> Result<Resource, Error> {
     let names = &spec["names"];
-    let (group, name) = (text(spec, "group", "spec.group")?, text(version, "name", "spec.versions[*].name")?);
+    let group = text(spec, "group", "spec.group")?;
+    let name = text(version, "name", "spec.versions[*].name")?;
     let kind = text(names, "kind", "spec.names.kind")?;
     let subresources = subresources(&version["subresources"]);
     let scheme = Arc::new(Scheme::of(schema, subresources.scale.clone()));
@@ -176,9 +177,10 @@ fn rules(status: bool) -> Rules {
         allow_unconditional_update: false,
         ..Rules::default()
     };
-    match status {
-        true => Rules { prepare_create: drop_status, prepare_update: keep_status, ..common },
-        false => Rules { prepare_create: |_| {}, prepare_update: |_, _| {}, ..common },
+    if status {
+        Rules { prepare_create: drop_status, prepare_update: keep_status, ..common }
+    } else {
+        Rules { prepare_create: |_| {}, prepare_update: |_, _| {}, ..common }
     }
 }
 

@@ -69,7 +69,8 @@ fn malformed_crds_are_refused() {
 #[test]
 fn status_is_changed_through_its_subresource_only() {
     let defined = define(&widget()).expect("is a definition");
-    let (with, without) = (&defined.versions[0].resource.rules, &defined.versions[1].resource.rules);
+    let with = &defined.versions[0].resource.rules;
+    let without = &defined.versions[1].resource.rules;
     let old = json!({"metadata": {"name": "a", "labels": {"a": "b"}}, "spec": {"x": 1}, "status": {"s": 1}});
     let new =
         json!({"metadata": {"name": "a", "resourceVersion": "3"}, "spec": {"x": 2}, "status": {"s": 2}});

@@ -49,7 +49,9 @@ pub(super) fn deprecation(spec: &Value, version: &Value) -> Option<String> {
         return Some(text.to_owned());
     }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (group, kind, name) = (text(&spec["group"]), text(&spec["names"]["kind"]), text(&version["name"]));
+    let group = text(&spec["group"]);
+    let kind = text(&spec["names"]["kind"]);
+    let name = text(&version["name"]);
     let old = format!("{group}/{name} {kind} is deprecated");
     let is = |version: &Value, flag: &str| version[flag] == Value::Bool(true);
     let better = spec["versions"].as_array().into_iter().flatten();

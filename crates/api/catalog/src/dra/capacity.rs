@@ -17,8 +17,9 @@ const NANOS_OF_ONE: i128 = 1_000_000_000;
 
 pub(super) fn policy(capacity: &At, e: &mut Errors) {
     let policy = capacity.get("requestPolicy");
-    let (default, values, range) =
-        (policy.get("default"), policy.get("validValues"), policy.get("validRange"));
+    let default = policy.get("default");
+    let values = policy.get("validValues");
+    let range = policy.get("validRange");
     let most = parse(&capacity.get("value")).unwrap_or(Quantity::ZERO);
     match (!values.is_empty(), range.is_set()) {
         (true, true) => policy.forbidden(
@@ -61,7 +62,9 @@ fn valid_values(values: &At, default: &At, most: Quantity, e: &mut Errors) {
 }
 
 fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
-    let (low, high, step) = (range.get("min"), range.get("max"), range.get("step"));
+    let low = range.get("min");
+    let high = range.get("max");
+    let step = range.get("step");
     let Some(least) = parse(&low) else {
         return low.required(e, "required when validRange is defined");
     };

@@ -66,7 +66,8 @@ fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
     let changed = |at: &At, field: &str| old.is_none_or(|old| at.value() != old["spec"].get(field));
-    let (all, config) = (spec.get("selectors"), spec.get("config"));
+    let all = spec.get("selectors");
+    let config = spec.get("config");
     if changed(&all, "selectors") {
         selectors(&all, e);
     }
@@ -97,7 +98,8 @@ fn devices(devices: &At, e: &mut Errors) {
     each_once(&devices.get("requests"), MAX_REQUESTS, "name", e, request);
     each(&devices.get("constraints"), MAX_CONSTRAINTS, e, |constraint, e| {
         references(&constraint.get("requests"), &names, e);
-        let (same, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+        let same = constraint.get("matchAttribute");
+        let distinct = constraint.get("distinctAttribute");
         match (same.is_set(), distinct.is_set()) {
             (true, _) => fully_qualified(&same, e),
             (false, true) => fully_qualified(&distinct, e),
@@ -115,7 +117,8 @@ fn devices(devices: &At, e: &mut Errors) {
 
 fn request(request: &At, e: &mut Errors) {
     label(&request.get("name"), e);
-    let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let alternatives = request.get("firstAvailable");
     each_once(&alternatives, MAX_ALTERNATIVES, "name", e, |alternative, e| {
         label(&alternative.get("name"), e);
         demand(alternative, e);
@@ -134,7 +137,8 @@ fn request(request: &At, e: &mut Errors) {
 fn demand(demand: &At, e: &mut Errors) {
     check::required_name(&demand.get("deviceClassName"), check::table::SUBDOMAIN, e);
     selectors(&demand.get("selectors"), e);
-    let (mode, count) = (demand.get("allocationMode"), demand.get("count"));
+    let mode = demand.get("allocationMode");
+    let count = demand.get("count");
     let number = count.int().unwrap_or(0);
     match mode.text() {
         "All" if number != 0 => count.invalid(e, "must not be specified when allocationMode is 'All'"),
@@ -188,7 +192,8 @@ fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
 /// Drops the status of the devices that this update deallocates: the deallocating client need not know that field.
 pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     keep_spec_and_metadata(new, old);
-    let (before, after) = (allocated_devices(old), allocated_devices(new));
+    let before = allocated_devices(old);
+    let after = allocated_devices(new);
     let is_kept = |device: &&Value| !before.contains(&identity(device)) || after.contains(&identity(device));
     let kept: Vec<Value> = items(&new["status"], "devices").filter(is_kept).cloned().collect();
     if let Some(devices) = new.pointer_mut("/status/devices") {
@@ -198,9 +203,12 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
 
 pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
     let (root, before) = (At::root(new), At::root(old));
-    let (spec, status, was) = (root.get("spec"), root.get("status"), before.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
+    let was = before.get("status");
     let names = names_of(&spec.get("devices"));
-    let (users, allocation) = (status.get("reservedFor"), status.get("allocation"));
+    let users = status.get("reservedFor");
+    let allocation = status.get("allocation");
     each_once(&users, MAX_CONSUMERS, "uid", e, |user, e| {
         for field in ["resource", "name", "uid"] {
             user.get(field).must_be_set(e);

@@ -65,7 +65,8 @@ pub(super) fn each_entry(
             check(key, &entry, e);
             continue;
         }
-        let (bytes, shown) = (key.as_bytes(), longest_key - "...".len());
+        let bytes = key.as_bytes();
+        let shown = longest_key - "...".len();
         let start = String::from_utf8_lossy(&bytes[..shown.div_ceil(2)]);
         let end = String::from_utf8_lossy(&bytes[bytes.len() - shown / 2..]);
         let path = format!("{}[{start}...{end}]", map.path());
@@ -162,7 +163,9 @@ pub(super) fn taint(taint: &At, e: &mut Errors) {
 }
 
 pub(super) fn toleration(toleration: &At, e: &mut Errors) {
-    let (key, operator, value) = (toleration.get("key"), toleration.get("operator"), toleration.get("value"));
+    let key = toleration.get("key");
+    let operator = toleration.get("operator");
+    let value = toleration.get("value");
     check::name(&key, names::is_qualified_name, e);
     match operator.text() {
         "Exists" if !value.is_empty() => value.invalid(e, "must be empty for operator `Exists`"),
@@ -175,7 +178,8 @@ pub(super) fn toleration(toleration: &At, e: &mut Errors) {
 
 /// Conditions that a pod's binding waits for, and those that end the wait.
 pub(super) fn binding_conditions(device: &At, e: &mut Errors) {
-    let (wanted, failures) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    let wanted = device.get("bindingConditions");
+    let failures = device.get("bindingFailureConditions");
     for list in [&wanted, &failures] {
         each(list, MAX_BINDING_CONDITIONS, e, |name, e| {
             name.all_invalid(e, names::is_qualified_name(name.text()));

@@ -36,11 +36,13 @@ const NOT_PER_DEVICE: &str = "`nodeName`, `nodeSelector` and `allNodes` can only
 pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
     let root = At::root(slice);
     let spec = root.get("spec");
-    let (driver, pool) = (spec.get("driver"), spec.get("pool"));
+    let driver = spec.get("driver");
+    let pool = spec.get("pool");
     let name = pool.get("name");
     driver_name(&driver, e);
     pool_name(&name, e);
-    let (count, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
+    let count = pool.get("resourceSliceCount");
+    let generation = pool.get("generation");
     if count.int().unwrap_or(0) <= 0 {
         count.invalid_as(e, count.int().unwrap_or(0), "must be greater than zero");
     }
@@ -48,14 +50,16 @@ pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
         generation.invalid(e, "must be greater than or equal to zero");
     }
     if let Some(old) = old {
-        let (before, node) = (At::root(old), spec.get("nodeName"));
+        let before = At::root(old);
+        let node = spec.get("nodeName");
         let was = before.get("spec");
         check::immutable(&name, &was.get("pool").get("name"), e);
         check::immutable(&driver, &was.get("driver"), e);
         check::immutable(&node, &was.get("nodeName"), e);
     }
     placement(&spec, e);
-    let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
+    let devices = spec.get("devices");
+    let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
         spec.invalid_as(e, "", "only one of `sharedCounters` or `devices` is allowed");
     }
@@ -97,7 +101,8 @@ fn placement(spec: &At, e: &mut Errors) {
 /// The node selection fields, as upstream spells them.
 fn places(at: &At, blank: &str, flags: &[(&'static str, &'static str)], e: &mut Errors) -> Vec<&'static str> {
     let mut said = Vec::new();
-    let (node, selector) = (at.get("nodeName"), at.get("nodeSelector"));
+    let node = at.get("nodeName");
+    let selector = at.get("nodeSelector");
     if node.is_set() && node.is_empty() {
         node.invalid(e, blank);
     } else if node.is_set() {
@@ -121,7 +126,8 @@ fn places(at: &At, blank: &str, flags: &[(&'static str, &'static str)], e: &mut 
 
 fn device(device: &At, old: Option<&Value>, per_device: bool, e: &mut Errors) {
     label(&device.get("name"), e);
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let named = attributes.len_of_map() + capacity.len_of_map();
     if named > MAX_ATTRIBUTES_AND_CAPACITIES {
         let detail = format!(
@@ -173,7 +179,8 @@ fn device_placement(device: &At, per_device: bool, e: &mut Errors) {
 }
 
 fn attribute(attribute: &At, e: &mut Errors) {
-    let (text, version) = (attribute.get("string"), attribute.get("version"));
+    let text = attribute.get("string");
+    let version = attribute.get("version");
     if text.text().len() > MAX_ATTRIBUTE_BYTES {
         text.too_long(e, MAX_ATTRIBUTE_BYTES);
     }
@@ -229,7 +236,9 @@ pub(super) fn taint_rule(rule: &Value, e: &mut Errors) {
     let root = At::root(rule);
     let spec = root.get("spec");
     let selector = spec.get("deviceSelector");
-    let (driver, pool, device) = (selector.get("driver"), selector.get("pool"), selector.get("device"));
+    let driver = selector.get("driver");
+    let pool = selector.get("pool");
+    let device = selector.get("device");
     if driver.is_set() {
         driver_name(&driver, e);
     }

@@ -42,7 +42,8 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
         return;
     }
     object_reference(&parameters, e);
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     match scope.text() {
         "Namespace" if namespace.is_set() => {
             namespace.all_invalid(e, names::is_dns1123_label(namespace.text()));
@@ -87,7 +88,8 @@ pub(crate) fn domain_prefixed_path(at: &At, e: &mut Errors) {
 pub(super) fn ingress(ingress: &Value, e: &mut Errors) {
     let root = At::root(ingress);
     let spec = root.get("spec");
-    let (rules, backend) = (spec.get("rules"), spec.get("defaultBackend"));
+    let rules = spec.get("rules");
+    let backend = spec.get("defaultBackend");
     if rules.is_empty() && !backend.is_set() {
         spec.invalid_as(e, rules.value().cloned(), "either `defaultBackend` or `rules` must be specified");
     }
@@ -124,7 +126,8 @@ pub(super) fn ingress(ingress: &Value, e: &mut Errors) {
 /// The deprecated class annotation must equal `ingressClassName`.
 pub(super) fn new_ingress(ingress: &Value, e: &mut Errors) {
     let root = At::root(ingress);
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     let class = spec.get("ingressClassName");
     let annotations = metadata.get("annotations");
     let annotation = annotations.key(CLASS_ANNOTATION);
@@ -140,7 +143,8 @@ pub(super) fn ingress_status(new: &Value, _: &Value, e: &mut Errors) {
     let status = root.get("status");
     let balancer = status.get("loadBalancer");
     for ingress in balancer.get("ingress").items() {
-        let (ip, host) = (ingress.get("ip"), ingress.get("hostname"));
+        let ip = ingress.get("ip");
+        let host = ingress.get("hostname");
         if !ip.is_empty() {
             check::ip(&ip, e);
         }
@@ -165,7 +169,8 @@ fn ingress_host(host: &At, e: &mut Errors) {
 }
 
 fn ingress_path(path: &At, e: &mut Errors) {
-    let (kind, place) = (path.get("pathType"), path.get("path"));
+    let kind = path.get("pathType");
+    let place = path.get("path");
     match kind.text() {
         _ if !kind.is_set() => return kind.required(e, "pathType must be specified"),
         "Exact" | "Prefix" => {
@@ -194,15 +199,18 @@ fn ingress_path(path: &At, e: &mut Errors) {
 }
 
 fn ingress_backend(backend: &At, e: &mut Errors) {
-    let (service, resource) = (backend.get("service"), backend.get("resource"));
+    let service = backend.get("service");
+    let resource = backend.get("resource");
     match (service.is_set(), resource.is_set()) {
         (true, true) => backend.invalid_as(e, "", "cannot set both resource and service backends"),
         (false, false) => backend.invalid_as(e, "", "resource or service backend is required"),
         (false, true) => object_reference(&resource, e),
         (true, false) => {
-            let (name, port) = (service.get("name"), service.get("port"));
+            let name = service.get("name");
+            let port = service.get("port");
             check::required_name(&name, names::is_dns1123_label, e);
-            let (by_name, by_number) = (port.get("name"), port.get("number"));
+            let by_name = port.get("name");
+            let by_number = port.get("number");
             match (by_name.is_empty(), by_number.int().unwrap_or(0) == 0) {
                 (true, true) => backend.required(e, "port name or number is required"),
                 (false, false) => backend.invalid_as(e, "", "cannot set both port name & port number"),
@@ -239,7 +247,9 @@ pub(super) fn policy(policy: &Value, e: &mut Errors) {
 }
 
 fn policy_port(port: &At, e: &mut Errors) {
-    let (protocol, first, last) = (port.get("protocol"), port.get("port"), port.get("endPort"));
+    let protocol = port.get("protocol");
+    let first = port.get("port");
+    let last = port.get("endPort");
     if protocol.is_set() && !["TCP", "UDP", "SCTP"].contains(&protocol.text()) {
         protocol.not_supported(e, &["TCP", "UDP", "SCTP"]);
     }
@@ -265,8 +275,9 @@ fn policy_port(port: &At, e: &mut Errors) {
 }
 
 fn policy_peer(peer: &At, e: &mut Errors) {
-    let (pods, namespaces, block) =
-        (peer.get("podSelector"), peer.get("namespaceSelector"), peer.get("ipBlock"));
+    let pods = peer.get("podSelector");
+    let namespaces = peer.get("namespaceSelector");
+    let block = peer.get("ipBlock");
     check::label_selector(&pods, e);
     check::label_selector(&namespaces, e);
     if block.is_set() {
@@ -342,8 +353,8 @@ fn canonical_cidr(range: &At, e: &mut Errors) {
 
 /// The CIDRs are immutable, except that one of the other family may be added.
 pub(super) fn service_ranges_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (ranges, before) =
-        (At::named("spec.cidrs", &new["spec"]["cidrs"]), At::named("spec.cidrs", &old["spec"]["cidrs"]));
+    let ranges = At::named("spec.cidrs", &new["spec"]["cidrs"]);
+    let before = At::named("spec.cidrs", &old["spec"]["cidrs"]);
     let becomes_dual_stack = (before.len(), ranges.len()) == (1, 2);
     if ranges.len() != before.len() && !becomes_dual_stack {
         return ranges.invalid(e, check::IMMUTABLE);

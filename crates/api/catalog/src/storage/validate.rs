@@ -20,7 +20,8 @@ const TOKEN_LIFETIME_SECONDS: (i64, i64) = (600, 1 << 32);
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
 pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     for field in fields {
         if !check::identical(new.get(field).value(), old.get(field).value()) {
             new.get(field).forbidden(e, &format!("updates to {field} are forbidden."));
@@ -50,7 +51,8 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
 
 pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
     fixed(new, old, &["parameters", "provisioner", "reclaimPolicy"], e);
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     check::immutable(&new.get("volumeBindingMode"), &old.get("volumeBindingMode"), e);
 }
 
@@ -83,7 +85,8 @@ fn parameters(parameters: &At, e: &mut Errors) {
 fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
     let mut term = BTreeMap::new();
     for expression in expressions.items() {
-        let (key, values) = (expression.get("key"), expression.get("values"));
+        let key = expression.get("key");
+        let values = expression.get("values");
         values.must_be_set(e);
         let mut seen = BTreeSet::new();
         for value in values.items() {
@@ -106,7 +109,8 @@ pub(super) fn driver(driver: &Value, e: &mut Errors) {
     check::one_of(&spec.get("fsGroupPolicy"), &policies, e);
     let mut audiences = BTreeSet::new();
     for request in spec.get("tokenRequests").items() {
-        let (audience, life) = (request.get("audience"), request.get("expirationSeconds"));
+        let audience = request.get("audience");
+        let life = request.get("expirationSeconds");
         if !audiences.insert(audience.text()) {
             audience.duplicate_as(e, audience.text());
             continue;
@@ -132,8 +136,10 @@ pub(super) fn driver(driver: &Value, e: &mut Errors) {
 }
 
 pub(super) fn driver_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
     // Upstream's name of the field.
     let attach = spec.get("attachRequired");
     if attach.flag() != before.get("attachRequired").flag() {
@@ -147,7 +153,8 @@ pub(super) fn node(node: &Value, e: &mut Errors) {
     let spec = root.get("spec");
     let mut seen = BTreeSet::new();
     for driver in spec.get("drivers").items() {
-        let (name, id) = (driver.get("name"), driver.get("nodeID"));
+        let name = driver.get("name");
+        let id = driver.get("nodeID");
         driver_name(&name, e);
         id.must_be_set(e);
         if id.text().len() > MAX_NODE_ID_BYTES {
@@ -175,9 +182,12 @@ pub(super) fn node(node: &Value, e: &mut Errors) {
 
 /// Only the allocatable count of a registered driver may change.
 pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let (drivers, before) = (spec.get("drivers"), before.get("drivers"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
+    let drivers = spec.get("drivers");
+    let before = before.get("drivers");
     let positions = before.positions_by_name();
     for is in drivers.items() {
         if let Some(was) = positions.get(is.get("name").text()).map(|at| before.index(*at)) {
@@ -192,7 +202,8 @@ pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
 pub(super) fn capacity(capacity: &Value, e: &mut Errors) {
     let root = At::root(capacity);
     check::label_selector(&root.get("nodeTopology"), e);
-    let (class, amount) = (root.get("storageClassName"), root.get("capacity"));
+    let class = root.get("storageClassName");
+    let amount = root.get("capacity");
     class.all_invalid(e, names::is_dns1123_subdomain(class.text()));
     if amount.is_set() {
         resources::quantity(&amount, "storage", e);
@@ -200,7 +211,8 @@ pub(super) fn capacity(capacity: &Value, e: &mut Errors) {
 }
 
 pub(super) fn capacity_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     for field in ["nodeTopology", "storageClassName"] {
         check::immutable(&new.get(field), &old.get(field), e);
     }
@@ -211,7 +223,8 @@ pub(super) fn attachment(attachment: &Value, e: &mut Errors) {
     let spec = root.get("spec");
     spec.get("attacher").must_be_set(e);
     let source = spec.get("source");
-    let (inline, named) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let inline = source.get("inlineVolumeSpec");
+    let named = source.get("persistentVolumeName");
     const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (inline.is_set(), named.is_set()) {
         (false, false) => source.required(e, ONE_SOURCE),
@@ -262,7 +275,8 @@ pub(super) fn new_attachment(attachment: &Value, e: &mut Errors) {
 }
 
 pub(super) fn attachment_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
+    let new = At::root(new);
+    let old = At::root(old);
     check::immutable(&new.get("spec"), &old.get("spec"), e);
 }
 

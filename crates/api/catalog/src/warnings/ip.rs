@@ -24,7 +24,9 @@ pub(super) fn address(at: &At, w: &mut Warnings) {
 pub(super) fn cidr(at: &At, w: &mut Warnings) {
     let text = at.text();
     let Some(net) = check::parse_cidr(text) else { return };
-    let (address, base, prefix) = (net.addr(), net.network(), net.prefix_len());
+    let address = net.addr();
+    let base = net.network();
+    let prefix = net.prefix_len();
     let shown_prefix = if base == base.to_canonical() { prefix } else { prefix.saturating_sub(96) };
     let canonical = format!("{}/{shown_prefix}", base.to_canonical());
     if address != base {

@@ -28,7 +28,8 @@ pub(super) enum Holder {
 
 /// All warnings, in upstream's order.
 pub(super) fn spec_and_metadata(pod: &At, holder: Holder, w: &mut Warnings) {
-    let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
+    let metadata = pod.get("metadata");
+    let spec = pod.get("spec");
     let annotations = metadata.get("annotations");
     node_selection(&spec, w);
     let advice = r#"non-functional in v1.16+; use the "priorityClassName" field instead"#;
@@ -123,7 +124,8 @@ fn duplicates(list: &At, field: &str, w: &mut Warnings) {
 }
 
 fn security_annotations(container: &At, spec: &At, annotations: &At, holder: Holder, w: &mut Warnings) {
-    let (name, context) = (container.get("name").text(), container.get("securityContext"));
+    let name = container.get("name").text();
+    let context = container.get("securityContext");
     if !context.get("seccompProfile").is_set() {
         let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
         w.if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
@@ -143,7 +145,8 @@ fn security_annotations(container: &At, spec: &At, annotations: &At, holder: Hol
 fn hidden_variables(env: &At, w: &mut Warnings) {
     let mut seen = BTreeSet::new();
     for variable in env.items() {
-        let (name, value) = (variable.get("name").text(), variable.get("value").text());
+        let name = variable.get("name").text();
+        let value = variable.get("value").text();
         if seen.insert(name) {
             continue;
         }
@@ -173,8 +176,10 @@ struct HostBinding<'v> {
 fn port_numbers(spec: &At, w: &mut Warnings) {
     let mut seen: BTreeMap<(i64, &str), Vec<HostBinding>> = BTreeMap::new();
     each_port(spec, &mut |at| {
-        let (ip, port) = (at.get("hostIP").text(), at.get("hostPort").int().unwrap_or(0));
-        let (number, protocol) = (at.get("containerPort").int().unwrap_or(0), at.get("protocol").text());
+        let ip = at.get("hostIP").text();
+        let port = at.get("hostPort").int().unwrap_or(0);
+        let number = at.get("containerPort").int().unwrap_or(0);
+        let protocol = at.get("protocol").text();
         if !ip.is_empty() && port == 0 {
             let name = at.get("name").text();
             let shown =

@@ -32,7 +32,8 @@ pub(super) fn removed_source(volume: &At, w: &mut Warnings) {
 
 pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
     Warnings::collect(volume, |root, w| {
-        let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+        let metadata = root.get("metadata");
+        let spec = root.get("spec");
         let annotations = metadata.get("annotations");
         w.if_set(&annotations.key(CLASS_ANNOTATION), USE_CLASS_NAME);
         let advice = r#"deprecated since v1.31; use "mountOptions" attribute instead"#;

@@ -64,12 +64,14 @@ fn find_key(blocks: &[Pem]) -> Result<&Pem, String> {
 }
 
 fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), String> {
-    let (certificate, key) = (find_certificate(certificates)?, find_key(keys)?);
+    let certificate = find_certificate(certificates)?;
+    let key = find_key(keys)?;
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate.contents())
         .map_err(|_| "x509: malformed certificate")?;
     let key = PrivateKey::parse(key.contents()).ok_or("tls: failed to parse private key")?;
     let info = certificate.public_key();
-    let (algorithm, bits) = (info.algorithm.algorithm.as_bytes(), &*info.subject_public_key.data);
+    let algorithm = info.algorithm.algorithm.as_bytes();
+    let bits = &*info.subject_public_key.data;
     if ![RSA, ECDSA, ED25519].contains(&algorithm) {
         return Err("tls: unknown public key algorithm".to_owned());
     }

@@ -102,10 +102,14 @@ fn pruned(schema: &Value, value: &Value) -> Value {
                 let open =
                     schema["x-kubernetes-preserve-unknown-fields"] == true || schema["type"] != "object";
                 match inner {
-                    Value::Null if open => drop(kept.insert(name.clone(), value.clone())),
+                    Value::Null if open => {
+                        kept.insert(name.clone(), value.clone());
+                    }
                     Value::Null => {}
                     inner if value.is_null() && inner["nullable"] != true => {}
-                    inner => drop(kept.insert(name.clone(), pruned(inner, value))),
+                    inner => {
+                        kept.insert(name.clone(), pruned(inner, value));
+                    }
                 }
             }
             Value::Object(kept)

@@ -13,7 +13,8 @@ fn defaults_match_the_fixtures() {
         let documents: Vec<&str> = text.split("\n---\n").collect();
         assert!(documents.len().is_multiple_of(2), "{file}: documents come in pairs");
         for pair in documents.chunks(2) {
-            let (mut object, expected) = (yaml(pair[0]), yaml(pair[1]));
+            let mut object = yaml(pair[0]);
+            let expected = yaml(pair[1]);
             let rules = resource_of(&object).rules;
             (rules.default)(&mut object);
             (rules.prepare_create)(&mut object);
@@ -31,7 +32,8 @@ fn defaults_match_the_fixtures() {
 fn normalizing_first_changes_no_default() {
     for (file, text) in files("defaults") {
         for document in text.split("\n---\n").step_by(2) {
-            let (mut sparse, mut normal) = (yaml(document), yaml(document));
+            let mut sparse = yaml(document);
+            let mut normal = yaml(document);
             let resource = resource_of(&sparse);
             normalize::object(&resource, &mut normal);
             normalize::with_defaults(&resource, &mut normal);

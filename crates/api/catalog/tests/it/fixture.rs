@@ -43,8 +43,12 @@ pub fn set(object: &mut Value, pointer: &str, value: Value) {
         at = enter(at, step);
     }
     match (at, value) {
-        (Value::Array(list), Value::Null) => drop(list.remove(last.parse().expect("index"))),
-        (Value::Object(map), Value::Null) => drop(map.remove(last)),
+        (Value::Array(list), Value::Null) => {
+            list.remove(last.parse().expect("index"));
+        }
+        (Value::Object(map), Value::Null) => {
+            map.remove(last);
+        }
         (at, value) => *enter(at, last) = value,
     }
 }

@@ -135,7 +135,8 @@ fn fits(expected: &str, found: &str) -> bool {
 
 #[test]
 fn objects_get_the_errors_that_upstream_gives() {
-    let (mut count, mut wrong) = (0, String::new());
+    let mut count = 0;
+    let mut wrong = String::new();
     for (file, text) in files("invalid") {
         let (base, rest) = text.split_once("\n---\n").unwrap_or_else(|| panic!("{file}: no ---"));
         let base = yaml(base);

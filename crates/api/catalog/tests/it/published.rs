@@ -151,7 +151,8 @@ impl Walk {
             let fields = items.fields().iter().filter(|f| !matches!(f.name.as_str(), "apiVersion" | "kind"));
             fields.filter_map(|f| Some((f.name.clone(), scalar(items.arena.view(f.node), second)?))).collect()
         };
-        let (first, other) = (of(false), of(true));
+        let first = of(false);
+        let other = of(true);
         if first.is_empty() {
             return None;
         }
@@ -248,7 +249,8 @@ fn definition(view: View) -> u32 {
 
 #[test]
 fn lists_and_maps_merge_as_published() {
-    let (mut wrong, mut compared) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut compared = 0;
     for resource in catalog().iter().filter(|resource| resource.storage != Storage::Computed) {
         let known = KINDS.iter().find(|(definition, _)| *definition == resource.definition);
         let (_, merge) =

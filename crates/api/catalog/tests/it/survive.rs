@@ -80,7 +80,8 @@ impl Maker {
                 Value::Object(map)
             }
             Kind::Map(values) if depth > 0 => {
-                let (key, values) = (self.word(), schema.arena.view(*values));
+                let key = self.word();
+                let values = schema.arena.view(*values);
                 json!({key.as_str().unwrap_or("k"): self.value(values, depth - 1)})
             }
             Kind::Array(items) if depth > 0 => {
@@ -99,7 +100,8 @@ impl Maker {
 
 fn exercise(resource: &Resource, old: &Value, new: &Value) {
     let rules = &resource.rules;
-    let (mut old, mut new) = (old.clone(), new.clone());
+    let mut old = old.clone();
+    let mut new = new.clone();
     let mut errors = Errors::new();
     (rules.default)(&mut old);
     (rules.prepare_create)(&mut old);

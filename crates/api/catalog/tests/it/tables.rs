@@ -36,7 +36,8 @@ fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp) {
     let mut object = object.clone();
     meta::set_text(&mut object, "uid", "u");
     meta::set_resource_version(&mut object, 7);
-    let (columns, stored) = (&resource.columns, encode::stored(&object).expect("has metadata"));
+    let columns = &resource.columns;
+    let stored = encode::stored(&object).expect("has metadata");
     for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
         let row = RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now).expect("a row");
         assert_eq!(

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 fn every_entry_can_be_looked_up() {
     let mut seen = BTreeSet::new();
     for resource in catalog().iter() {
-        let (group, version) = (&*resource.group, &*resource.version);
+        let group = &*resource.group;
+        let version = &*resource.version;
         assert!(seen.insert((group, version, &*resource.plural)), "{} twice", resource.plural);
         let by_plural = catalog().get(group, version, &resource.plural).expect("by plural");
         assert_eq!(by_plural.kind, resource.kind);
@@ -53,7 +54,8 @@ fn groups_are_in_discoverys_order() {
 fn the_arena_is_sound_and_lists_by_key_have_their_keys() {
     let arena = catalog().arena();
     assert!(arena.is_sound());
-    let (mut maps, mut merges) = (0, 0);
+    let mut maps = 0;
+    let mut merges = 0;
     for id in (0..arena.len()).map(|index| NodeId(u32::try_from(index).expect("small"))) {
         let view = arena.view(id);
         if view.list_type() == ListType::Map {

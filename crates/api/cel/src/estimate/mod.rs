@@ -151,7 +151,8 @@ impl<'e> Estimator<'e> {
     }
 
     fn list(&mut self, items: &'e [(bool, Expr)]) -> (Range, Operand<'e>) {
-        let (mut cost, mut inner) = (Range::exactly(NEW_LIST), Bounds::ABSENT);
+        let mut cost = Range::exactly(NEW_LIST);
+        let mut inner = Bounds::ABSENT;
         for (_, item) in items {
             self.element(item, &mut cost, &mut inner);
         }
@@ -159,7 +160,9 @@ impl<'e> Estimator<'e> {
     }
 
     fn map(&mut self, entries: &'e [Entry]) -> (Range, Operand<'e>) {
-        let (mut cost, mut keys, mut values) = (Range::exactly(NEW_MAP), Bounds::ABSENT, Bounds::ABSENT);
+        let mut cost = Range::exactly(NEW_MAP);
+        let mut keys = Bounds::ABSENT;
+        let mut values = Bounds::ABSENT;
         for entry in entries {
             self.element(&entry.key, &mut cost, &mut keys);
             self.element(&entry.value, &mut cost, &mut values);
@@ -220,7 +223,8 @@ impl<'e> Estimator<'e> {
 /// The cost of a comprehension apart from its range.
 fn loop_cost(fold: Fold, count: Range, filter: Option<Range>, body: Range) -> Range {
     let price = fold.price();
-    let (taken, skipped) = (Range::exactly(price.taken), Range::exactly(price.skipped));
+    let taken = Range::exactly(price.taken);
+    let skipped = Range::exactly(price.skipped);
     let step = match filter {
         Some(filter) => filter.plus(taken.plus(body).union(skipped)),
         None if fold.asks() => body.plus(taken.union(skipped)),

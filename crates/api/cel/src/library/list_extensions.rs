@@ -41,7 +41,9 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
 ];
 
 fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (list, start, end) = (list(&args[0])?, int(&args[1])?, int(&args[2])?);
+    let list = list(&args[0])?;
+    let start = int(&args[1])?;
+    let end = int(&args[2])?;
     let refused = |why: &str| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
     let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(end)) else {
         return refused("negative indexes not supported");

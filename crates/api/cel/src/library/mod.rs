@@ -114,7 +114,9 @@ fn signature_of(text: &'static str) -> (bool, Vec<Type>, Type) {
 }
 
 fn split(text: &'static str) -> Vec<&'static str> {
-    let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut start = 0;
+    let mut parts = Vec::new();
     for (index, character) in text.char_indices() {
         match character {
             '(' => depth += 1,

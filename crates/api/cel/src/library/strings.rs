@@ -88,7 +88,9 @@ fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (source, from, to) = (text(&args[0])?, text(&args[1])?, text(&args[2])?);
+    let source = text(&args[0])?;
+    let from = text(&args[1])?;
+    let to = text(&args[2])?;
     let most = match args.get(3) {
         Some(most) => usize::try_from(int(most)?).unwrap_or(usize::MAX),
         None => usize::MAX,
@@ -99,7 +101,8 @@ fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let (source, separator) = (text(&args[0])?, text(&args[1])?);
+    let source = text(&args[0])?;
+    let separator = text(&args[1])?;
     let most = match args.get(2).map(int).transpose()? {
         Some(0) => return Ok(Value::list(Vec::new())),
         Some(most) => usize::try_from(most).unwrap_or(usize::MAX),
@@ -130,11 +133,13 @@ fn characters(source: &str, most: usize) -> Vec<&str> {
 fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = text(&args[0])?;
     let length = source.chars().count();
-    let (start, end) = (int(&args[1])?, args.get(2).map(int).transpose()?);
+    let start = int(&args[1])?;
+    let end = args.get(2).map(int).transpose()?;
     if let Some(end) = end.filter(|end| start > *end) {
         return Err(EvalError::failed(format!("invalid substring range. start: {start}, end: {end}")));
     }
-    let (start, end) = (in_range(start, length)?, end.map_or(Ok(length), |end| in_range(end, length))?);
+    let start = in_range(start, length)?;
+    let end = end.map_or(Ok(length), |end| in_range(end, length))?;
     Ok(Value::text(&source[byte_of(source, start)..byte_of(source, end)]))
 }
 

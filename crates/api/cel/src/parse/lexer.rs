@@ -161,7 +161,9 @@ impl Lexer<'_> {
 
     /// Whether a string starts here: raw, bytes, and how many letters say so.
     fn string_prefix(&self) -> Option<(bool, bool, usize)> {
-        let (mut raw, mut bytes, mut length) = (false, false, 0);
+        let mut raw = false;
+        let mut bytes = false;
+        let mut length = 0;
         loop {
             match self.peek(length)? {
                 'r' | 'R' if !raw => raw = true,

@@ -137,10 +137,12 @@ impl Program {
         words: &[OsString],
     ) -> Result<CommandLine, String> {
         let (settings, others) = read(command, entries, words)?;
-        let (mut line, mut errors) = (CommandLine::default(), Vec::new());
+        let mut line = CommandLine::default();
+        let mut errors = Vec::new();
         let mut gates = BTreeMap::new();
         for (index, Setting { name, value }) in settings.iter().enumerate() {
-            let (flag, text) = (find(command, name), value.to_string_lossy());
+            let flag = find(command, name);
+            let text = value.to_string_lossy();
             let entry = entries.iter().find(|entry| entry.name == name);
             let is_overridden = settings[index + 1..].iter().any(|later| later.name == *name);
             let outcome = match (name.as_str(), entry, flag) {
@@ -203,7 +205,8 @@ fn read(
     entries: &[FlagEntry],
     words: &[OsString],
 ) -> Result<(Vec<Setting>, Vec<OsString>), String> {
-    let (mut settings, mut others) = (Vec::new(), Vec::new());
+    let mut settings = Vec::new();
+    let mut others = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let (name, value) = syntax::split(word).unwrap_or_default();

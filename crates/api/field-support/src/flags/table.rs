@@ -89,7 +89,8 @@ pub(super) fn records(
 ) -> impl Iterator<Item = (&'static str, Vec<&'static str>, &'static str)> {
     let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
     std::iter::from_fn(move || {
-        let (mut words, mut line) = (Vec::new(), lines.next()?);
+        let mut words = Vec::new();
+        let mut line = lines.next()?;
         loop {
             let (names, reason) = line.split_once(" | ").unwrap_or((line, ""));
             words.extend(names.split_whitespace());

@@ -38,8 +38,9 @@ fn other_kinds_warn() {
 
 #[test]
 fn zero_values_that_mean_something_upstream_are_reported() {
-    let (kubelet, proxy, scheduler) =
-        ("KubeletConfiguration", "KubeProxyConfiguration", "KubeSchedulerConfiguration");
+    let kubelet = "KubeletConfiguration";
+    let proxy = "KubeProxyConfiguration";
+    let scheduler = "KubeSchedulerConfiguration";
     let plugin = json!({"name": "NodeResourcesBalancedAllocation", "args": {"resources": [{"weight": 2}]}});
     for (kind, document, path) in [
         (kubelet, json!({"cgroupsPerQOS": false}), "cgroupsPerQOS"),

@@ -48,7 +48,8 @@ pub(super) fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
         return Err(FieldsError::NoColon(step.to_owned()));
     }
     let bad = |error: &dyn std::fmt::Display| FieldsError::BadValue(error.to_string());
-    let (letter, rest) = (step.as_bytes()[0], step.get(2..).unwrap_or_default());
+    let letter = step.as_bytes()[0];
+    let rest = step.get(2..).unwrap_or_default();
     Ok(Some(match letter {
         b'f' => Element::Field(Cow::Borrowed(rest)),
         b'i' => Element::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad(&error))?),

@@ -228,7 +228,8 @@ impl<'a> Managed<'a> {
                 firsts.push(at);
                 continue;
             };
-            let (fields, time) = (std::mem::take(&mut self.0[at].fields), self.0[at].time);
+            let fields = std::mem::take(&mut self.0[at].fields);
+            let time = self.0[at].time;
             let bucket = &mut self.0[first];
             bucket.fields.add(fields);
             bucket.time = time;

@@ -116,7 +116,8 @@ impl Pruner {
     ) {
         match (shape(schema, value), value, schema) {
             (Shape::Fields, Value::Object(fields), _) => {
-                let (mut last, mut owned) = (last.fields_in_order(), owned.map(FieldSet::fields_in_order));
+                let mut last = last.fields_in_order();
+                let mut owned = owned.map(FieldSet::fields_in_order);
                 fields.retain(|name, value| {
                     let Some(last) = last(name) else { return true };
                     let (inner, named) = child(schema, name);

@@ -193,7 +193,8 @@ pub fn track(live: Option<&Value>, new: &Value, write: &Write<'_>) -> Tracked {
 
 /// The managers to start from, and whether they differ from the stored ones.
 fn owners<'a>(live: Option<&'a Value>, new: &'a Value, write: &Write<'_>) -> (Managed<'a>, bool) {
-    let (stored, sent) = (list_of(live), list_of(Some(new)));
+    let stored = list_of(live);
+    let sent = list_of(Some(new));
     if write.subresource.is_empty() {
         if let [only] = sent
             && only.as_object().is_some_and(serde_json::Map::is_empty)
@@ -283,7 +284,8 @@ fn assign<'a>(
     in_other: Option<&Changes<'_>>,
     write: &Write<'a>,
 ) -> bool {
-    let (me, mut changed) = (entry(write, Operation::Update), false);
+    let me = entry(write, Operation::Update);
+    let mut changed = false;
     for other in &mut managed.0 {
         let changes = changes.seen_by(other, in_other);
         if !other.is_same(&me) {
@@ -505,7 +507,8 @@ fn refuse(
 
 fn named(object: &Value, api_version: &str) -> String {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let (namespace, name) = (crate::meta::namespace(object), crate::meta::name(object));
+    let namespace = crate::meta::namespace(object);
+    let name = crate::meta::name(object);
     format!("{namespace}/{name}; {group}/{version}, Kind={}", crate::meta::kind(object))
 }
 

@@ -214,7 +214,8 @@ impl<'a> FieldSet<'a> {
         }
         let mine = std::mem::take(&mut self.inner);
         self.inner.reserve(mine.len().max(other.inner.len()));
-        let (mut mine, mut theirs) = (mine.into_iter().peekable(), other.inner.into_iter().peekable());
+        let mut mine = mine.into_iter().peekable();
+        let mut theirs = other.inner.into_iter().peekable();
         loop {
             let order = match (mine.peek(), theirs.peek()) {
                 (Some((mine, _)), Some((theirs, _))) => mine.cmp(theirs),

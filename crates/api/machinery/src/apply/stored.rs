@@ -19,13 +19,13 @@ pub fn track_stored(list: &[u8], live: &Value, new: &Value, write: &Write<'_>) -
     if !is_simple || !is_served || write.subresource == "scale" {
         return None;
     }
-    let (changes, me) = (Changes::between(Some(live), new, write), entry(write, Operation::Update));
+    let changes = Changes::between(Some(live), new, write);
+    let me = entry(write, Operation::Update);
     let mut decoded = Vec::with_capacity(entries.len());
     for entry in &entries {
         let text = entry.unchanged_fields?.as_bytes();
-        let common = |set: &FieldSet<'_>| match set.is_empty() {
-            true => Some(0),
-            false => count_common(&mut Cursor::new(text), set),
+        let common = |set: &FieldSet<'_>| {
+            if set.is_empty() { Some(0) } else { count_common(&mut Cursor::new(text), set) }
         };
         let taken_already = if entry.is_same(&me) { count(&changes.taken) } else { 0 };
         let is_unchanged = common(&changes.taken)? == taken_already && common(&changes.removed)? == 0;
@@ -81,7 +81,9 @@ fn count(set: &FieldSet<'_>) -> usize {
 
 /// How many paths of `set` are also in the `FieldsV1` value at the cursor.
 fn count_common(cursor: &mut Cursor<'_>, set: &FieldSet<'_>) -> Option<usize> {
-    let (mut common, mut has_children, mut is_marked) = (0, false, false);
+    let mut common = 0;
+    let mut has_children = false;
+    let mut is_marked = false;
     cursor.members(|key, cursor| {
         if key == b"\".\"" {
             is_marked = true;

@@ -75,7 +75,8 @@ fn thing(arena: &mut Arena) -> NodeId {
             ("strategy", strategy, false),
         ],
     );
-    let (spec, status) = (always(arena, spec), object(arena, &[("phase", text, false)]));
+    let spec = always(arena, spec);
+    let status = object(arena, &[("phase", text, false)]);
     let status = always(arena, status);
     let meta = object(
         arena,

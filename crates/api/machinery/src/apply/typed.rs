@@ -256,7 +256,8 @@ impl<'a> Difference<'a> {
     ) {
         before.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
         after.stable_sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (mut left, mut right) = (&before[..], &after[..]);
+        let mut left = &before[..];
+        let mut right = &after[..];
         loop {
             let element = match (left.first(), right.first()) {
                 (Some((a, _)), Some((b, _))) => a.min(b),
@@ -320,7 +321,8 @@ pub(super) fn is_empty(value: &Value) -> bool {
 fn always_there<'a>(schema: Option<View<'_>>, field: Option<View<'_>>, name: &str) -> Option<&'a Value> {
     static ZEROS: LazyLock<[Value; 6]> =
         LazyLock::new(|| [Value::Null, NO_FIELDS.clone(), "".into(), "0".into(), 0.into(), false.into()]);
-    let (schema, field) = (schema?, field?);
+    let schema = schema?;
+    let field = field?;
     let known = schema.fields().iter().find(|known| known.name == name)?;
     match zero_value::absent_value(field) {
         Some(absent) => ZEROS.iter().find(|zero| **zero == absent),

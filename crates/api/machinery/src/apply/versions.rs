@@ -70,7 +70,8 @@ pub(super) fn prune<'a>(
     others: &Managed<'a>,
     write: &Write<'_>,
 ) {
-    let (mut owned, mut owned_in_other) = (stated, FieldSet::default());
+    let mut owned = stated;
+    let mut owned_in_other = FieldSet::default();
     for entry in &others.0 {
         let is_other = write.other.is_some_and(|other| other.is_used_by(entry));
         let set = if is_other { &mut owned_in_other } else { &mut owned };

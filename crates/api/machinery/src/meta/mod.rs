@@ -110,7 +110,8 @@ pub fn set_resource_version(object: &mut Value, revision: u64) {
 
 /// Like `Value::pointer`, but without copying each step to unescape it.
 pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
-    let (mut value, mut rest) = (value, pointer);
+    let mut value = value;
+    let mut rest = pointer;
     while let (Value::Object(fields), Some(steps)) = (value, rest.strip_prefix('/')) {
         let end = steps.bytes().position(|byte| matches!(byte, b'/' | b'~')).unwrap_or(steps.len());
         let (step, behind) = steps.split_at(end);

@@ -51,8 +51,8 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
 /// Requires finalizers to be standard or qualified with a domain, as most built-in kinds do.
 pub fn validate_owners_of_finalizers(object: &Value, errors: &mut Errors) {
     const OWN: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
-    let (metadata, why) =
-        (Path::new("metadata"), "name is neither a standard finalizer name nor is it fully qualified");
+    let metadata = Path::new("metadata");
+    let why = "name is neither a standard finalizer name nor is it fully qualified";
     let list = metadata.child("finalizers");
     for (index, name) in finalizers(object).into_iter().enumerate() {
         if !name.contains('/') && !OWN.contains(&name) {
@@ -168,7 +168,8 @@ fn validate_finalizers(object: &Value, path: &Path<'_>, errors: &mut Errors) {
             errors.invalid(path, *finalizer, message);
         }
     }
-    let (orphan, foreground) = ("orphan", "foregroundDeletion");
+    let orphan = "orphan";
+    let foreground = "foregroundDeletion";
     if list.contains(&orphan) && list.contains(&foreground) {
         let detail = format!("finalizer {orphan} and {foreground} cannot be both set");
         errors.invalid(path, list, detail);
@@ -213,7 +214,8 @@ fn member<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
 
 /// `field is immutable` when the two differ; absent and null are the same.
 pub fn validate_immutable(new: Option<&Value>, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    let (new, old) = (new.filter(|value| !value.is_null()), old.filter(|value| !value.is_null()));
+    let new = new.filter(|value| !value.is_null());
+    let old = old.filter(|value| !value.is_null());
     if new != old {
         errors.invalid(path, new.cloned().unwrap_or(Value::Null), IMMUTABLE);
     }

@@ -187,7 +187,8 @@ impl OperationBuilder<'_> {
     }
 
     fn collection(&self) -> Vec<Operation> {
-        let (verbs, kind) = (self.resource.verbs, &self.resource.kind);
+        let verbs = self.resource.verbs;
+        let kind = &self.resource.kind;
         let mut operations = Vec::new();
         if verbs.contains(Verb::List) {
             operations.push(self.list(""));
@@ -219,7 +220,8 @@ impl OperationBuilder<'_> {
     }
 
     fn object(&self) -> Vec<Operation> {
-        let (verbs, kind) = (self.resource.verbs, &self.resource.kind);
+        let verbs = self.resource.verbs;
+        let kind = &self.resource.kind;
         let mut operations = self.part("", verbs, &self.resource.definition, None);
         if verbs.contains(Verb::Delete) {
             operations.push(Operation {

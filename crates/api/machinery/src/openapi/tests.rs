@@ -175,7 +175,8 @@ type Fields = BTreeMap<u64, Vec<Vec<u8>>>;
 
 fn read(mut bytes: &[u8]) -> Fields {
     fn varint(bytes: &mut &[u8]) -> u64 {
-        let (mut value, mut shift) = (0, 0);
+        let mut value = 0;
+        let mut shift = 0;
         loop {
             let (byte, rest) = bytes.split_first().expect("a varint ends");
             *bytes = rest;

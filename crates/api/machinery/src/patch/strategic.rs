@@ -207,7 +207,8 @@ fn set_order(
         Some(Value::Null) => Ok(None),
         Some(_) => Err(PatchError::BadElementOrder),
     };
-    let (old, new) = (list(fields.get(name))?, list(patch.get(name))?);
+    let old = list(fields.get(name))?;
+    let new = list(patch.get(name))?;
     if let Some(new) = &new {
         check_order(new, order, key)?;
     }
@@ -240,7 +241,8 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), PatchE
                 Some(next) if identity(next, key)? == wanted => break,
                 Some(_) => {}
                 None => {
-                    let (patch, order) = (Value::from(patch).to_string(), Value::from(order).to_string());
+                    let patch = Value::from(patch).to_string();
+                    let order = Value::from(order).to_string();
                     return Err(PatchError::OrderMismatch { patch, order });
                 }
             }
@@ -304,7 +306,9 @@ fn merge_objects(
     key: &str,
     schema: Option<View<'_>>,
 ) -> Result<Vec<Value>, PatchError> {
-    let (mut replace, mut deleted, mut changes) = (false, BTreeSet::new(), Vec::new());
+    let mut replace = false;
+    let mut deleted = BTreeSet::new();
+    let mut changes = Vec::new();
     for item in patch {
         match item.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
             None => changes.push(item),
@@ -352,7 +356,8 @@ fn in_order(
     server: &Positions,
     key: &str,
 ) -> Result<Vec<Value>, PatchError> {
-    let (mut named, mut others) = (Vec::new(), Vec::new());
+    let mut named = Vec::new();
+    let mut others = Vec::new();
     for item in merged {
         let id = identity(&item, key)?;
         let at_server = server.get(&id).copied();
@@ -364,7 +369,8 @@ fn in_order(
     named.stable_sort_by_key(|(position, ..)| *position);
     others.stable_sort_by_key(|(position, ..)| *position);
     let mut result = Vec::with_capacity(named.len() + others.len());
-    let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
+    let mut named = named.into_iter().peekable();
+    let mut others = others.into_iter().peekable();
     loop {
         let others_first = match (named.peek(), others.peek()) {
             (Some((_, Some(named), _)), Some((_, Some(other), _))) => other < named,

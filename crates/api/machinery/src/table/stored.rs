@@ -107,7 +107,8 @@ impl RowWriter {
 
 /// The fields that a path starts with. It reads nothing outside of the last one.
 fn leading_fields(path: &str) -> Vec<String> {
-    let (mut fields, mut rest) = (Vec::new(), steps_of(path));
+    let mut fields = Vec::new();
+    let mut rest = steps_of(path);
     while let Some((Step::Field(name), after)) = Step::parse(rest) {
         fields.push(name.into_owned());
         rest = after;
@@ -167,7 +168,8 @@ mod tests {
         });
         let stored = encode::stored_with(&object, r#"[{"fieldsV1":{"k:80":{},"k:443":{}},"manager":"m"}]"#)
             .expect("stored");
-        let (decoded, now) = (encode::parse(&stored, 7).expect("JSON"), Timestamp::UNIX_EPOCH);
+        let decoded = encode::parse(&stored, 7).expect("JSON");
+        let now = Timestamp::UNIX_EPOCH;
         let paths = [
             "",
             ".spec",
@@ -192,7 +194,8 @@ mod tests {
             Cell::Reading(&["spec.list.n"], |object, _| object["spec"]["list"][1]["n"].clone()),
         ];
         for cell in paths.map(|path| Cell::Path(path.into())).into_iter().chain(others) {
-            let (name, kind) = ("A".into(), "string".into());
+            let name = "A".into();
+            let kind = "string".into();
             let columns =
                 [Column { name, kind, format: "".into(), description: "".into(), priority: 0, cell }];
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {

@@ -191,8 +191,8 @@ mod tests {
 
     #[test]
     fn resource_claims_count_their_devices_by_class() {
-        let (gpu, nic) =
-            ("gpu.deviceclass.resource.k8s.io/devices", "nic.deviceclass.resource.k8s.io/devices");
+        let gpu = "gpu.deviceclass.resource.k8s.io/devices";
+        let nic = "nic.deviceclass.resource.k8s.io/devices";
         let count = "count/resourceclaims.resource.k8s.io";
         let exact = |class: &str, count: u32| json!({"deviceClassName": class, "allocationMode": "ExactCount", "count": count});
         let requests = json!([

@@ -51,7 +51,8 @@ impl Header {
     pub(crate) fn new(revision: Revision, node: &str, clock: &Clock) -> Header {
         let mut salt = [0; 16];
         Entropy::from_os().fill(&mut salt);
-        let (created, version) = (clock.now().as_second(), api_machinery::VERSION.to_owned());
+        let created = clock.now().as_second();
+        let version = api_machinery::VERSION.to_owned();
         Header { created, revision, version, node: node.to_owned(), files: 0, salt, iterations: 0 }
     }
 
@@ -106,7 +107,8 @@ pub(super) struct Cipher {
 impl Cipher {
     /// The cipher of the chunks. Its key depends on the whole header, which is thereby authenticated.
     pub(super) fn for_chunks(header: &[u8], iterations: u32, passphrase: &[u8]) -> Result<Cipher> {
-        let (iterations, mut key) = (NonZeroU32::new(iterations).context("no key derivation")?, [0; 32]);
+        let iterations = NonZeroU32::new(iterations).context("no key derivation")?;
+        let mut key = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, header, passphrase, &mut key);
         Cipher::new(&key)
     }

@@ -186,8 +186,9 @@ impl<'a> Reader<'a> {
             Some(passphrase) => Some(Cipher::for_chunks(json, header.iterations, passphrase)?),
             None => bail!("the snapshot is encrypted; pass --passphrase-file"),
         };
-        let (mut records, mut files, mut bytes) =
-            (Records { input, cipher, rest: Bytes::new() }, KeyFiles::new(), 0);
+        let mut records = Records { input, cipher, rest: Bytes::new() };
+        let mut files = KeyFiles::new();
+        let mut bytes = 0;
         for _ in 0..header.files {
             let (tag, name, contents) = records.next()?;
             ensure!(tag == format::FILE, damaged("a file is missing"));

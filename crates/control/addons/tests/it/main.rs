@@ -56,7 +56,8 @@ impl Server {
 impl Cluster {
     async fn new() -> Self {
         let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
-        let (clock, entropy) = (Clock::system(), Entropy::seeded(3));
+        let clock = Clock::system();
+        let entropy = Entropy::seeded(3);
         let dependencies = Dependencies {
             store: Arc::new(store),
             catalog: apiserver::catalog::Catalog::built_in(),
@@ -90,7 +91,8 @@ impl Cluster {
             traefik_image: traefik_image.map(str::to_owned),
             resync_interval: Duration::from_millis(200),
         };
-        let (shutdown, mut task) = (CancellationToken::new(), JoinSet::new());
+        let shutdown = CancellationToken::new();
+        let mut task = JoinSet::new();
         let context = Context {
             client: self.client.clone(),
             clock: Clock::system(),
@@ -306,7 +308,8 @@ async fn of_several_servers_the_newest_file_counts() {
     cluster.write("two/other.yaml", &maps(&["only-two"], "a"));
     write("one/shared.yaml", maps(&["shared", "old"], "old"), 1);
     write("two/shared.yaml", maps(&["shared", "old"], "old"), 2);
-    let (_one, two) = (cluster.start("one", &[], None), cluster.start("two", &[], None));
+    let _one = cluster.start("one", &[], None);
+    let two = cluster.start("two", &[], None);
     for (name, value) in [("only-one", "a"), ("only-two", "a"), ("old", "old")] {
         cluster.map_becomes(name, value).await;
     }

@@ -209,7 +209,8 @@ fn health_check(
         ("HealthyThresholdCount", threshold("healthcheck-healthy-threshold", 5)?),
         ("UnhealthyThresholdCount", threshold("healthcheck-unhealthy-threshold", 2)?),
     ];
-    let (path, codes) = (annotation(spec, "healthcheck-path"), annotation(spec, "healthcheck-success-codes"));
+    let path = annotation(spec, "healthcheck-path");
+    let codes = annotation(spec, "healthcheck-success-codes");
     if protocol != "TCP" {
         let default_path = if spec.health_check_port.is_some() { "/healthz" } else { "/" };
         check.push(("HealthCheckPath", path.unwrap_or(default_path).to_owned()));

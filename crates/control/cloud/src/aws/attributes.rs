@@ -29,8 +29,8 @@ impl Aws {
         arn: &str,
         desired: &Pairs,
     ) -> ProviderResult<()> {
-        let (action, resource) =
-            (format!("Describe{kind}Attributes"), Parameters::default().with(format!("{kind}Arn"), arn));
+        let action = format!("Describe{kind}Attributes");
+        let resource = Parameters::default().with(format!("{kind}Arn"), arn);
         let current = call_and_read(&self.client, &self.elb, &action, &resource, |root| {
             read_pairs(items(root, &[&format!("{action}Result"), "Attributes"]))
         });

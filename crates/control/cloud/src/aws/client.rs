@@ -164,7 +164,8 @@ impl Client {
         (sent, token): (&str, &[&str]),
         mut each: impl FnMut(roxmltree::Node<'_, '_>) -> Vec<T>,
     ) -> Result<Vec<T>, RequestError> {
-        let (mut all, mut next) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut next = String::new();
         // Limit the pages: an incomplete list must not be acted on.
         for _ in 0..1000 {
             let page = match next.as_str() {

@@ -106,7 +106,8 @@ impl CredentialChain {
             role.into_iter().fold(Parameters::default(), |all, (name, value)| all.with(name, value));
         let attempt = || send(&self.session, &sts, action, &parameters, caller);
         let response = retry(&self.session.environment.entropy, true, attempt).await.map_err(unavailable)?;
-        let (document, result) = (xml::parse(&response)?, format!("{action}Result"));
+        let document = xml::parse(&response)?;
+        let result = format!("{action}Result");
         read(action, &|name| xml::text(document.root_element(), &[&result, "Credentials", name]).to_owned())
     }
 

@@ -66,9 +66,10 @@ impl Aws {
             let serves = |desired: &PortSettings| {
                 desired.port.port == listener.port && desired.listener_protocol == listener.protocol
             };
-            match settings.ports.iter().any(serves) {
-                true => existing.push(listener),
-                false => self.delete_listener(&listener).await?,
+            if settings.ports.iter().any(serves) {
+                existing.push(listener)
+            } else {
+                self.delete_listener(&listener).await?
             }
         }
         for (desired, group) in settings.ports.iter().zip(groups) {

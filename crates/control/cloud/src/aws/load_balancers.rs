@@ -237,7 +237,8 @@ impl LoadBalancers for Aws {
             self.update_access(&name, balancer, spec).await?;
         }
         check_ports(&spec.ports)?;
-        let (settings, is_new) = (Settings::of(spec)?, existing.is_none());
+        let settings = Settings::of(spec)?;
+        let is_new = existing.is_none();
         let balancer = match existing {
             Some(balancer) => balancer,
             None => self.create_balancer(&name, spec, &settings).await?,
@@ -286,9 +287,10 @@ impl LoadBalancers for Aws {
             self.delete_target_group(&group.arn).await?;
         }
         // Verify the deletion: the finalizer is removed next, and nothing would check again.
-        match self.balancers(&name).await?.is_empty() {
-            false => Err(ProviderError::Transient(format!("load balancer {name} is not deleted yet"))),
-            true => self.delete_security_group(&name).await,
+        if self.balancers(&name).await?.is_empty() {
+            self.delete_security_group(&name).await
+        } else {
+            Err(ProviderError::Transient(format!("load balancer {name} is not deleted yet")))
         }
     }
 }

@@ -90,7 +90,8 @@ impl Aws {
         if config.vpc.is_empty() {
             config.vpc = session.discover_vpc().await?;
         }
-        let (client, clock) = (Client::new(session)?, environment.clock.clone());
+        let client = Client::new(session)?;
+        let clock = environment.clock.clone();
         Ok(Self {
             client,
             ec2,

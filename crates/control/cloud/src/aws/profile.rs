@@ -70,7 +70,8 @@ pub fn parse(text: &str) -> BTreeMap<String, Profile> {
     // The indentation of the last setting without a value.
     let mut parent: Option<usize> = None;
     for raw in text.trim_start_matches('\u{feff}').lines() {
-        let (line, indentation) = (raw.trim(), raw.len() - raw.trim_start().len());
+        let line = raw.trim();
+        let indentation = raw.len() - raw.trim_start().len();
         if line.is_empty()
             || line.starts_with(['#', ';'])
             || parent.is_some_and(|parent| indentation > parent)
@@ -83,7 +84,9 @@ pub fn parse(text: &str) -> BTreeMap<String, Profile> {
         } else if let (Some((key, value)), Some(settings)) = (line.split_once(['=', ':']), section.as_mut()) {
             match value.trim() {
                 "" => parent = Some(indentation),
-                value => drop(settings.insert(key.trim().to_ascii_lowercase(), value.to_owned())),
+                value => {
+                    settings.insert(key.trim().to_ascii_lowercase(), value.to_owned());
+                }
             }
         }
     }

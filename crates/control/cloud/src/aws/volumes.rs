@@ -167,7 +167,8 @@ impl Volumes for Aws {
         let mut found = self.by_name(&spec.name).await?;
         if let Some(found) = found.pop() {
             if found.volume.gibibytes < spec.gibibytes {
-                let (handle, size) = (&found.volume.handle, found.volume.gibibytes);
+                let handle = &found.volume.handle;
+                let size = found.volume.gibibytes;
                 let what = format!("the existing volume {handle} of this PVC has only {size} GiB");
                 return Err(ProviderError::Permanent(what));
             }

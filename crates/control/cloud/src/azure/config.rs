@@ -111,8 +111,8 @@ impl Layout {
         cluster: &str,
         mut tags: Map<String, Value>,
     ) -> Result<Self, SettingError> {
-        let (subscription, group) =
-            (settings.required_name("subscriptionId")?, settings.required_name("resourceGroup")?);
+        let subscription = settings.required_name("subscriptionId")?;
+        let group = settings.required_name("resourceGroup")?;
         let location =
             settings.text("location").ok_or_else(|| SettingError::new("location", "is required"))?;
         let named = settings.name("loadBalancerName")?;
@@ -160,7 +160,8 @@ impl Layout {
 /// The settings, and `tagsMap`. Generated files list many keys that are false, zero or empty, which count as unset.
 fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
     let invalid = |what: &dyn std::fmt::Display| SettingError::new("azure.json", what);
-    let (mut settings, mut tags) = (Settings::default(), Map::new());
+    let mut settings = Settings::default();
+    let mut tags = Map::new();
     // JSON may be indented with tabs, which YAML forbids.
     let fields = match serde_json::from_str::<Value>(file)
         .or_else(|_| yaml::from_str(file))

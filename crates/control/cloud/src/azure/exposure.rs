@@ -77,7 +77,8 @@ fn has_own_address(spec: &LoadBalancerSpec) -> bool {
 impl Clients {
     /// Never fails: what is invalid admits no client.
     pub(super) fn of(spec: &LoadBalancerSpec) -> Self {
-        let (ranges, mut service_tags) = (ranges(spec), list(spec, ALLOWED_TAGS));
+        let ranges = ranges(spec);
+        let mut service_tags = list(spec, ALLOWED_TAGS);
         let is_restricted = !ranges.is_empty() || !service_tags.is_empty();
         service_tags.retain(|tag| is_name(tag));
         service_tags.truncate(MAX_SERVICE_TAGS);

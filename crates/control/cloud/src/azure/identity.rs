@@ -51,8 +51,8 @@ impl AzureIdentity {
                 )
             })
         };
-        let (tenant, client_id) =
-            (setting("tenantId", "AZURE_TENANT_ID"), setting("aadClientId", "AZURE_CLIENT_ID"));
+        let tenant = setting("tenantId", "AZURE_TENANT_ID");
+        let client_id = setting("aadClientId", "AZURE_CLIENT_ID");
         let secret = setting("aadClientSecret", "AZURE_CLIENT_SECRET");
         let token_file = setting("aadFederatedTokenFile", "AZURE_FEDERATED_TOKEN_FILE");
         if is_managed && !is_federated {

@@ -89,7 +89,8 @@ impl Azure {
     }
 
     pub(super) async fn list_all(&self, collection: &str) -> ProviderResult<Vec<Value>> {
-        let (mut items, mut path) = (Vec::new(), versioned(collection));
+        let mut items = Vec::new();
+        let mut path = versioned(collection);
         for _ in 0..MAX_PAGES {
             let page = self.client.send(&Call::new(Method::GET, &path, None)).await?.into_body();
             if !page["value"].is_array() {

@@ -40,7 +40,8 @@ impl Azure {
 #[async_trait]
 impl Routes for Azure {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
-        let (routes, machines) = (self.table_routes().await?, self.machines_by_address().await?);
+        let routes = self.table_routes().await?;
+        let machines = self.machines_by_address().await?;
         let describe = |route: &Value| {
             let machine = machines.get(route.text("/properties/nextHopIpAddress"));
             Route {
@@ -74,7 +75,8 @@ impl Routes for Azure {
         let wanted = json!({"properties": {
             "addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": address,
         }});
-        let (routes, name) = (self.table_routes().await?, self.route_name(&route.cidr));
+        let routes = self.table_routes().await?;
+        let name = self.route_name(&route.cidr);
         let is_other = |found: &&Value| {
             found.text("/properties/addressPrefix") == route.cidr && found.text("/name") != name
         };

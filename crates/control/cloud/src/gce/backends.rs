@@ -67,7 +67,8 @@ impl Gce {
 
     async fn set_endpoints(&self, group: &str, instances: &[String]) -> ProviderResult<()> {
         let listed = self.list_all(&format!("{group}/listNetworkEndpoints"), "").await?;
-        let (mut missing, mut stale) = (instances.to_vec(), Vec::new());
+        let mut missing = instances.to_vec();
+        let mut stale = Vec::new();
         for endpoint in listed.iter().map(|item| &item["networkEndpoint"]) {
             let name = last_segment(endpoint.text("/instance"));
             missing.retain(|instance| instance != name);

@@ -35,7 +35,8 @@ impl Gce {
     pub(super) async fn list_all(&self, path: &str, filter: &str) -> ProviderResult<Vec<Value>> {
         let kind = last_segment(path);
         let method = if kind == "listNetworkEndpoints" { Method::POST } else { Method::GET };
-        let (mut items, mut token) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut token = String::new();
         for _ in 0..MAX_PAGES {
             let mut query = vec![("maxResults", "500"), ("filter", filter), ("pageToken", token.as_str())];
             query.retain(|(_, value)| !value.is_empty());

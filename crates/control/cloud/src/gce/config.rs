@@ -82,7 +82,8 @@ impl Config {
         let variable = environment.var("GOOGLE_APPLICATION_CREDENTIALS").map(str::to_owned);
         let identity = GoogleIdentity::new(settings.text("credentials-file").or(variable), &metadata)?;
 
-        let (project, zone) = (settings.name("project-id")?, settings.name("local-zone")?);
+        let project = settings.name("project-id")?;
+        let zone = settings.name("local-zone")?;
         let mut network_project = settings.name("network-project-id")?;
         let network = name_or_url(&mut settings, "network-name", &mut network_project)?;
         let subnetwork_name = name_or_url(&mut settings, "subnetwork-name", &mut network_project)?;

@@ -48,7 +48,8 @@ impl<'a> Balancer<'a> {
     }
 
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
-        let (gce, owner) = (self.gce, (self.prefix.as_str(), self.mark.as_str()));
+        let gce = self.gce;
+        let owner = (self.prefix.as_str(), self.mark.as_str());
         // This comes before validation, so that a Service that has become internal does not stay public.
         for protocol in PROTOCOLS {
             if let Some(service) = gce.get_own(&self.regional("backendServices", protocol)).await?
@@ -148,7 +149,8 @@ impl<'a> Balancer<'a> {
         exposure: &Exposure<'_>,
         address: &Value,
     ) -> ProviderResult<()> {
-        let (gce, is_internal) = (self.gce, exposure.is_internal);
+        let gce = self.gce;
+        let is_internal = exposure.is_internal;
         let mut rule = json!({
             "name": self.name(protocol), "description": self.mark, "loadBalancingScheme": scheme(spec),
             "IPAddress": address["address"], "IPProtocol": protocol,
@@ -186,7 +188,8 @@ impl<'a> Balancer<'a> {
     }
 
     async fn delete(&self) -> ProviderResult<()> {
-        let (gce, location) = (self.gce, &self.gce.location);
+        let gce = self.gce;
+        let location = &self.gce.location;
         gce.finish_operations(&location.project, &self.prefix).await?;
         if location.network_project != location.project {
             gce.finish_operations(&location.network_project, &self.prefix).await?;

@@ -64,7 +64,8 @@ impl Routes for Gce {
                 // Routes cannot be changed.
                 self.remove_found(&found).await?;
             } else if found.number("/priority") <= PRIORITY && !is_blackhole(&found) {
-                let (name, cidr) = (found.text("/name"), &route.cidr);
+                let name = found.text("/name");
+                let cidr = &route.cidr;
                 return Err(ProviderError::Permanent(format!(
                     "the route {name} already leads {cidr} elsewhere"
                 )));

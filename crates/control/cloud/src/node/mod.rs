@@ -54,7 +54,9 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-controller", None),
     });
-    let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
+    let tasks = context.tasks.clone();
+    let shutdown = context.shutdown.clone();
+    let nodes = informers.nodes.clone();
     start_when_synced(context, async move { nodes.synced().await }, move || {
         controller::run(&tasks, shutdown, "cloud-node", queue, WORKERS, move |name: String| {
             let controller = controller.clone();

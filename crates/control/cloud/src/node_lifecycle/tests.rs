@@ -46,10 +46,8 @@ fn the_taint_comes_and_goes_and_others_stay() {
         }
         other => panic!("{other:?}"),
     };
-    let (own, off) = (
-        json!({"key": "own", "effect": "NoSchedule"}),
-        json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}),
-    );
+    let own = json!({"key": "own", "effect": "NoSchedule"});
+    let off = json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"});
     assert_eq!(taints(plan(&node("Unknown", &["own"]), InstanceState::Off, false)), json!([own, off]));
     let marked = node("Unknown", &["own", SHUTDOWN_TAINT]);
     assert_eq!(plan(&marked, InstanceState::Off, false), Action::LookAgain);

@@ -66,7 +66,8 @@ impl RestClient {
         identity: Box<dyn Identity>,
         environment: &Environment,
     ) -> Self {
-        let (clock, entropy) = (environment.clock.clone(), environment.entropy.clone());
+        let clock = environment.clock.clone();
+        let entropy = environment.entropy.clone();
         Self { http, endpoint, identity, tokens: CredentialCache::new(clock.clone()), clock, entropy }
     }
 
@@ -105,7 +106,8 @@ impl RestClient {
         path: &str,
         is_done: fn(&Response<Value>) -> bool,
     ) -> ProviderResult<Value> {
-        let (call, deadline) = (Call::new(Method::GET, path, None), Instant::now() + OPERATION_TIMEOUT);
+        let call = Call::new(Method::GET, path, None);
+        let deadline = Instant::now() + OPERATION_TIMEOUT;
         let mut polls = 0;
         loop {
             let delay = match self.send(&call).await.map_err(ProviderError::from) {

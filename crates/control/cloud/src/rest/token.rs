@@ -40,7 +40,8 @@ pub(crate) async fn fetch(
     let request = request.body(Bytes::from(body.unwrap_or_default()));
     let request = request.map_err(|error| ProviderError::Unauthenticated(format!("{operation}: {error}")))?;
     let response = http.send(operation, request).await?;
-    let (status, text) = (response.status(), String::from_utf8_lossy(response.body()));
+    let status = response.status();
+    let text = String::from_utf8_lossy(response.body());
     if status.is_success() {
         return Ok(text.into_owned());
     }
@@ -73,7 +74,8 @@ pub(crate) async fn grant(
 
 /// Reads an OAuth 2.0 token response, or that of Google's `generateAccessToken`.
 pub(crate) fn parse(response: &str, clock: &Clock) -> ProviderResult<Expiring<String>> {
-    let (body, now) = (serde_json::from_str::<Value>(response).unwrap_or_default(), clock.now());
+    let body = serde_json::from_str::<Value>(response).unwrap_or_default();
+    let now = clock.now();
     let Some(token) = body["access_token"].as_str().or(body["accessToken"].as_str()) else {
         return Err(ProviderError::Unauthenticated(
             "the token endpoint's response has no access token".to_owned(),

@@ -73,9 +73,10 @@ pub(super) fn condition(node: &Node, available: bool, now: Timestamp) -> Option<
     if is_available(node) == Some(available) {
         return None;
     }
-    let (status, reason, message) = match available {
-        true => ("False", "RouteCreated", "RouteController created a route"),
-        false => ("True", "NoRouteCreated", "RouteController failed to create a route"),
+    let (status, reason, message) = if available {
+        ("False", "RouteCreated", "RouteController created a route")
+    } else {
+        ("True", "NoRouteCreated", "RouteController failed to create a route")
     };
     let now = api_machinery::clock::rfc3339(now);
     Some(json!({"status": {"conditions": [{

@@ -63,7 +63,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         waiting.services.synced().await;
         waiting.nodes.synced().await;
     };
-    let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
+    let tasks = context.tasks.clone();
+    let shutdown = context.shutdown.clone();
     start_when_synced(context, synced, move || {
         if let Some(balancers) = controller.provider.load_balancers() {
             let held = controller.services.list();
@@ -80,7 +81,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
-    let (keys, services) = (queue.clone(), informers.services.clone());
+    let keys = queue.clone();
+    let services = informers.services.clone();
     informers.services.on_change(move |change: Change<'_, Service>| {
         // An address was released, and another Service may be waiting for one.
         let has = |service: &Arc<Service>| plan::held(service).is_some();
@@ -94,7 +96,8 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
-    let (keys, services) = (queue.clone(), informers.services.clone());
+    let keys = queue.clone();
+    let services = informers.services.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let is_target_changed = change.old.and_then(plan::target) != change.new.and_then(plan::target);
         let relabelled =
@@ -244,10 +247,12 @@ impl Controller {
         status: bool,
     ) -> Result<Option<Service>, ReconcileError> {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &key.namespace);
-        let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
-        let written = match status {
-            true => api.patch_status(&key.name, &parameters, &change).await,
-            false => api.patch(&key.name, &parameters, &change).await,
+        let parameters = PatchParams::default();
+        let change = Patch::Merge(change);
+        let written = if status {
+            api.patch_status(&key.name, &parameters, &change).await
+        } else {
+            api.patch(&key.name, &parameters, &change).await
         };
         match written {
             Ok(service) => {

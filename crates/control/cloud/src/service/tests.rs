@@ -54,7 +54,8 @@ fn which_services_get_a_load_balancer() {
 
 #[test]
 fn only_changed_specs_are_applied() {
-    let (plain, one) = (service(&json!({})), [node(&json!({}))]);
+    let plain = service(&json!({}));
+    let one = [node(&json!({}))];
     let before = applied(&plain, &one);
     assert_eq!(before.nodes.len(), 1);
     let step = |changes: Value, nodes: &[Arc<Node>]| match plan(&service(&changes), nodes, Some(&before)) {

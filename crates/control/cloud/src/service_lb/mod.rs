@@ -128,7 +128,8 @@ impl Controller {
             .filter(|service| why_off.is_none() && status::is_managed(service))
             .collect();
         let mut assignments = self.assignments(&managed, &services).await;
-        let (mut before, mut succeeded) = (std::mem::take(&mut self.problems), true);
+        let mut before = std::mem::take(&mut self.problems);
+        let mut succeeded = true;
         for service in services {
             let assignment = assignments.remove(&ObjectKey::of(service));
             let (patch, problem) = match assignment {
@@ -229,7 +230,8 @@ async fn follow_nodes(
     services: &Informer<Service>,
     changed: &Arc<Notify>,
 ) -> (Informer<Node>, Index<EndpointSlice>) {
-    let (nodes, slices): (Informer<Node>, Informer<EndpointSlice>) = (follow(context), follow(context));
+    let nodes: Informer<Node> = follow(context);
+    let slices: Informer<EndpointSlice> = follow(context);
     let notify = changed.clone();
     nodes.on_change(move |change: Change<'_, Node>| {
         if change.old.map(|node| NodeFacts::of(node)) != change.new.map(|node| NodeFacts::of(node)) {
@@ -238,7 +240,8 @@ async fn follow_nodes(
     });
     let by_service =
         slices.index(|slice: &EndpointSlice| owner(slice).iter().map(ToString::to_string).collect());
-    let (notify, services) = (changed.clone(), services.clone());
+    let notify = changed.clone();
+    let services = services.clone();
     slices.on_change(move |change: Change<'_, EndpointSlice>| {
         let owners = [change.old, change.new].into_iter().flatten().filter_map(|slice| owner(slice));
         if owners.filter_map(|key| services.get(&key)).any(|service| status::is_load_balancer(&service)) {

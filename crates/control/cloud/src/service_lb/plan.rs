@@ -223,11 +223,10 @@ impl<'a> Request<'a> {
             let external = matching(|node| &node.external);
             addresses.extend(if external.is_empty() { matching(|node| &node.internal) } else { external });
         }
-        match addresses.is_empty() {
-            true => {
-                Err(format!("no eligible node has an {} address other than loopback", families.join(" or ")))
-            }
-            false => Ok(addresses),
+        if addresses.is_empty() {
+            Err(format!("no eligible node has an {} address other than loopback", families.join(" or ")))
+        } else {
+            Ok(addresses)
         }
     }
 }

@@ -123,10 +123,12 @@ impl Controller {
         status: bool,
     ) -> Result<(), ReconcileError> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
-        let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
-        let written = match status {
-            true => api.patch_status(&key.name, &parameters, &change).await,
-            false => api.patch(&key.name, &parameters, &change).await,
+        let parameters = PatchParams::default();
+        let change = Patch::Merge(change);
+        let written = if status {
+            api.patch_status(&key.name, &parameters, &change).await
+        } else {
+            api.patch(&key.name, &parameters, &change).await
         };
         match written {
             Err(error) if !is_not_found(&error) => Err(error.into()),

@@ -189,10 +189,12 @@ impl Controller {
 
     async fn patch_claim(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
-        let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
-        let written = match status {
-            true => api.patch_status(&key.name, &parameters, &change).await,
-            false => api.patch(&key.name, &parameters, &change).await,
+        let parameters = PatchParams::default();
+        let change = Patch::Merge(change);
+        let written = if status {
+            api.patch_status(&key.name, &parameters, &change).await
+        } else {
+            api.patch(&key.name, &parameters, &change).await
         };
         match written {
             Ok(claim) => self.claim_writes.note(key.clone(), claim.metadata.resource_version.as_deref()),
@@ -209,10 +211,12 @@ impl Controller {
         status: bool,
     ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
-        let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
-        let written = match status {
-            true => api.patch_status(&key.name, &parameters, &change).await,
-            false => api.patch(&key.name, &parameters, &change).await,
+        let parameters = PatchParams::default();
+        let change = Patch::Merge(change);
+        let written = if status {
+            api.patch_status(&key.name, &parameters, &change).await
+        } else {
+            api.patch(&key.name, &parameters, &change).await
         };
         match written {
             Ok(volume) => self.volume_writes.note(key.clone(), volume.metadata.resource_version.as_deref()),

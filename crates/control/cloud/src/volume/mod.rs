@@ -83,7 +83,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     controller.wake(&queues);
     let waiting = controller.clone();
     let synced = async move { waiting.synced().await };
-    let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
+    let tasks = context.tasks.clone();
+    let shutdown = context.shutdown.clone();
     start_when_synced(context, synced, move || {
         // Each kind of key with the reconciler that understands it.
         macro_rules! run {
@@ -129,7 +130,8 @@ impl Controller {
                 keys.released.add(volume);
             }
         });
-        let (keys, provisioner) = (queues.clone(), self.provisioner);
+        let keys = queues.clone();
+        let provisioner = self.provisioner;
         self.volumes.on_change(move |change: Change<'_, PersistentVolume>| {
             let volume = change.latest();
             if plan::csi_handle(volume, provisioner).is_some() {
@@ -137,7 +139,8 @@ impl Controller {
                 keys.claims.add(plan::claim_of(volume));
             }
         });
-        let (keys, it) = (queues.clone(), Arc::downgrade(self));
+        let keys = queues.clone();
+        let it = Arc::downgrade(self);
         self.classes.on_change(move |_| {
             let Some(it) = it.upgrade() else { return };
             for claim in it.claims.list().iter().filter(|claim| plan::volume_of(claim).is_none()) {
@@ -148,7 +151,8 @@ impl Controller {
     }
 
     fn wake_attaching(self: &Arc<Self>, queues: &Queues) {
-        let (keys, provisioner) = (queues.clone(), self.provisioner);
+        let keys = queues.clone();
+        let provisioner = self.provisioner;
         self.attachments.on_change(move |change: Change<'_, VolumeAttachment>| {
             let attachment = change.latest();
             // A recorded error must not cut the backoff short.
@@ -169,7 +173,8 @@ impl Controller {
                 }
             }
         });
-        let (keys, it) = (queues.clone(), Arc::downgrade(self));
+        let keys = queues.clone();
+        let it = Arc::downgrade(self);
         self.nodes.on_change(move |change: Change<'_, Node>| {
             let concerns = |node: &Arc<Node>| crate::node::plan::provider_id(node).map(str::to_owned);
             let Some(it) = it.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))

@@ -222,7 +222,8 @@ pub(super) fn persistent_volume(
     provisioner: &str,
     made: &Volume,
 ) -> Value {
-    let (spec, metadata) = (claim.spec.clone().unwrap_or_default(), &claim.metadata);
+    let spec = claim.spec.clone().unwrap_or_default();
+    let metadata = &claim.metadata;
     let file_system = FILE_SYSTEM_PARAMETERS.iter().find_map(|name| class.parameters.as_ref()?.get(*name));
     let in_zone = json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [made.zone]}]});
     let affinity = (!made.zone.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": [in_zone]}}));

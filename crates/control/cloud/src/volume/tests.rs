@@ -38,7 +38,8 @@ fn the_next_step_of_a_pvc() {
         Ok(other) => format!("{other:?}"),
         Err(error) => error.to_string(),
     };
-    let (now, later) = (json!({}), json!({"volumeBindingMode": "WaitForFirstConsumer"}));
+    let now = json!({});
+    let later = json!({"volumeBindingMode": "WaitForFirstConsumer"});
     let leaves = json!({"metadata": {"deletionTimestamp": "2026-03-01T12:00:00Z"}});
     let selected = json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": "n1"}}});
     assert_eq!(step(json!({}), &now, None), "pvc-u1 2Gi None");

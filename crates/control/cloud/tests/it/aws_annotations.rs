@@ -23,8 +23,8 @@ async fn described(moto: &Moto) -> Vec<String> {
     let with = |name: &str, arn: &str| Parameters::default().with(name, arn);
     let balancers = moto.elb("DescribeLoadBalancers", Parameters::default()).await;
     let groups = moto.elb("DescribeTargetGroups", Parameters::default()).await;
-    let (balancer, group) =
-        (values(&balancers, "LoadBalancerArn").remove(0), values(&groups, "TargetGroupArn").remove(0));
+    let balancer = values(&balancers, "LoadBalancerArn").remove(0);
+    let group = values(&groups, "TargetGroupArn").remove(0);
     let listeners = moto.elb("DescribeListeners", with("LoadBalancerArn", &balancer)).await;
     let mut responses = vec![
         moto.elb("DescribeLoadBalancerAttributes", with("LoadBalancerArn", &balancer)).await,
@@ -82,8 +82,8 @@ async fn annotations_are_applied_undone_and_validated() {
     annotated.client_affinity = true;
     assert_eq!(aws.warnings(&annotated), [""; 0]);
     aws.ensure(&annotated).await.expect("changed in place");
-    let (second_certificate, subnet) =
-        (format!("CertificateArn={CERTIFICATE}b"), format!("SubnetId={}", subnets[2]));
+    let second_certificate = format!("CertificateArn={CERTIFICATE}b");
+    let subnet = format!("SubnetId={}", subnets[2]);
     let switches = ["load_balancing.cross_zone", "access_logs.s3", "proxy_protocol_v2", "stickiness"];
     let [on, off] = [true, false].map(|value| switches.map(|switch| format!("{switch}.enabled={value}")));
     assert_described(&moto, &on.each_ref().map(String::as_str)).await;

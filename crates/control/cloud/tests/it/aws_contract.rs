@@ -52,7 +52,8 @@ impl TestCloud for SimulatedAws {
     }
 
     async fn resources(&self) -> BTreeSet<String> {
-        let (moto, all) = (&self.moto, Parameters::default);
+        let moto = &self.moto;
+        let all = Parameters::default;
         let mut found = values(&moto.elb("DescribeLoadBalancers", all()).await, "LoadBalancerArn");
         for arn in found.clone() {
             let listeners = moto.elb("DescribeListeners", all().with("LoadBalancerArn", arn)).await;

@@ -69,14 +69,14 @@ fn query(state: &mut State, request: &Request<Bytes>) -> Response<Bytes> {
         body.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap_or("")
     };
     let scope: Vec<&str> = header(request, "authorization").split(['=', '/']).collect();
-    let (action, key) = (field("Action"), scope.get(1).copied().unwrap_or_default());
+    let action = field("Action");
+    let key = scope.get(1).copied().unwrap_or_default();
     if action == "DescribeInstances" {
         state.callers.push(format!("{key} {} {}", scope[3], header(request, "x-amz-security-token")));
-        return match key == state.revoked {
-            true => response(400, error("RequestExpired")),
-            false => {
-                response(200, "<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>")
-            }
+        return if key == state.revoked {
+            response(400, error("RequestExpired"))
+        } else {
+            response(200, "<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>")
         };
     }
     let key = format!("{}({key}{}{})", field("RoleArn"), field("WebIdentityToken"), field("ExternalId"));
@@ -121,7 +121,8 @@ impl Account {
 
     /// A provider without `--cloud-config`.
     async fn provider(&self, variables: &[(&str, &str)]) -> Result<Aws, String> {
-        let (url, home) = (self.server.url.as_str(), self.home.path().to_str().expect("UTF-8"));
+        let url = self.server.url.as_str();
+        let home = self.home.path().to_str().expect("UTF-8");
         let common = [("HOME", home), ("AWS_ENDPOINT_URL", url), ("AWS_EC2_METADATA_SERVICE_ENDPOINT", url)];
         let environment = environment(&[&common[..], variables].concat());
         Aws::new(AwsConfig::default(), "test", &environment).await.map_err(|error| error.to_string())
@@ -170,7 +171,8 @@ async fn sources_are_tried_in_the_order_of_the_sdks() {
     let account = Account::start().await;
     account.write("config", CONFIG);
     account.write("credentials", "[plain]\naws_access_key_id = file\naws_secret_access_key = s\n");
-    let (token, url) = (account.write("token", "token\n"), format!("{}/container", account.server.url));
+    let token = account.write("token", "token\n");
+    let url = format!("{}/container", account.server.url);
     let profile = |name| vec![("AWS_PROFILE", name)];
     let keys =
         vec![("AWS_ACCESS_KEY_ID", "env"), ("AWS_SECRET_ACCESS_KEY", "s"), ("AWS_REGION", "us-east-2")];

@@ -103,8 +103,8 @@ async fn every_identity_gets_a_token() {
 async fn machines_are_described_and_routed_to() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
-    let (single, member) =
-        (fake.node(&*provider, json!([""])).await, fake.node(&*provider, json!(["3", true])).await);
+    let single = fake.node(&*provider, json!([""])).await;
+    let member = fake.node(&*provider, json!(["3", true])).await;
     for (node, path, zone, size) in [
         (&single, "virtualMachines/node-", "2", "Standard_D2s_v3"),
         (&member, "virtualMachineScaleSets/pool/virtualMachines/", "westeurope-3", "Standard_D4s_v5"),
@@ -139,7 +139,8 @@ async fn services_share_a_load_balancer_with_each_other_and_with_the_user() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
     let nodes = [fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["2", true])).await];
-    let (mut web, mut dns) = (service("web", &nodes), service("dns", &nodes));
+    let mut web = service("web", &nodes);
+    let mut dns = service("dns", &nodes);
     dns.ports = ports(&[("TCP", 80), ("UDP", 53)]);
     let (address, other) = tokio::join!(ensure(&*provider, &web), ensure(&*provider, &dns));
     assert_ne!(address.clone().expect("created"), other.expect("created"));
@@ -253,7 +254,8 @@ async fn requested_addresses_are_used_and_only_own_ones_deleted() {
     let provider = fake.configured("").await;
     let users = format!("{NETWORK}/publicIPAddresses/users").replace("Shop", "Addresses");
     fake.call("store", json!([users, {"properties": {"ipAddress": "203.0.113.250"}}]));
-    let (before, mut spec) = (fake.resources().await, service("web", &[]));
+    let before = fake.resources().await;
+    let mut spec = service("web", &[]);
     let own = ensure(&*provider, &spec).await.expect("created");
     annotate(&mut spec, &[("dns-label-name", "shop")]);
     assert_eq!(ensure(&*provider, &spec).await, Ok(own.clone()));
@@ -335,8 +337,8 @@ async fn attaching_keeps_the_other_disks_of_a_machine() {
     let Some(fake) = Fake::start("azure").await else { return };
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
-    let (single, member) =
-        (fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["1", true])).await);
+    let single = fake.node(&*provider, json!([])).await;
+    let member = fake.node(&*provider, json!(["1", true])).await;
     let handle =
         done(volumes.create(&volume("pvc-1", "westeurope-1", &[("cachingMode", "ReadOnly")])).await).handle;
     let foreign = fake.add_foreign_volume().await;

@@ -36,7 +36,8 @@ impl Cluster {
     pub async fn start(provider: Arc<dyn Provider>) -> Self {
         let disk = SimDisk::new(1);
         let store = EmbeddedStore::open(Arc::new(disk), Options::simulated(1)).expect("a store");
-        let (clock, entropy) = (Clock::system(), Entropy::seeded(3));
+        let clock = Clock::system();
+        let entropy = Entropy::seeded(3);
         let dependencies = Dependencies {
             store: Arc::new(store),
             catalog: apiserver::catalog::Catalog::built_in(),

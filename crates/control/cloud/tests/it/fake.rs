@@ -39,7 +39,8 @@ impl Program {
 
     /// It blocks, so that a client that crashes cannot interrupt it.
     fn call(&self, name: &str, arguments: Value) -> Value {
-        let (mut process, mut line) = (self.lock(), String::new());
+        let mut process = self.lock();
+        let mut line = String::new();
         let message = format!("{}\n", json!({"call": name, "arguments": arguments}));
         process.child.stdin.as_mut().expect("piped").write_all(message.as_bytes()).expect("the fake runs");
         process.output.read_line(&mut line).expect("the fake runs");
@@ -70,7 +71,8 @@ impl Program {
             .iter()
             .map(|(name, value)| (name.as_str(), value.to_str().expect("text")))
             .collect();
-        let (method, path) = (request.method().as_str(), request.uri().path());
+        let method = request.method().as_str();
+        let path = request.uri().path();
         let arguments =
             json!([method, request.uri().to_string(), headers, String::from_utf8_lossy(request.body())]);
         let handle = async { self.respond("http", arguments) };
@@ -134,7 +136,8 @@ impl Fake {
         let output = BufReader::new(child.stdout.take().expect("piped"));
         let program = Program(Arc::new(Mutex::new(Process { child, output, violations: Vec::new() })));
         let faults = Arc::new(Faults::default());
-        let (serving, injected) = (program.clone(), faults.clone());
+        let serving = program.clone();
+        let injected = faults.clone();
         let server = Server::start(move |request| serving.clone().serve(injected.clone(), request)).await;
         Some(Self { vendor, program, faults, server, elsewhere, stray_requests })
     }

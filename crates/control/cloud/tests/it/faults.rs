@@ -45,7 +45,8 @@ async fn a_load_balancer_is_created_updated_and_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
-    let (one, two) = (moto.run_instance().await, moto.run_instance().await);
+    let one = moto.run_instance().await;
+    let two = moto.run_instance().await;
     let wanted = spec("u1", &[("TCP", 80, 30080), ("UDP", 53, 30053)], &[&one]);
     let refused = aws.ensure(&wanted).await.expect_err("no subnets");
     assert!(refused.to_string().ends_with("is tagged kubernetes.io/role/elb"), "{refused}");
@@ -359,7 +360,8 @@ async fn routes_are_created_moved_and_deleted() {
     let provider =
         moto.provider_with(cloud::aws::AwsConfig { route_table: Some(table), ..moto.config() }).await;
     let aws: &dyn Routes = &provider;
-    let (one, two) = (moto.run_instance().await, moto.run_instance().await);
+    let one = moto.run_instance().await;
+    let two = moto.run_instance().await;
     let to = |machine: &str| Route {
         provider_id: format!("aws:///{machine}"),
         cidr: "10.42.1.0/24".to_owned(),

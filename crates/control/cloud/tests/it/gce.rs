@@ -37,8 +37,10 @@ async fn gce_conf_is_read_strictly() {
 #[tokio::test]
 async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
     let Some(fake) = Fake::start("gce").await else { return };
-    let (directory, url) = (tempfile::tempdir().expect("a directory"), &fake.server.url);
-    let (path, subject) = (directory.path().join("credentials.json"), directory.path().join("subject"));
+    let directory = tempfile::tempdir().expect("a directory");
+    let url = &fake.server.url;
+    let path = directory.path().join("credentials.json");
+    let subject = directory.path().join("subject");
     let write = |file: &serde_json::Value| std::fs::write(&path, file.to_string()).expect("written");
     let mut key = json!({
         "type": "service_account", "client_email": "skiff@shop.example", "token_uri": format!("{url}/token"),
@@ -91,7 +93,8 @@ async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
 async fn instances_are_described_and_routed_to() {
     let Some(fake) = Fake::start("gce").await else { return };
     let provider = fake.configured("").await;
-    let (first, second) = (fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["c"])).await);
+    let first = fake.node(&*provider, json!([])).await;
+    let second = fake.node(&*provider, json!(["c"])).await;
     let by_host_name = NodeRef { name: format!("{}.c.shop.internal", second.name), ..NodeRef::default() };
     let metadata = provider.instances().expect("instances").metadata(&by_host_name).await.expect("found");
     assert_eq!(metadata.provider_id, format!("gce://shop/europe-west1-c/{}", second.name));
@@ -126,7 +129,8 @@ async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
     for place in [json!([]), json!([]), json!([]), json!(["c"]), json!(["c", "other"])] {
         nodes.push(fake.node(&*provider, place).await);
     }
-    let (before, mut spec) = (fake.resources().await, service("web", &nodes));
+    let before = fake.resources().await;
+    let mut spec = service("web", &nodes);
     let address = ensure(&*provider, &spec).await.expect("created");
     assert_eq!(fake.each("endpoints", ""), json!(nodes.iter().map(|node| &node.name).collect::<Vec<_>>()));
     assert_eq!(fake.each("firewalls", "/sourceRanges")[0], json!(["0.0.0.0/0"]));
@@ -293,8 +297,8 @@ async fn disks_take_their_parameters_and_move_between_nodes() {
     assert_eq!(disk["labels"], json!({"team": "a", "tier": "b"}));
     assert_eq!(disk["diskEncryptionKey"]["kmsKeyName"], parameters[4].1);
 
-    let (first, second) =
-        (fake.node(&*provider, json!(["c"])).await, fake.node(&*provider, json!(["c"])).await);
+    let first = fake.node(&*provider, json!(["c"])).await;
+    let second = fake.node(&*provider, json!(["c"])).await;
     let handle = created.handle.as_str();
     assert_eq!(done(volumes.attach(handle, &first).await), "/dev/disk/by-id/google-pvc-1");
     assert_fails(volumes.attach(handle, &second).await, &format!("is attached to {}", first.name));
@@ -305,7 +309,8 @@ async fn disks_take_their_parameters_and_move_between_nodes() {
     done(volumes.detach(handle, &second).await);
     assert_eq!(fake.each("disks", "/users"), json!([null]));
     assert_eq!(done(volumes.resize(handle, 5).await), 10);
-    let (foreign, node) = (fake.add_foreign_volume().await, fake.node(&*provider, json!([])).await);
+    let foreign = fake.add_foreign_volume().await;
+    let node = fake.node(&*provider, json!([])).await;
     assert_eq!(done(volumes.attach(&foreign, &node).await), "/dev/disk/by-id/google-data");
     done(volumes.detach(&foreign, &node).await);
     assert_eq!(done(volumes.resize(&foreign, 20).await), 20);

@@ -275,7 +275,10 @@ pub fn values(response: &str, element: &str) -> Vec<String> {
 async fn proxy(server: String, orders: Arc<Mutex<Orders>>, faults: Arc<Faults>) -> Server {
     let http = HttpClient::new(None).expect("a client");
     Server::start(move |request: Request<Bytes>| {
-        let (http, server, orders, faults) = (http.clone(), server.clone(), orders.clone(), faults.clone());
+        let http = http.clone();
+        let server = server.clone();
+        let orders = orders.clone();
+        let faults = faults.clone();
         async move {
             let is_write = !request.body().starts_with(b"Action=Describe");
             let refuse = |refusal| match refusal {
@@ -325,7 +328,8 @@ async fn pass(
     *request.uri_mut() = format!("http://{server}/").parse().expect("a URL");
     request.headers_mut().remove(http::header::HOST);
     let forwarded = http.send(&action, request).await.expect("moto responds");
-    let (status, body) = (forwarded.status(), forwarded.into_body());
+    let status = forwarded.status();
+    let body = forwarded.into_body();
     if let Some(token) = token.filter(|_| status.is_success()) {
         orders.lock().unwrap_or_else(PoisonError::into_inner).made.insert(token, body.clone());
     }

@@ -38,8 +38,8 @@ both_clouds!(tokens_are_cached_and_renewed);
 async fn tokens_are_cached_and_renewed(fake: &Fake) {
     let simulated = Environment { clock: Clock::simulated(jiff::Timestamp::UNIX_EPOCH), ..environment(&[]) };
     let provider = fake.try_provider("", &simulated).await.expect("a provider");
-    let (node, instances) =
-        (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
+    let node = fake.node(&*provider, json!([])).await;
+    let instances = provider.instances().expect("instances");
     let new_tokens = async || {
         assert_eq!(instances.exists(&node).await, Ok(true));
         fake.call("take", json!(["grants"])).as_array().expect("a list").len()
@@ -56,8 +56,8 @@ async fn tokens_are_cached_and_renewed(fake: &Fake) {
 both_clouds!(only_the_clouds_own_not_found_means_that_an_instance_is_gone);
 async fn only_the_clouds_own_not_found_means_that_an_instance_is_gone(fake: &Fake) {
     let provider = fake.configured("").await;
-    let (node, instances) =
-        (fake.node(&*provider, json!([])).await, provider.instances().expect("instances"));
+    let node = fake.node(&*provider, json!([])).await;
+    let instances = provider.instances().expect("instances");
     let redirect = json!({"location": fake.elsewhere.url});
     for (status, headers, body) in [(404, json!({}), "<html>"), (200, json!({}), ""), (307, redirect, "")] {
         fake.call("inject", json!(["GET", status, headers, body]));

@@ -20,7 +20,8 @@ fn is_generated(attachment: &VolumeAttachment) -> bool {
 
 /// Whether an attachment is that of a volume in a Node's status. Without the PV, only its name shows the handle.
 fn attaches(attachment: &VolumeAttachment, volume: &str) -> bool {
-    let (driver, node) = (&attachment.spec.attacher, &attachment.spec.node_name);
+    let driver = &attachment.spec.attacher;
+    let node = &attachment.spec.node_name;
     let handle = volume.strip_prefix(attachments::volume(driver, "").as_str());
     handle.is_some_and(|handle| attachment.metadata.name == Some(attachments::name(driver, handle, node)))
 }

@@ -104,7 +104,8 @@ pub(super) fn plan(
     let Some(content) = wanted.get(KUBECONFIG).cloned() else { return (wanted, None) };
     let mut next = None;
     for token in tokens {
-        let (id, secret) = (entry(token, "token-id"), entry(token, "token-secret"));
+        let id = entry(token, "token-id");
+        let secret = entry(token, "token-secret");
         let named = token.metadata.name.as_deref() == Some(format!("bootstrap-token-{id}").as_str());
         if !named || secret.is_empty() || entry(token, "usage-bootstrap-signing") != "true" {
             continue;

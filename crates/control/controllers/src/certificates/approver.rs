@@ -61,7 +61,8 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
-    let (keys, requests) = (queue.clone(), informers.certificate_requests.clone());
+    let keys = queue.clone();
+    let requests = informers.certificate_requests.clone();
     informers.nodes.on_change(move |change| {
         let relevant = |node: &Arc<Node>| {
             (node.status.as_ref().and_then(|status| status.addresses.clone()), is_unreachable(node))

@@ -52,9 +52,10 @@ pub fn flags(byte: u8) -> Vec<u8> {
 pub fn time(time: Timestamp) -> Vec<u8> {
     let zoned = time.to_zoned(TimeZone::UTC);
     let late = zoned.year() >= 2050;
-    let (tag, year) = match late {
-        true => (0x18, format!("{:04}", zoned.year())),
-        false => (0x17, format!("{:02}", zoned.year() % 100)),
+    let (tag, year) = if late {
+        (0x18, format!("{:04}", zoned.year()))
+    } else {
+        (0x17, format!("{:02}", zoned.year() % 100))
     };
     let rest = zoned.strftime("%m%d%H%M%SZ");
     element(tag, format!("{year}{rest}").as_bytes())
@@ -64,8 +65,9 @@ pub fn time(time: Timestamp) -> Vec<u8> {
 pub fn extension(identifier: &[u8], critical: bool, contents: &[u8]) -> Vec<u8> {
     let identifier = element(0x06, identifier);
     let contents = element(0x04, contents);
-    match critical {
-        true => sequence(&[&identifier, &[0x01, 0x01, 0xff], &contents]),
-        false => sequence(&[&identifier, &contents]),
+    if critical {
+        sequence(&[&identifier, &[0x01, 0x01, 0xff], &contents])
+    } else {
+        sequence(&[&identifier, &contents])
     }
 }

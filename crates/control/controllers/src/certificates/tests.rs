@@ -115,7 +115,8 @@ fn approval_decisions() {
         ]},
     }))
     .unwrap();
-    let (name, nodes) = ("system:node:a", "system:nodes");
+    let name = "system:node:a";
+    let nodes = "system:nodes";
     let client = csr(name, nodes, &[]);
     let by = |user: &str| request(KUBELET_CLIENT, &CLIENT, user, json!({}));
     let reviews = |verdict: Verdict| match verdict {

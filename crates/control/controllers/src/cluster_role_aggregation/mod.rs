@@ -34,7 +34,8 @@ struct Controller {
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    let (keys, sums) = (queue.clone(), informers.cluster_roles.clone());
+    let keys = queue.clone();
+    let sums = informers.cluster_roles.clone();
     informers.cluster_roles.on_change(move |change: Change<'_, ClusterRole>| {
         keys.add(ObjectKey::of(&**change.latest()));
         let sums = sums.list().into_iter().filter(|role| role.aggregation_rule.is_some());

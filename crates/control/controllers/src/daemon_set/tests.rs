@@ -68,12 +68,11 @@ fn pods(text: &str) -> Vec<Arc<PartialPod>> {
         }
         let field = json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
         let required = json!({"nodeSelectorTerms": [{"matchFields": field}]});
-        match has('w') {
-            true => {
-                pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
-                    required;
-            }
-            false => pod["spec"]["nodeName"] = node.into(),
+        if has('w') {
+            pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+                required;
+        } else {
+            pod["spec"]["nodeName"] = node.into();
         }
         Arc::new(serde_json::from_value(pod).expect("a pod"))
     };
@@ -81,7 +80,8 @@ fn pods(text: &str) -> Vec<Arc<PartialPod>> {
 }
 
 fn planned(set: &DaemonSet, there: &str, text: &str) -> Plan {
-    let (nodes, pods) = (nodes(there), pods(text));
+    let nodes = nodes(there);
+    let pods = pods(text);
     Snapshot::new(set, &nodes, &pods, "new", now()).plan(|node| node == "resting")
 }
 
@@ -250,7 +250,8 @@ fn a_new_pod_has_node_affinity_and_default_tolerations() {
 #[test]
 fn the_status_counts_nodes() {
     let set = set(&json!({"minReadySeconds": 10}));
-    let (nodes, pods) = (nodes("a b c d:NoExecute"), pods("a1 b1ou d1"));
+    let nodes = nodes("a b c d:NoExecute");
+    let pods = pods("a1 b1ou d1");
     let world = Snapshot::new(&set, &nodes, &pods, "new", now());
     let status = world.status(0);
     let found = [

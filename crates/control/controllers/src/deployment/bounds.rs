@@ -98,8 +98,9 @@ fn change(bounds: Bounds, share: Share, left: i32, to_add: i32) -> i32 {
     } else if share.most_before <= 0 {
         0
     } else {
-        let (size, now, before) =
-            (i64::from(share.size), i64::from(bounds.most()), i64::from(share.most_before));
+        let size = i64::from(share.size);
+        let now = i64::from(bounds.most());
+        let before = i64::from(share.most_before);
         let rounded = (2 * size * now + before) / (2 * before);
         i32::try_from(rounded).unwrap_or(i32::MAX) - share.size
     };

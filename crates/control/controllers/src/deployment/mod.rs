@@ -106,12 +106,15 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
-    let (deployments, sets) = (&informers.deployments, &informers.replica_sets);
+    let deployments = &informers.deployments;
+    let sets = &informers.replica_sets;
     wiring::enqueue_on_change(queue, deployments);
     wiring::enqueue_owners(queue, deployments, sets, |deployment| {
         Some(Selector::Full(&deployment.spec.selector))
     });
-    let (keys, sets, deployments) = (queue.clone(), sets.clone(), deployments.clone());
+    let keys = queue.clone();
+    let sets = sets.clone();
+    let deployments = deployments.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let ended = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
         if change.new.is_some_and(|pod| !ended(pod)) || change.old.is_none_or(ended) {
@@ -285,7 +288,8 @@ impl Controller {
     }
 
     fn record_scaling(&self, deployment: &Deployment, set: &ReplicaSet, before: i32) {
-        let (name, now) = (set.metadata.name.as_deref().unwrap_or_default(), world::size(set));
+        let name = set.metadata.name.as_deref().unwrap_or_default();
+        let now = world::size(set);
         if now != before {
             let way = if now > before { "up" } else { "down" };
             let note = format!("Scaled {way} replica set {name} from {before} to {now}");

@@ -91,9 +91,10 @@ fn set_pause_condition(world: &mut WorkingSets<'_>, paused: bool) {
     if reason == status::TIMED_OUT || reported == paused {
         return;
     }
-    let (reason, message) = match paused {
-        true => (status::PAUSED, "Deployment is paused"),
-        false => (status::RESUMED, "Deployment is resumed"),
+    let (reason, message) = if paused {
+        (status::PAUSED, "Deployment is paused")
+    } else {
+        (status::RESUMED, "Deployment is resumed")
     };
     world.conditions.set(status::PROGRESSING, "Unknown", reason, message.to_owned());
 }
@@ -219,8 +220,8 @@ pub(crate) fn collided(deployment: &Deployment) -> DeploymentStatus {
 /// Whether a changed status must be written at once. The counts of a rollout in progress are soon replaced.
 pub(crate) fn is_urgent(deployment: &Deployment, new: &DeploymentStatus) -> bool {
     let Some(old) = &deployment.status else { return true };
-    let (before, after) =
-        (old.conditions.as_deref().unwrap_or_default(), new.conditions.as_deref().unwrap_or_default());
+    let before = old.conditions.as_deref().unwrap_or_default();
+    let after = new.conditions.as_deref().unwrap_or_default();
     let is_known = |condition: &DeploymentCondition| {
         before.iter().any(|known| {
             (&known.type_, &known.status) == (&condition.type_, &condition.status)

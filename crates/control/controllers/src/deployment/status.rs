@@ -195,6 +195,7 @@ pub(crate) fn failures(conditions: &mut Conditions, sets: &[ReplicaSet], new: Op
     let found = new.and_then(|new| failure(&sets[new])).or_else(|| sets.iter().find_map(failure));
     let Some(found) = found else { return conditions.remove(REPLICA_FAILURE) };
     let text = |text: Option<String>| text.unwrap_or_default();
-    let (status, reason) = (text(found.status), text(found.reason));
+    let status = text(found.status);
+    let reason = text(found.reason);
     conditions.set(REPLICA_FAILURE, &status, &reason, text(found.message));
 }

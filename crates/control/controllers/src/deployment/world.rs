@@ -226,7 +226,8 @@ impl<'a> WorkingSets<'a> {
     }
 
     fn is_saturated(&self, index: usize) -> bool {
-        let (set, wanted) = (&self.sets[index], self.bounds.replicas);
+        let set = &self.sets[index];
+        let wanted = self.bounds.replicas;
         let available = set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0);
         size(set) == wanted && revision::desired(set) == Some(wanted) && available == wanted
     }

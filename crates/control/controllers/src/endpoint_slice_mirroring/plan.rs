@@ -147,7 +147,8 @@ fn slice(
 }
 
 fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
-    let (was, is) = (&before.metadata, &wanted.metadata);
+    let was = &before.metadata;
+    let is = &wanted.metadata;
     was.labels == is.labels
         && was.annotations.clone().unwrap_or_default() == is.annotations.clone().unwrap_or_default()
         && was.owner_references == is.owner_references

@@ -47,7 +47,8 @@ fn reported(slice: &EndpointSlice) -> String {
 fn which_endpoints_are_mirrored() {
     let service =
         |spec: Value| -> Service { serde_json::from_value(json!({"spec": spec})).expect("a Service") };
-    let (plain, selective) = (service(json!({})), service(json!({"selector": {"app": "db"}})));
+    let plain = service(json!({}));
+    let selective = service(json!({"selector": {"app": "db"}}));
     let labelled =
         |value: &str| json!({"metadata": {"labels": {"endpointslice.kubernetes.io/skip-mirror": value}}});
     let leader = json!({"metadata": {"annotations": {"control-plane.alpha.kubernetes.io/leader": "{}"}}});

@@ -114,15 +114,17 @@ impl History {
         let grows = rules.is_none() || wanted > current;
         let shrinks = rules.is_none() || wanted < current;
         if shrinks && wanted < bounds.least.max(lowest) {
-            return match lowest > bounds.least {
-                true => limited(lowest, "ScaleDownLimit", TOO_FAST_DOWN),
-                false => limited(bounds.least, "TooFewReplicas", TOO_FEW),
+            return if lowest > bounds.least {
+                limited(lowest, "ScaleDownLimit", TOO_FAST_DOWN)
+            } else {
+                limited(bounds.least, "TooFewReplicas", TOO_FEW)
             };
         }
         if grows && wanted > bounds.most.min(highest) {
-            return match highest < bounds.most {
-                true => limited(highest, "ScaleUpLimit", TOO_FAST_UP),
-                false => limited(bounds.most, "TooManyReplicas", TOO_MANY),
+            return if highest < bounds.most {
+                limited(highest, "ScaleUpLimit", TOO_FAST_UP)
+            } else {
+                limited(bounds.most, "TooManyReplicas", TOO_MANY)
             };
         }
         limited(wanted, "DesiredWithinRange", "the desired count is within the acceptable range")

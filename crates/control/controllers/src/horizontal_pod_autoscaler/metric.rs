@@ -60,14 +60,16 @@ pub(crate) fn propose(
         }));
     }
     if let Some(source) = &spec.container_resource {
-        let (name, container) = (source.name.as_str(), source.container.as_str());
+        let name = source.name.as_str();
+        let container = source.container.as_str();
         let found =
             requesting.resource(&source.target, name, container, "container resource").map_err(|why| {
                 let whole = format!("failed to get {container} container metric value: {why}");
                 Failure { reason: "FailedGetContainerResourceMetric", why, whole }
             })?;
         return Ok(found.with(|current| {
-            let (name, container) = (name.to_owned(), container.to_owned());
+            let name = name.to_owned();
+            let container = container.to_owned();
             let status = ContainerResourceMetricStatus { container, current, name };
             MetricStatus { type_: kind, container_resource: Some(status), ..MetricStatus::default() }
         }));
@@ -207,27 +209,27 @@ impl Evaluation<'_> {
     fn object(&self, source: &ObjectMetricSource, kind: String) -> Result<Proposal, Failure> {
         let ObjectMetricSource { described_object: object, metric, target } = source;
         let each = target.type_ == "AverageValue" && target.average_value.is_some();
-        let found = match each || (target.type_ == "Value" && target.value.is_some()) {
-            true => self
-                .total()
+        let found = if each || (target.type_ == "Value" && target.value.is_some()) {
+            self.total()
                 .map_err(|why| {
                     // The order of the words is upstream's.
-                    let (namespace, name) = (self.view.namespace(), &object.name);
+                    let namespace = self.view.namespace();
+                    let name = &object.name;
                     format!(
                         "unable to get metric {}: {} on {namespace} {name}/{why}",
                         metric.name, object.kind
                     )
                 })
-                .and_then(|total| self.shared(target, each, total)),
-            false => Err(
-                "invalid object metric source: neither a value target nor an average value target was set"
-                    .to_owned(),
-            ),
+                .and_then(|total| self.shared(target, each, total))
+        } else {
+            Err("invalid object metric source: neither a value target nor an average value target was set"
+                .to_owned())
         };
         let (replicas, current) = found.map_err(|why| {
-            let inner = match each {
-                true => format!("failed to get {} object metric: {why}", metric.name),
-                false => why.clone(),
+            let inner = if each {
+                format!("failed to get {} object metric: {why}", metric.name)
+            } else {
+                why.clone()
             };
             let whole = format!("failed to get object metric value: {inner}");
             Failure { reason: "FailedGetObjectMetric", why, whole }
@@ -252,25 +254,24 @@ impl Evaluation<'_> {
         let MetricIdentifier { name, selector } = metric;
         let selector = go_format::label_selector(selector.as_ref());
         let each = target.average_value.is_some();
-        let found = match each || target.value.is_some() {
-            true => self
-                .total()
+        let found = if each || target.value.is_some() {
+            self.total()
                 .map_err(|why| {
                     format!(
                         "unable to get external metric {}/{name}/{selector}: {why}",
                         self.view.namespace()
                     )
                 })
-                .and_then(|total| self.shared(target, each, total)),
-            false => Err(
-                "invalid external metric source: neither a value target nor an average value target was set"
-                    .to_owned(),
-            ),
+                .and_then(|total| self.shared(target, each, total))
+        } else {
+            Err("invalid external metric source: neither a value target nor an average value target was set"
+                .to_owned())
         };
         let (replicas, current) = found.map_err(|why| {
-            let inner = match each {
-                true => format!("failed to get {name} external metric: {why}"),
-                false => format!("failed to get external metric {name}: {why}"),
+            let inner = if each {
+                format!("failed to get {name} external metric: {why}")
+            } else {
+                format!("failed to get external metric {name}: {why}")
             };
             let whole = format!("failed to get {name} external metric value: {inner}");
             Failure { reason: "FailedGetExternalMetric", why, whole }

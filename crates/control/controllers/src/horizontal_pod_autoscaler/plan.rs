@@ -109,7 +109,8 @@ fn scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
 }
 
 fn case(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Case {
-    let (current, bounds) = (current(scale), bounds(autoscaler));
+    let current = current(scale);
+    let bounds = bounds(autoscaler);
     if current == 0 {
         let ours = scaled_to_zero(autoscaler) && (bounds.least != 0 || knows_without_pods(autoscaler));
         return if ours { Case::Measured } else { Case::Disabled };
@@ -153,7 +154,8 @@ impl<'a> Pass<'a> {
 
     /// Computes a new replica count, or the reason why there is none.
     pub(crate) fn decide(&mut self, view: &View<'_>, history: &mut History) -> Option<Resize> {
-        let (from, bounds) = (view.current(), bounds(self.autoscaler));
+        let from = view.current();
+        let bounds = bounds(self.autoscaler);
         let why = "the HPA controller was able to get the target's current scale";
         self.set("AbleToScale", true, "SucceededGetScale", why);
         history.begin(from, self.now);
@@ -199,7 +201,9 @@ impl<'a> Pass<'a> {
             return self.gives_up(view, Vec::new(), event);
         }
         let tolerances = tolerances(self.autoscaler, view.settings);
-        let (mut best, mut first, mut failed) = (None::<(i32, String)>, None, 0);
+        let mut best = None::<(i32, String)>;
+        let mut first = None;
+        let mut failed = 0;
         let mut statuses = Vec::new();
         let specs = metrics(self.autoscaler);
         for (spec, measured) in specs.iter().zip(view.measured) {
@@ -265,7 +269,8 @@ impl<'a> Pass<'a> {
     }
 
     fn limited(&mut self, view: &View<'_>, history: &mut History, wanted: i32, bounds: Bounds) -> i32 {
-        let (from, now) = (view.current(), self.now);
+        let from = view.current();
+        let now = self.now;
         let rules = self.autoscaler.spec.behavior.as_ref();
         let window = view.settings.downscale_stabilization.as_secs();
         let stable = history.stabilize(rules, (from, wanted), window, now);

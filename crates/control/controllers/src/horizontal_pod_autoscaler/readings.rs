@@ -241,7 +241,8 @@ impl MetricsClient {
             Some(selector) => labels::compile(Some(selector)).map_err(|error| error.to_string())?,
             None => LabelSelector::everything(),
         };
-        let (name, selector) = (encoded(&metric.name), encoded(&selector.to_string()));
+        let name = encoded(&metric.name);
+        let selector = encoded(&selector.to_string());
         let path = format!(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}?labelSelector={selector}"
         );

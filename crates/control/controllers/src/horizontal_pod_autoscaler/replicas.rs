@@ -69,7 +69,9 @@ impl PodTarget {
             }
             Self::Utilization(aim, requests) => {
                 let known = values.iter().filter_map(|(pod, value)| Some((*value, *requests.get(pod)?)));
-                let (mut used, mut requested, mut count) = (0_i128, 0_i128, 0_i128);
+                let mut used = 0_i128;
+                let mut requested = 0_i128;
+                let mut count = 0_i128;
                 for (value, request) in known {
                     (used, requested, count) =
                         (used + i128::from(value), requested + i128::from(request), count + 1);
@@ -127,7 +129,9 @@ impl Counted {
         }
         let mut values: BTreeMap<String, i64> =
             readings.iter().map(|(pod, reading)| (pod.clone(), reading.value)).collect_btree();
-        let (mut ready, mut unready, mut missing) = (0, Vec::new(), Vec::new());
+        let mut ready = 0;
+        let mut unready = Vec::new();
+        let mut missing = Vec::new();
         for pod in pods {
             let name = pod.metadata.name.clone().unwrap_or_default();
             if status::is_deleting(pod) || status::phase(pod) == "Failed" {

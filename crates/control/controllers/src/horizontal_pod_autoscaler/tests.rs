@@ -26,7 +26,8 @@ fn at(seconds: i64) -> Timestamp {
 /// `a=500` is ready and uses 500, `b?` is ready without metrics, `c!` is pending, `d-` is being deleted. All
 /// request 1000.
 fn pods(text: &str) -> (Vec<Arc<PartialPod>>, Readings) {
-    let (mut pods, mut readings) = (Vec::new(), Readings::new());
+    let mut pods = Vec::new();
+    let mut readings = Readings::new();
     for word in text.split_whitespace() {
         let (name, rest) = word.split_at(1);
         let phase = if rest == "!" { "Pending" } else { "Running" };
@@ -168,7 +169,8 @@ fn pass(
         .iter()
         .map(|value| value.map(|value| Measured::Total(value * 1000)).map_err(str::to_owned))
         .collect();
-    let (scale, settings) = (scale(size), Settings::default());
+    let scale = scale(size);
+    let settings = Settings::default();
     let view = View {
         autoscaler: &before,
         scale: &scale,
@@ -338,7 +340,9 @@ fn to_zero_and_back() {
 
 #[test]
 fn pods_have_one_autoscaler() {
-    let (autoscaler, scale, settings) = (autoscaler(&json!({})), scale(3), Settings::default());
+    let autoscaler = autoscaler(&json!({}));
+    let scale = scale(3);
+    let settings = Settings::default();
     let overlapping = ["a", "web"].map(|name| ObjectKey::new("n", name));
     let view = View {
         autoscaler: &autoscaler,

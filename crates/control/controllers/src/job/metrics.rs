@@ -70,7 +70,8 @@ pub(super) fn record_sync(job: &Job, action: &str, succeeded: bool, elapsed: Dur
 
 /// Counts the pods, and the Job, that a status which was just written shows as finished.
 pub(super) fn record_status(before: &Job, after: &Job) {
-    let (mode, empty) = (completion_mode(after), JobStatus::default());
+    let mode = completion_mode(after);
+    let empty = JobStatus::default();
     let [old, new] = [before, after].map(|job| job.status.as_ref().unwrap_or(&empty));
     for (result, old, new) in
         [("succeeded", old.succeeded, new.succeeded), ("failed", old.failed, new.failed)]

@@ -329,7 +329,8 @@ fn every_pod_is_counted_once() {
         let status = planned(&json!({"completions": 9}), status, pods).status;
         let noted = status.uncounted_terminated_pods.expect("always told");
         let all = |uids: Option<Vec<String>>| uids.unwrap_or_default().join(",");
-        let (succeeded, failed) = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
+        let succeeded = status.succeeded.unwrap_or(0);
+        let failed = status.failed.unwrap_or(0);
         format!("{succeeded} {} {failed} {}", all(noted.succeeded), all(noted.failed))
     };
     let noted = json!({"succeeded": 3, "uncountedTerminatedPods": {"succeeded": ["a"], "failed": ["b"]}});

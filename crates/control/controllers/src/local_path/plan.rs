@@ -131,7 +131,8 @@ fn new_volume(
 ) -> PersistentVolume {
     let name = volume_name(claim);
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let (namespace, claim_name) = (text(&claim.metadata.namespace), text(&claim.metadata.name));
+    let namespace = text(&claim.metadata.namespace);
+    let claim_name = text(&claim.metadata.name);
     let path = format!("{directory}/{}", directory_name(&name, &namespace, &claim_name));
     let node_name = text(&node.metadata.name);
     let hostname =

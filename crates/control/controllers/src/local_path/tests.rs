@@ -118,8 +118,9 @@ fn a_resize_only_updates_the_objects() {
 #[test]
 fn a_pv_is_deleted_after_its_directory() {
     let annotation_key = "remove.local-path.skiff.dev/v";
-    let (none, requested, done) =
-        (node(json!({})), node(json!({annotation_key: "wanted"})), node(json!({annotation_key: "done"})));
+    let none = node(json!({}));
+    let requested = node(json!({annotation_key: "wanted"}));
+    let done = node(json!({annotation_key: "done"}));
     let many: serde_json::Map<String, Value> =
         (0..100).map(|number| (format!("{annotation_key}{number}"), json!("wanted"))).collect();
     let busy = node(Value::Object(many));

@@ -150,20 +150,18 @@ fn condition_texts(content: &Content) -> [ConditionText; 5] {
             )
         }
     };
-    let remaining = match content.remaining.is_empty() {
-        true => (false, "ContentRemoved", "All content successfully removed".to_owned()),
-        false => {
-            let all = listed(&content.remaining, "has");
-            (true, "SomeResourcesRemain", format!("Some resources are remaining: {all}"))
-        }
+    let remaining = if content.remaining.is_empty() {
+        (false, "ContentRemoved", "All content successfully removed".to_owned())
+    } else {
+        let all = listed(&content.remaining, "has");
+        (true, "SomeResourcesRemain", format!("Some resources are remaining: {all}"))
     };
-    let finalizers = match content.finalizers.is_empty() {
-        true => (false, "ContentHasNoFinalizers", "All content-preserving finalizers finished".to_owned()),
-        false => {
-            let all = listed(&content.finalizers, "in");
-            let text = format!("Some content in the namespace has finalizers remaining: {all}");
-            (true, "SomeFinalizersRemain", text)
-        }
+    let finalizers = if content.finalizers.is_empty() {
+        (false, "ContentHasNoFinalizers", "All content-preserving finalizers finished".to_owned())
+    } else {
+        let all = listed(&content.finalizers, "in");
+        let text = format!("Some content in the namespace has finalizers remaining: {all}");
+        (true, "SomeFinalizersRemain", text)
     };
     // Group versions of our own discovery are always well formed.
     let parsing = (false, "ParsedGroupVersions", "All legacy kube types successfully parsed".to_owned());

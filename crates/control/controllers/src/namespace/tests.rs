@@ -104,7 +104,8 @@ fn conditions_report_remaining_content() {
 
 #[test]
 fn unchanged_conditions_are_not_written() {
-    let (first, later) = (time("2026-01-01T00:00:00Z"), time("2026-01-01T00:01:00Z"));
+    let first = time("2026-01-01T00:00:00Z");
+    let later = time("2026-01-01T00:01:00Z");
     let mut one = Content::default();
     one.remains("pods.", [&ObjectMeta::default()].into_iter());
     let mut two = Content::default();

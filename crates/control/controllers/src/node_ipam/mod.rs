@@ -55,7 +55,8 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
         allocations: Arc::new(Mutex::new(allocations)),
     };
     let queue: WorkQueue<String> = WorkQueue::new();
-    let (keys, follower) = (queue.clone(), allocator.clone());
+    let keys = queue.clone();
+    let follower = allocator.clone();
     informers.nodes.on_change(move |change| follower.changed(&change, &keys));
     let caches: [&dyn Cache; 1] = [&informers.nodes];
     wiring::run(context, ("node-ipam", queue, WORKERS), &caches, allocator, wiring::call!(reconcile));

@@ -68,10 +68,7 @@ pub enum RangesError {
 
 /// Checks that pods and Services have nothing in common.
 pub fn check_apart(cluster: &Range, services: &Range) -> Result<(), RangesError> {
-    match cluster.overlaps(services) {
-        true => Err(RangesError::Services(*cluster, *services)),
-        false => Ok(()),
-    }
+    if cluster.overlaps(services) { Err(RangesError::Services(*cluster, *services)) } else { Ok(()) }
 }
 
 /// As upstream: at most this many bits between a cluster's range and a node's.

@@ -25,7 +25,9 @@ fn at(minutes: i64) -> Timestamp {
 
 /// `Ready=True`, `MemoryPressure=False`, `cordoned`, and taints as `key:Effect`, short for `node.kubernetes.io/key`.
 fn node(words: &str) -> Node {
-    let (mut conditions, mut taints, mut cordoned) = (Vec::new(), Vec::new(), None);
+    let mut conditions = Vec::new();
+    let mut taints = Vec::new();
+    let mut cordoned = None;
     for word in words.split_whitespace() {
         match (word.split_once('='), word.split_once(':')) {
             (Some((kind, status)), _) => {
@@ -195,7 +197,8 @@ fn pods_of_an_unhealthy_node_are_not_ready_unless_they_became_ready_since() {
 #[test]
 fn pods_are_evicted_when_their_toleration_expires() {
     let tolerating = |key: &str, seconds: Option<i64>| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
-    let (five, ever) = (tolerating("node.kubernetes.io/unreachable", Some(300)), tolerating("a/b", None));
+    let five = tolerating("node.kubernetes.io/unreachable", Some(300));
+    let ever = tolerating("a/b", None);
     let added = |key: &str, minute: Option<i64>| {
         let time_added =
             minute.map(|minute| k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(minute)));
@@ -316,7 +319,8 @@ fn after_a_pause_each_node_gets_its_grace_period() {
 
 #[test]
 fn only_mode_changes_are_reported() {
-    let (mut zones, now) = (Zones::default(), Instant::now());
+    let mut zones = Zones::default();
+    let now = Instant::now();
     assert!(zones.see("x", Some(&node("Ready=True")), now));
     assert!(!zones.see("x", Some(&node("Ready=True")), now));
     assert!(!zones.see("y", Some(&node("Ready=Unknown")), now));

@@ -108,9 +108,10 @@ impl KubeControllerManagerFlags {
             Some(path) => read_text("--root-ca-file", path)?,
             None => String::new(),
         };
-        let (certificate, key) =
-            (self.cluster_signing_cert_file.as_ref(), self.cluster_signing_key_file.as_ref());
-        let (signer, signers) = (self.signer("--cluster-signing", certificate, key)?, self.signers()?);
+        let certificate = self.cluster_signing_cert_file.as_ref();
+        let key = self.cluster_signing_key_file.as_ref();
+        let signer = self.signer("--cluster-signing", certificate, key)?;
+        let signers = self.signers()?;
         anyhow::ensure!(
             signer.is_none() || signers.is_empty(),
             "--cluster-signing-cert-file cannot be combined with the flags of single signers"

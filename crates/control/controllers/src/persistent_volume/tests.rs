@@ -186,7 +186,8 @@ fn a_volume_follows_its_claim() {
 
 #[test]
 fn binding_resumes_after_any_write() {
-    let (mut claim, mut volume) = (claim(&json!({})), volume(&json!({})));
+    let mut claim = claim(&json!({}));
+    let mut volume = volume(&json!({}));
     let mut steps = Vec::new();
     while steps.len() < 10 {
         let candidates = [Arc::new(volume.clone())];

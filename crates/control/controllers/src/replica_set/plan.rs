@@ -269,7 +269,8 @@ pub(crate) fn differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) ->
 /// available, or the set has reached its size. A rollout acts on these; other states are soon replaced.
 pub(crate) fn is_urgent(set: &ReplicaSet, new: &ReplicaSetStatus) -> bool {
     let nothing = ReplicaSetStatus::default();
-    let (old, wanted) = (set.status.as_ref().unwrap_or(&nothing), replicas(set));
+    let old = set.status.as_ref().unwrap_or(&nothing);
+    let wanted = replicas(set);
     let available = |status: &ReplicaSetStatus| status.available_replicas.unwrap_or(0).min(wanted);
     let is_settled = |status: &ReplicaSetStatus| {
         status.replicas == wanted

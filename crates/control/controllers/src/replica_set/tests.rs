@@ -124,7 +124,8 @@ fn pods_are_deleted_in_rank_order() {
     ];
     for (why, first, second) in table {
         for (one, two) in [("a", "b"), ("b", "a")] {
-            let (first, second) = (pod(one, first.clone()), pod(two, second.clone()));
+            let first = pod(one, first.clone());
+            let second = pod(two, second.clone());
             let set = set(json!({"replicas": 1}));
             let expected = Scale::Delete(vec![first.clone()]);
             for owned in [vec![first.clone(), second.clone()], vec![second.clone(), first.clone()]] {

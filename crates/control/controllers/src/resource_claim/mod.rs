@@ -54,8 +54,10 @@ enum Error {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let (pod_queue, claim_queue) = (WorkQueue::new(), WorkQueue::new());
-    let (pods, claims) = (pod_queue.clone(), claim_queue.clone());
+    let pod_queue = WorkQueue::new();
+    let claim_queue = WorkQueue::new();
+    let pods = pod_queue.clone();
+    let claims = claim_queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if change.new.is_some_and(|pod| !resource_claims::entries(pod).is_empty()) {
             pods.add(ObjectKey::of(&**change.latest()));
@@ -105,7 +107,8 @@ fn wake_users<K: api_client::api::Object>(
     users: &Index<PartialPod>,
     objects: &Informer<K>,
 ) {
-    let (queue, users) = (queue.clone(), users.clone());
+    let queue = queue.clone();
+    let users = users.clone();
     objects.on_change(move |change: Change<'_, K>| {
         for pod in users.get(&ObjectKey::of(&**change.latest()).to_string()) {
             queue.add(ObjectKey::of(&*pod));
@@ -243,7 +246,8 @@ impl Controller {
 
     async fn sync_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(cached) = self.claims.get(key) else { return Ok(Next::Done) };
-        let (mut remaining, mut next) = (Vec::new(), Next::Done);
+        let mut remaining = Vec::new();
+        let mut next = Next::Done;
         for consumer in resource_claims::consumers(&cached) {
             let is_it = |pod: &PartialPod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
             let pod = self.pods.get(&ObjectKey::new(key.namespace.as_str(), consumer.name.as_str()));
@@ -261,7 +265,8 @@ impl Controller {
                 remaining.push(consumer.clone());
             }
         }
-        let (api, parameters) = (self.api(&key.namespace), PostParams::default());
+        let api = self.api(&key.namespace);
+        let parameters = PostParams::default();
         let release = plan::release(&cached, &remaining);
         let mut claim = ResourceClaim::clone(&cached);
         if let Some(status) = release.status {

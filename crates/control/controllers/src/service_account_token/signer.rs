@@ -48,7 +48,8 @@ impl Signer {
     /// With a private key in PEM (PKCS #8) whose public one API servers know.
     pub fn from_pem(pem: &str) -> Result<Signer, SignerError> {
         let pair = rcgen::KeyPair::from_pem(pem).map_err(|_| SignerError::Key)?;
-        let (der, random) = (pair.serialized_der(), SystemRandom::new());
+        let der = pair.serialized_der();
+        let random = SystemRandom::new();
         let ecdsa =
             |algorithm| EcdsaKeyPair::from_pkcs8(algorithm, der, &random).map(|key| Key::Ecdsa(key.into()));
         let (name, key) = match pair.algorithm() {

@@ -12,7 +12,8 @@ use super::plan::{self, READY, TERMINATING};
 /// `NAME RANGE[,RANGE] [deleted]`
 fn range(text: &str) -> Arc<ServiceCIDR> {
     let mut words = text.split(' ');
-    let (name, ranges) = (words.next().expect("a name"), words.next().expect("ranges"));
+    let name = words.next().expect("a name");
+    let ranges = words.next().expect("ranges");
     let deleted = words.next().map(|_| "2026-01-01T00:00:00Z");
     let object = json!({
         "metadata": {"name": name, "deletionTimestamp": deleted},

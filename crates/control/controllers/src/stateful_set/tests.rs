@@ -75,13 +75,12 @@ fn reported(plan: &Plan) -> String {
 
 #[test]
 fn pods_are_handled_in_order() {
-    let (partition, parallel) = (
-        json!({"updateStrategy": {"rollingUpdate": {"partition": 2}}}),
-        json!({"podManagementPolicy": "Parallel"}),
-    );
+    let partition = json!({"updateStrategy": {"rollingUpdate": {"partition": 2}}});
+    let parallel = json!({"podManagementPolicy": "Parallel"});
     let two = json!({"podManagementPolicy": "Parallel", "updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}}});
     let on_delete = json!({"updateStrategy": {"type": "OnDelete"}});
-    let (fewer, slow) = (json!({"replicas": 1}), json!({"minReadySeconds": 10}));
+    let fewer = json!({"replicas": 1});
+    let slow = json!({"minReadySeconds": 10});
     let start = json!({"ordinals": {"start": 5}});
     let table = [
         // Scaling up.

@@ -54,7 +54,8 @@ pub fn start(context: &Context, informers: &Informers) {
 
 /// Queues the classes that an object no longer refers to.
 fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
-    let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
+    let old = old.unwrap_or_default();
+    let new = new.unwrap_or_default();
     old.difference(&new).for_each(|name| queue.add(ObjectKey::new("", name.clone())));
 }
 

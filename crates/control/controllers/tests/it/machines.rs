@@ -85,7 +85,8 @@ impl Controllers {
     }
 
     pub fn start_some(api: &Api, start: impl FnOnce(&Context, &Informers)) -> Self {
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         let context = Context {
             client: api.client(),
             clock: Clock::simulated("2026-03-01T12:00:00Z".parse().expect("a literal")),

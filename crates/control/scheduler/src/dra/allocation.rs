@@ -45,7 +45,8 @@ fn result(
     alternative: &Alternative,
     selection: &Selection,
 ) -> DeviceRequestAllocationResult {
-    let (slice, device) = (selection.device.slice(), selection.device.device());
+    let slice = selection.device.slice();
+    let device = selection.device.device();
     let consumed = selection.share.as_ref().filter(|share| !share.is_empty());
     let consumed = consumed.map(|share| {
         share.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect_btree()
@@ -67,7 +68,8 @@ fn result(
 
 /// A UUID (version 8) from an FNV-1a hash of what identifies the share, so that deciding needs no random numbers.
 fn share_id(claim: &ResourceClaim, alternative: &Alternative, selection: &Selection) -> String {
-    let (uid, version) = (&claim.metadata.uid, &claim.metadata.resource_version);
+    let uid = &claim.metadata.uid;
+    let version = &claim.metadata.resource_version;
     let identity = format!("{} {} {version:?} {uid:?}", selection.device.id, alternative.name);
     let hash = identity.bytes().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |hash, byte| {
         (hash ^ u128::from(byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)

@@ -79,20 +79,25 @@ pub(crate) struct Watches {
 impl Watches {
     /// Starts the informers; `mark` is called for every change.
     pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
-        let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
+        let tasks = &context.tasks;
+        let shutdown = &context.shutdown;
+        let client = &context.client;
         let claims: Informer<ResourceClaim> =
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let classes: Informer<DeviceClass> =
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let slices: Informer<ResourceSlice> =
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let (on_claim, on_class, on_slice) = (mark.clone(), mark.clone(), mark.clone());
+        let on_claim = mark.clone();
+        let on_class = mark.clone();
+        let on_slice = mark.clone();
         claims.on_change(move |change| on_claim(Changed::Claim(ObjectKey::of(&**change.latest()))));
         classes.on_change(move |change| on_class(Changed::Class(ObjectKey::of(&**change.latest()))));
         slices.on_change(move |change| on_slice(Changed::Slice(ObjectKey::of(&**change.latest()))));
         let informers = (claims.clone(), classes.clone(), slices.clone());
         let taint_rules = Arc::new(OnceLock::new());
-        let (own, cell) = (context.clone(), taint_rules.clone());
+        let own = context.clone();
+        let cell = taint_rules.clone();
         tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(async move {
             if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
                 let rules: &Informer<DeviceTaintRule> = cell.get_or_init(|| {
@@ -166,7 +171,8 @@ impl ClaimWriter {
     pub async fn reserve(&self, pod: &PartialPod, reservations: &[Reservation]) -> Reserved {
         let mut reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result: Ok(()) };
         for reservation in reservations {
-            let (key, mut outcome) = (ObjectKey::of(&*reservation.claim), WriteOutcome::NotWritten);
+            let key = ObjectKey::of(&*reservation.claim);
+            let mut outcome = WriteOutcome::NotWritten;
             if reserved.result.is_ok() {
                 let write =
                     timeout(WRITE_TIMEOUT, self.reserve_one(&key, pod, reservation, &mut outcome)).await;
@@ -281,7 +287,8 @@ async fn write_reservation(
     reservation: &Reservation,
     outcome: &mut WriteOutcome,
 ) -> kube::Result<ResourceClaim> {
-    let (name, parameters) = (ObjectKey::of(&claim).name, PostParams::default());
+    let name = ObjectKey::of(&claim).name;
+    let parameters = PostParams::default();
     if let Some(allocation) = &reservation.allocation {
         if !resource_claims::has_finalizer(&claim) {
             claim.metadata.finalizers.get_or_insert_default().push(FINALIZER.to_owned());

@@ -91,7 +91,8 @@ impl<'a> NodeView<'a> {
                 alternative.name, pool.name
             )));
         }
-        let (mut devices, mut matching) = (Vec::new(), 0);
+        let mut devices = Vec::new();
+        let mut matching = 0;
         for pool in self.pools.iter().copied().filter(|pool| pool.invalid.is_none()) {
             let counters = Counters::of(pool, |device| self.claims.usage(&device.id, key) != Usage::Free);
             for device in pool.devices.iter().filter(|device| device.is_available_on(self.node)) {
@@ -124,7 +125,8 @@ impl<'a> NodeView<'a> {
     }
 
     fn is_tainted(&self, alternative: &Alternative, published: &PublishedDevice) -> bool {
-        let (slice, device) = (published.slice(), published.device());
+        let slice = published.slice();
+        let device = published.device();
         let rules = self.taint_rules.values();
         let rules =
             rules.filter(|rule| device_taints::selects(rule, &slice.driver, &slice.pool.name, &device.name));

@@ -142,7 +142,8 @@ impl<'a> Counters<'a> {
 
     /// What an unallocated device would take; `None` if that cannot be known or its groups rule it out.
     pub fn draws(&self, device: &PublishedDevice) -> Option<(Vec<Draw>, Vec<Groups>)> {
-        let (mut draws, mut all_groups) = (Vec::new(), Vec::new());
+        let mut draws = Vec::new();
+        let mut all_groups = Vec::new();
         for consumption in device.device().consumes_counters.iter().flatten() {
             let set = consumption.counter_set.as_str();
             let counter_set = format!("counters {} {set}", self.pool.name);

@@ -136,7 +136,8 @@ impl Claims {
             Some(claim) => self.claims.insert(key.clone(), claim),
             None => self.claims.remove(key),
         };
-        let (old, new) = (old.as_deref().and_then(allocation), claim.as_deref().and_then(allocation));
+        let old = old.as_deref().and_then(allocation);
+        let new = claim.as_deref().and_then(allocation);
         if old != new {
             new.into_iter().for_each(|allocation| self.add_user(key, allocation));
             old.into_iter().for_each(|allocation| self.remove_user(key, allocation));
@@ -188,7 +189,8 @@ impl Claims {
 
     fn remove_user(&mut self, key: &ObjectKey, allocation: &AllocationResult) {
         for result in consuming(allocation) {
-            let (id, user) = (DeviceId::of(result), User::of(key, result));
+            let id = DeviceId::of(result);
+            let user = User::of(key, result);
             let Some(users) = self.users.get_mut(&id) else { continue };
             if let Some(position) = users.iter().position(|other| *other == user) {
                 users.swap_remove(position);

@@ -141,8 +141,12 @@ impl DynamicResources {
     /// Adds, replaces or removes a DeviceClass.
     pub fn set_class(&mut self, name: &str, class: Option<Arc<DeviceClass>>) {
         match class {
-            Some(class) => drop(self.classes.insert(name.to_owned(), Arc::new(Class::new(name, class)))),
-            None => drop(self.classes.remove(name)),
+            Some(class) => {
+                self.classes.insert(name.to_owned(), Arc::new(Class::new(name, class)));
+            }
+            None => {
+                self.classes.remove(name);
+            }
         }
         self.devices_changed();
     }
@@ -156,8 +160,12 @@ impl DynamicResources {
     /// Adds, replaces or removes a DeviceTaintRule.
     pub fn set_taint_rule(&mut self, name: &str, rule: Option<Arc<DeviceTaintRule>>) {
         match rule {
-            Some(rule) => drop(self.taint_rules.insert(name.to_owned(), rule)),
-            None => drop(self.taint_rules.remove(name)),
+            Some(rule) => {
+                self.taint_rules.insert(name.to_owned(), rule);
+            }
+            None => {
+                self.taint_rules.remove(name);
+            }
         }
         self.devices_changed();
     }
@@ -258,7 +266,8 @@ impl DynamicResources {
     }
 
     fn resolve(&self, pod: &PartialPod) -> Result<PodClaims, String> {
-        let (mut claims, mut seen) = (PodClaims::default(), BTreeSet::new());
+        let mut claims = PodClaims::default();
+        let mut seen = BTreeSet::new();
         for entry in resource_claims::entries(pod) {
             let reference = ClaimReference::of(pod, entry);
             if reference == ClaimReference::Pending {

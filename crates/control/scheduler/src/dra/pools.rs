@@ -53,7 +53,8 @@ impl PublishedDevice {
 
     /// The node name, node selector and `allNodes` that apply to the device.
     pub fn placement(&self) -> (Option<&str>, Option<&NodeSelector>, bool) {
-        let (slice, device) = (self.slice(), self.device());
+        let slice = self.slice();
+        let device = self.device();
         let (name, selector, all) = if slice.per_device_node_selection == Some(true) {
             (&device.node_name, &device.node_selector, device.all_nodes)
         } else {
@@ -89,7 +90,9 @@ impl Pool {
         let newest = slices.values().map(|slice| slice.spec.pool.generation).max();
         let current: Vec<_> =
             slices.values().filter(|slice| Some(slice.spec.pool.generation) == newest).collect();
-        let (mut devices, mut names, mut invalid) = (Vec::new(), BTreeSet::new(), None);
+        let mut devices = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut invalid = None;
         for slice in &current {
             for (index, device) in slice.spec.devices.iter().flatten().enumerate() {
                 if !names.insert(&device.name) {
@@ -136,7 +139,8 @@ impl Pools {
     /// Adds, replaces or removes a ResourceSlice.
     pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
         if let Some(old) = self.slices.remove(name) {
-            let (id, node) = (pool_id(&old), old.spec.node_name.as_deref().unwrap_or_default());
+            let id = pool_id(&old);
+            let node = old.spec.node_name.as_deref().unwrap_or_default();
             if let Some(pool) = self.pools.get_mut(&id) {
                 pool.slices.remove(name);
                 pool.pool.take();

@@ -49,7 +49,8 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
             alternatives.map(|alternative| view.candidates((index, alternative), &mut state.selectors));
         candidates.push(found.collect::<Result<_, _>>()?);
         if !candidates[index].iter().any(Candidates::are_enough) {
-            let (key, name) = (&requests.claims[request.claim].0, &request.name);
+            let key = &requests.claims[request.claim].0;
+            let name = &request.name;
             let detail = format!("too few free devices match request {name} of ResourceClaim {key}");
             return Err(failure(view, &candidates, detail));
         }
@@ -95,7 +96,8 @@ fn failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: Stri
 
 /// Rules out the common hopeless case, which the search would need factorial time for.
 fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) -> bool {
-    let (mut needed, mut devices) = (0, BTreeSet::new());
+    let mut needed = 0;
+    let mut devices = BTreeSet::new();
     for (request, candidates) in requests.requests.iter().zip(candidates) {
         let can_share =
             candidates.iter().flat_map(|all| &all.devices).any(|one| one.footprint.share.is_some());

@@ -58,7 +58,8 @@ impl Selector {
     }
 
     fn evaluate<'a>(&'a self, driver: &str, device: &Device, cost: &mut u64) -> Result<Value<'a>, String> {
-        let (mut attributes, mut capacity) = (Domains::new(), Domains::new());
+        let mut attributes = Domains::new();
+        let mut capacity = Domains::new();
         for (name, attribute) in device.attributes.iter().flatten() {
             let value = attribute_value(attribute).map_err(|error| format!("attribute {name}: {error}"))?;
             insert(&mut attributes, driver, name, value);

@@ -65,9 +65,10 @@ impl Volumes {
     /// Adds, updates or removes a CSIDriver.
     pub fn set_driver(&mut self, name: &str, driver: Option<&CSIDriver>) {
         let drivers = &mut self.capacities.drivers;
-        self.moved |= match driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
-            true => drivers.insert(name.to_owned()),
-            false => drivers.remove(name),
+        self.moved |= if driver.is_some_and(|driver| driver.spec.storage_capacity == Some(true)) {
+            drivers.insert(name.to_owned())
+        } else {
+            drivers.remove(name)
         };
     }
 

@@ -100,8 +100,12 @@ impl Volumes {
             self.assumed.remove(key);
         }
         match claim {
-            Some(claim) => drop(self.claims.insert(key.clone(), claim)),
-            None => drop(self.claims.remove(key)),
+            Some(claim) => {
+                self.claims.insert(key.clone(), claim);
+            }
+            None => {
+                self.claims.remove(key);
+            }
         }
     }
 
@@ -128,8 +132,12 @@ impl Volumes {
     pub fn set_class(&mut self, name: &str, class: Option<Arc<StorageClass>>) {
         self.moved = true;
         match class {
-            Some(class) => drop(self.classes.insert(name.to_owned(), class)),
-            None => drop(self.classes.remove(name)),
+            Some(class) => {
+                self.classes.insert(name.to_owned(), class);
+            }
+            None => {
+                self.classes.remove(name);
+            }
         }
     }
 
@@ -187,13 +195,12 @@ impl Volumes {
     fn refusal_of(&self, pending: &PendingPod, used: &PvcReference) -> Option<String> {
         let name = &used.key.name;
         let Some(claim) = self.claims.get(&used.key) else {
-            return Some(match used.ephemeral {
-                true => {
-                    format!(
-                        "waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"
-                    )
-                }
-                false => format!("persistentvolumeclaim {name:?} not found"),
+            return Some(if used.ephemeral {
+                format!(
+                    "waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"
+                )
+            } else {
+                format!("persistentvolumeclaim {name:?} not found")
             });
         };
         if claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost") {

@@ -468,7 +468,8 @@ fn partitions_share_the_counters_and_compatibility_groups_of_their_pool() {
         partition("b", "1Gi", &[]),
         partition("c", "1Gi", &["x", "y"])
     ]);
-    let (single, pair) = (one(&json!({})), one(&json!({"count": 2})));
+    let single = one(&json!({}));
+    let pair = one(&json!({"count": 2}));
     let cases = [
         (&halves, [&single, &single], ["r=whole", ""]),
         (&halves, [&pair, &single], ["r=a r=b", ""]),

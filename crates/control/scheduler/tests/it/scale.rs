@@ -44,7 +44,8 @@ fn app(name: &str) -> Value {
 
 #[test]
 fn each_cycle_scores_a_hundred_other_nodes_from_all_zones() {
-    let (mut cache, mut all) = (large(), BTreeSet::new());
+    let mut cache = large();
+    let mut all = BTreeSet::new();
     for _ in 0..10 {
         let slots = searched(&mut cache, &pending(&json!({})));
         assert_eq!(slots.len(), 100);
@@ -99,7 +100,8 @@ fn a_cycle_reads_only_the_groups_and_terms_of_its_application() {
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_waits_for_another_is_not_retried_for_unrelated_pods() {
-    let (mut scheduler, now) = (Scheduler::default(), Instant::now());
+    let mut scheduler = Scheduler::default();
+    let now = Instant::now();
     scheduler.node_changed("n", Some(node("n", &json!({}))));
     for name in ["web", "stranger"] {
         let mut bound = app(name);

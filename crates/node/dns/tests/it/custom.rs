@@ -27,7 +27,8 @@ const SERVER: &str =
 
 #[tokio::test]
 async fn hosts_and_rewrites_apply_and_responses_have_the_clients_name() {
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let data =
         [("a.override", OVERRIDE), ("home.server", SERVER), ("lan.hosts", "192.0.2.6 nas.lan # disks")];
     let mut parser = Parser::new("cluster.local", &[]);

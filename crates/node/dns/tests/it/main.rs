@@ -40,7 +40,8 @@ async fn world(zone: Zone, upstreams: Vec<SocketAddr>) -> World {
     };
     let zone = Arc::new(RwLock::new(Arc::new(zone)));
     let server = Server::bind(&config, zone, Entropy::seeded(7)).await.unwrap();
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let address = server.address().unwrap();
     server.start(&tasks, &stop);
     World { server: address, tasks, _stop: stop.drop_guard() }
@@ -181,8 +182,8 @@ async fn names_within_outside_and_through_an_alias_over_both_transports() {
 #[tokio::test]
 async fn large_responses_are_truncated_over_udp_only() {
     let world = world(zone(), Vec::new()).await;
-    let (small, offered) =
-        (query("many.shop.svc.cluster.local", None), query("web.shop.svc.cluster.local", Some(1232)));
+    let small = query("many.shop.svc.cluster.local", None);
+    let offered = query("web.shop.svc.cluster.local", Some(1232));
     let cut = print(&by_udp(world.server, &small).await);
     assert!(cut.starts_with("NoError cut 10.42.0.") && cut.split(' ').count() == 2 + 29, "{cut}");
     assert_eq!(print(&by_tcp(world.server, &small).await).split(' ').count(), 201);

@@ -56,7 +56,8 @@ async fn look_up(forwarder: &Arc<Forwarder>, name: &str) -> String {
 
 #[tokio::test]
 async fn a_server_that_is_down_is_skipped_until_it_responds() {
-    let (tasks, is_up) = (TaskTracker::new(), Arc::new(AtomicBool::new(false)));
+    let tasks = TaskTracker::new();
+    let is_up = Arc::new(AtomicBool::new(false));
     let switch = is_up.clone();
     let respond =
         move |query: &[u8]| switch.load(Ordering::SeqCst).then(|| response(query, RCODE::NoError, 1));
@@ -90,7 +91,8 @@ async fn a_server_error_leads_to_the_next_server() {
 
 #[tokio::test]
 async fn an_empty_truncated_response_is_filled_over_tcp() {
-    let (tasks, tcp) = (TaskTracker::new(), TcpListener::bind(LOOPBACK).await.unwrap());
+    let tasks = TaskTracker::new();
+    let tcp = TcpListener::bind(LOOPBACK).await.unwrap();
     let truncate = |query: &[u8]| {
         let mut empty = response(query, RCODE::NoError, 0);
         empty[2] |= 0x02;

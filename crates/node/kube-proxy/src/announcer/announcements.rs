@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn an_election_decides_which_node_announces() {
         let now = Instant::now();
-        let (table, until) = (AnnouncementTable::default(), now + Duration::from_secs(1));
+        let table = AnnouncementTable::default();
+        let until = now + Duration::from_secs(1);
         let wake = table.enter(ADDRESS);
         for (attempt, change, announces) in [
             (Attempt::Unknown, Change::None, false),
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_finished_election_has_no_effect() {
-        let (table, until) = (AnnouncementTable::default(), Instant::now());
+        let table = AnnouncementTable::default();
+        let until = Instant::now();
         let old = table.enter(ADDRESS);
         table.settle(ADDRESS, &old, Attempt::Held, until);
         table.leave(ADDRESS);

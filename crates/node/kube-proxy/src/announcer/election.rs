@@ -99,7 +99,8 @@ impl Election {
     }
 
     fn taken(&self) {
-        let (address, node) = (self.address, &self.node_name);
+        let address = self.address;
+        let node = &self.node_name;
         tracing::info!(%address, service = %self.candidacy.service, "announcing the load balancer address");
         let note = format!("{address} is announced by node {node:?}");
         self.recorder.event(&self.reference(), EventType::Normal, "AddressAnnounced", note);

@@ -134,9 +134,10 @@ impl Announcer {
     fn reconcile(&mut self, elections: &mut Elections, wire: &Arc<dyn ArpSocket>) {
         let services = self.services.list();
         self.follow_slices(&services);
-        let nodes = match services.iter().any(|service| plan::is_announced(service)) {
-            true => self.nodes().list(),
-            false => Vec::new(),
+        let nodes = if services.iter().any(|service| plan::is_announced(service)) {
+            self.nodes().list()
+        } else {
+            Vec::new()
         };
         let slices =
             |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
@@ -151,7 +152,8 @@ impl Announcer {
             stays
         });
         for (address, candidacy) in plan {
-            let (name, own) = (address.to_string(), self.node_name.clone());
+            let name = address.to_string();
+            let own = self.node_name.clone();
             let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, own).timing(TIMING);
             let election = Election {
                 address,

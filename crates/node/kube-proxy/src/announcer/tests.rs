@@ -102,7 +102,8 @@ fn three_nodes_are_candidates_and_ready_ones_rank_first() {
 
 #[test]
 fn the_leader_stays_a_candidate_while_eligible() {
-    let (web, all) = (service(&json!({})), nodes(&["a", "b", "c", "d", "e"]));
+    let web = service(&json!({}));
+    let all = nodes(&["a", "b", "c", "d", "e"]);
     let standing = line(&web, &json!([]), &all);
     let other = ["a", "b", "c", "d", "e"].into_iter().find(|name| !standing.iter().any(|one| one == name));
     let other = other.expect("three of five stand");

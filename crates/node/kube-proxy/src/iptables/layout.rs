@@ -210,7 +210,8 @@ impl Builder<'_> {
 
     /// The chains that choose a backend: cluster-wide, local, and for external clients.
     fn backends(&mut self, external: Option<&Access>, ranges: &Ranges) {
-        let (cluster, local) = (self.chain("KUBE-SVC-"), self.chain("KUBE-SVL-"));
+        let cluster = self.chain("KUBE-SVC-");
+        let local = self.chain("KUBE-SVL-");
         let internal_local = self.plan.frontends.values().any(|access| self.stays(access));
         if !self.plan.cluster.is_empty() {
             let first = self.masquerade_outside(ranges);
@@ -224,25 +225,23 @@ impl Builder<'_> {
         if external.is_none() || self.plan.cluster.is_empty() {
             return;
         }
-        let (name, Ranges { pods, .. }) = (self.name, ranges);
+        let name = self.name;
+        let Ranges { pods, .. } = ranges;
         let comment =
             |what: &str| format!("-m comment --comment \"{what} for {name} external destinations\"");
-        let rules = match external_local {
-            false => {
-                vec![format!("{} -j KUBE-MARK-MASQ", comment("masquerade traffic")), format!("-j {cluster}")]
-            }
-            true => {
-                let mut rules = vec![
-                    format!("-s {pods} {} -j {cluster}", comment("pod traffic")),
-                    format!(
-                        "{} -m addrtype --src-type LOCAL -j KUBE-MARK-MASQ",
-                        comment("masquerade LOCAL traffic")
-                    ),
-                    format!("{} -m addrtype --src-type LOCAL -j {cluster}", comment("route LOCAL traffic")),
-                ];
-                rules.extend((!self.plan.local.is_empty()).then(|| format!("-j {local}")));
-                rules
-            }
+        let rules = if external_local {
+            let mut rules = vec![
+                format!("-s {pods} {} -j {cluster}", comment("pod traffic")),
+                format!(
+                    "{} -m addrtype --src-type LOCAL -j KUBE-MARK-MASQ",
+                    comment("masquerade LOCAL traffic")
+                ),
+                format!("{} -m addrtype --src-type LOCAL -j {cluster}", comment("route LOCAL traffic")),
+            ];
+            rules.extend((!self.plan.local.is_empty()).then(|| format!("-j {local}")));
+            rules
+        } else {
+            vec![format!("{} -j KUBE-MARK-MASQ", comment("masquerade traffic")), format!("-j {cluster}")]
         };
         self.part.own.insert(self.chain("KUBE-EXT-"), rules);
     }
@@ -276,13 +275,15 @@ impl Builder<'_> {
         let comment = |(address, port): &Backend| comment(name, &format!("-> {address}:{port}"));
         if let Some(affinity) = self.plan.affinity {
             rules.extend(backends.iter().map(|backend| {
-                let (comment, to) = (comment(backend), names::endpoint(self.name, backend));
+                let comment = comment(backend);
+                let to = names::endpoint(self.name, backend);
                 let seconds = affinity.as_secs();
                 format!("{comment} -m recent --name {to} --rcheck --seconds {seconds} --reap -j {to}")
             }));
         }
         for (place, backend) in backends.iter().enumerate() {
-            let (comment, to) = (comment(backend), names::endpoint(self.name, backend));
+            let comment = comment(backend);
+            let to = names::endpoint(self.name, backend);
             let left = backends.len() - place;
             let chance = match left {
                 1 => String::new(),
@@ -295,7 +296,8 @@ impl Builder<'_> {
     }
 
     fn endpoint(&self, backend: &Backend) -> Vec<String> {
-        let ((address, port), protocol) = (backend, self.name.protocol.name());
+        let (address, port) = backend;
+        let protocol = self.name.protocol.name();
         let comment = format!("-m comment --comment {}", self.name);
         let remember = match self.plan.affinity {
             Some(_) => format!("-m recent --name {} --set ", names::endpoint(self.name, backend)),
@@ -317,8 +319,9 @@ impl Builder<'_> {
             (FrontendType::External, Frontend::Address(..)) => "external IP",
             (FrontendType::External, Frontend::NodePort(..)) => "node port",
         };
-        let (comment, to, outside) =
-            (self.comment(what), to(frontend), access.reach != FrontendType::ClusterIp);
+        let comment = self.comment(what);
+        let to = to(frontend);
+        let outside = access.reach != FrontendType::ClusterIp;
         let refused = if outside { Shared::ExternalRefused } else { Shared::Refused };
         let place = match frontend {
             Frontend::Address(..) => "",
@@ -353,7 +356,8 @@ impl Builder<'_> {
 
     /// Sources outside `loadBalancerSourceRanges` pass untranslated and are dropped.
     fn restrict(&mut self, to: &str, access: &Access) -> String {
-        let (chain, external) = (self.chain("KUBE-FW-"), self.chain("KUBE-EXT-"));
+        let chain = self.chain("KUBE-FW-");
+        let external = self.chain("KUBE-EXT-");
         let comment = self.comment("loadbalancer IP");
         let rules = access.sources.iter().map(|network| format!("{comment} -s {network} -j {external}"));
         self.part.own.insert(chain.clone(), rules.collect());

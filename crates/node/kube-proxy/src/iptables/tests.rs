@@ -51,7 +51,9 @@ fn of(rules: &[String]) -> Vec<&str> {
 #[test]
 fn a_service_has_upstreams_chains() {
     let part = part(&name(), &port(&[1, 2], &[2], Some(10)), &ranges());
-    let (hash, first, second) = ("XPGD46QRK7WJZT7O", "KUBE-SEP-", "KUBE-SEP-");
+    let hash = "XPGD46QRK7WJZT7O";
+    let first = "KUBE-SEP-";
+    let second = "KUBE-SEP-";
     let chains: Vec<&str> = part.own.keys().map(String::as_str).collect();
     assert_eq!(chains.len(), 6, "{chains:?}");
     assert!(chains[0] == format!("KUBE-EXT-{hash}") && chains[1] == format!("KUBE-FW-{hash}"));
@@ -89,7 +91,8 @@ fn without_backends_it_refuses_and_without_local_ones_it_drops() {
 #[test]
 fn a_change_rewrites_only_the_chains_that_it_changes() {
     let mut mode = Iptables::new(Arc::new(NftProgram::new(TaskTracker::new())), ranges());
-    let (one, other) = (port(&[1, 2], &[2], None), port(&[1, 3], &[3], None));
+    let one = port(&[1, 2], &[2], None);
+    let other = port(&[1, 3], &[3], None);
     let change = |old: Option<&PortPlan>, new: Option<&PortPlan>| {
         Changes::from([(name(), PortChange { old: old.cloned(), new: new.cloned() })])
     };

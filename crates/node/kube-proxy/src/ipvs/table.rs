@@ -43,7 +43,8 @@ impl Table {
         let mut touched = BTreeSet::new();
         let none = PortPlan::default();
         for (name, change) in changes {
-            let (old, new) = (change.old.as_ref().unwrap_or(&none), change.new.as_ref().unwrap_or(&none));
+            let old = change.old.as_ref().unwrap_or(&none);
+            let new = change.new.as_ref().unwrap_or(&none);
             for frontend in old.frontends.keys().filter(|frontend| !new.frontends.contains_key(*frontend)) {
                 touched.insert(*frontend);
                 if let Some(claims) = self.claims.get_mut(frontend) {
@@ -193,7 +194,9 @@ pub fn record(held: &mut host::ipvs::Services, changes: &[Change]) {
                     held.scheduling = scheduling.clone();
                 }
             }
-            Change::RemoveService(service) => drop(held.remove(service)),
+            Change::RemoveService(service) => {
+                held.remove(service);
+            }
             Change::AddDestination(service, to, weight) | Change::SetDestination(service, to, weight) => {
                 if let Some(held) = held.get_mut(service) {
                     held.destinations.entry(*to).or_default().weight = *weight;

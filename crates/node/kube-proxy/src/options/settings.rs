@@ -103,7 +103,8 @@ async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener> {
 
 /// The Node's first address of each family, internal ones before external ones. Never empty.
 async fn primary_addresses(context: &Context, name: &str) -> Vec<IpAddr> {
-    let (api, mut backoff) = (Api::<Node>::all(context.client.clone()), NODE_BACKOFF);
+    let api = Api::<Node>::all(context.client.clone());
+    let mut backoff = NODE_BACKOFF;
     loop {
         match api.get(name).await {
             Ok(node) => {

@@ -128,10 +128,7 @@ fn sources(service: &Service, family: IpFamily) -> Vec<Network> {
     };
     let ranges: BTreeSet<Network> =
         pod_rules::source_ranges::of(service).into_iter().filter_map(parse).collect_btree();
-    match ranges.iter().any(|range| range.is_everything()) {
-        true => Vec::new(),
-        false => ranges.into_iter().collect(),
-    }
+    if ranges.iter().any(|range| range.is_everything()) { Vec::new() } else { ranges.into_iter().collect() }
 }
 
 fn affinity(spec: &ServiceSpec) -> Option<Duration> {

@@ -113,7 +113,8 @@ fn the_ipv6_plan_has_only_ipv6_addresses_endpoints_and_source_ranges() {
 fn ranges_are_paired_by_family_and_only_nftables_serves_ipv6() {
     use crate::{ProxyMode, served_ranges};
     let both = Ranges::new("fd42::/56,10.42.0.0/16", "10.43.0.0/16,fd43::/112");
-    let (ipv6, ipv4) = (Ranges::new("fd42::/56", "fd43::/112"), Ranges::new("10.42.0.0/16", "10.43.0.0/16"));
+    let ipv6 = Ranges::new("fd42::/56", "fd43::/112");
+    let ipv4 = Ranges::new("10.42.0.0/16", "10.43.0.0/16");
     assert_eq!(served_ranges(&both, ProxyMode::Nftables).unwrap(), [ipv6, ipv4.clone()]);
     for mode in [ProxyMode::Iptables, ProxyMode::Ipvs] {
         assert!(served_ranges(&both, mode).unwrap_err().to_string().contains("serve only IPv4"));
@@ -276,8 +277,9 @@ fn hints_prefer_the_node_then_the_zone_unless_they_are_incomplete() {
         endpoint["hints"] = json!({"forNodes": names(node), "forZones": names(zone)});
         endpoint
     };
-    let (here, east, west) =
-        (hinted(2, "here", "east"), hinted(3, "there", "east"), hinted(5, "there", "west"));
+    let here = hinted(2, "here", "east");
+    let east = hinted(3, "there", "east");
+    let west = hinted(5, "there", "west");
     let mut unready = here.clone();
     unready["conditions"] = json!({"ready": false});
     for (policy, endpoints, expected) in [

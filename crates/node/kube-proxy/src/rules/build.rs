@@ -236,7 +236,8 @@ impl Fragment {
         let name = format!("sticky-{identity}{suffix}");
         let mut rules = Vec::new();
         for backend in backends {
-            let (set, chain) = (sticky.set(backend), sticky.chain(backend));
+            let set = sticky.set(backend);
+            let chain = sticky.chain(backend);
             let family = IpFamily::of(backend.0);
             let ip = family.nft();
             rules.push(format!("{ip} saddr @{set} goto {chain}"));
@@ -261,7 +262,8 @@ impl Fragment {
         let (false, Frontend::Address(address, ..)) = (access.sources.is_empty(), frontend) else { return };
         let (key, ..) = places(frontend);
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        let (chain, ip) = (format!("sources-{identity}-{}", in_name(address)), IpFamily::of(address).nft());
+        let chain = format!("sources-{identity}-{}", in_name(address));
+        let ip = IpFamily::of(address).nft();
         let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
         self.chains.insert(chain.clone(), Chain::plain(allowed.chain(["drop".to_owned()])));
         self.elements.insert((MapName::Restricted, key), Value::Jump(Arc::from(chain)));

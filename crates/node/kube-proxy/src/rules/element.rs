@@ -59,7 +59,8 @@ impl Family {
 
     /// The type of the key, and how a packet gives it.
     pub fn key(self, ip: IpFamily) -> (String, String) {
-        let (kind, fields) = ("inet_proto . inet_service", "meta l4proto . th dport");
+        let kind = "inet_proto . inet_service";
+        let fields = "meta l4proto . th dport";
         match self {
             Self::Service | Self::ServiceLocal => {
                 (format!("{} . {kind}", ip.nft_type()), format!("{} daddr . {fields}", ip.nft()))

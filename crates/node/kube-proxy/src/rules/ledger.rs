@@ -56,7 +56,8 @@ impl Ledger {
             let of = |plan: &Option<PortPlan>| {
                 plan.as_ref().map(|plan| self.translator.fragment(name, plan)).unwrap_or_default()
             };
-            let (old, new) = (of(&change.old), of(&change.new));
+            let old = of(&change.old);
+            let new = of(&change.new);
             self.remember(&mut touched, &old);
             self.remember(&mut touched, &new);
             let owner = Arc::new(name.clone());
@@ -128,7 +129,9 @@ impl Ledger {
         let mut ruleset = self.base.clone();
         for shared in self.shared.keys() {
             match (shared, shared.chain(self.base.family)) {
-                (_, Some((name, chain))) => drop(ruleset.chains.insert(name, chain)),
+                (_, Some((name, chain))) => {
+                    ruleset.chains.insert(name, chain);
+                }
                 (Shared::Map(map), None) => {
                     let empty = Map { kind: map.kind(self.base.family), elements: BTreeMap::new() };
                     ruleset.maps.insert(map.to_string(), empty);
@@ -154,7 +157,9 @@ impl Ledger {
 
     fn transaction(&self, touched: &Touched) -> Transaction {
         let mut transaction = Transaction::new(self.base.family);
-        let (mut written, mut lost_chains, mut lost_maps) = (Vec::new(), Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut lost_chains = Vec::new();
+        let mut lost_maps = Vec::new();
         for (shared, before) in &touched.shared {
             let now = self.shared.contains_key(shared);
             match (before, now, shared.chain(self.base.family), shared) {

@@ -45,7 +45,8 @@ async fn until<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
 #[test]
 fn a_load_balancer_learns_whether_the_node_has_endpoints() {
     isolated_in(ProxyMode::Nftables, async |_world| {
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         let mut server = Server::new(tasks.clone(), shutdown.clone(), Default::default());
         let service = ("shop".to_owned(), "web".to_owned());
         let check = |endpoints| BTreeMap::from([(service.clone(), HealthCheck { port: PORT, endpoints })]);

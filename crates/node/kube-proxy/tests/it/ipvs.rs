@@ -76,7 +76,8 @@ fn ipvs_deleted_services_are_restored_within_the_sync_period() {
         let kernel = kernel();
         let (what, mut reported) = mpsc::unbounded_channel();
         let (_reply, replies) = watch::channel(true);
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         let (context, config) = surroundings(ProxyMode::Ipvs, replies, &tasks, &shutdown);
         let nft = Arc::new(NftProgram::new(tasks.clone()));
         let settings = Settings { sync_period: Duration::from_millis(200), ..Settings::default() };
@@ -163,7 +164,8 @@ fn ipvs_reports_a_missing_scheduler_module() {
 #[test]
 fn the_proxy_ends_with_a_reason_where_the_kernel_lacks_ipvs() {
     isolated_in(ProxyMode::Nftables, async |_world| {
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         let (_reply, replies) = watch::channel(false);
         let (context, config) = surroundings(ProxyMode::Ipvs, replies, &tasks, &shutdown);
         let nft = Arc::new(NftProgram::new(tasks.clone()));
@@ -212,7 +214,9 @@ fn ipvs_and_other_modes_follow_each_other() {
         let plan = plan([service(9, 2)]);
         let kernel = Arc::new(kernel());
         drop(world);
-        let (nftables, ipvs, iptables) = (ProxyMode::Nftables, ProxyMode::Ipvs, ProxyMode::Iptables);
+        let nftables = ProxyMode::Nftables;
+        let ipvs = ProxyMode::Ipvs;
+        let iptables = ProxyMode::Iptables;
         for mode in [nftables, ipvs, iptables, ipvs, nftables, iptables, nftables] {
             let mut world = World::new(mode);
             world.apply(&plan).await;

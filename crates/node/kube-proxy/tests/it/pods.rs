@@ -85,7 +85,8 @@ impl Elsewhere {
     /// Connects the namespace with a link, an address and a default route.
     async fn plug(&self, here: &str, address: Ipv4Addr, length: u8, gateway: Option<&str>) {
         ip(&["link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", &self.thread]).await;
-        let (address, gateway) = (format!("{address}/{length}"), gateway.map(str::to_owned));
+        let address = format!("{address}/{length}");
+        let gateway = gateway.map(str::to_owned);
         self.run(async move {
             ip(&["link", "set", "lo", "up"]).await;
             ip(&["address", "add", &address, "dev", "eth0"]).await;
@@ -118,7 +119,8 @@ pub async fn site() -> Site {
     ip(&["link", "set", "cni0", "up"]).await;
     let mut pods = Vec::new();
     for number in 1..=2 {
-        let (there, here) = (Elsewhere::start(), format!("pod{number}"));
+        let there = Elsewhere::start();
+        let here = format!("pod{number}");
         there.plug(&here, pod(number), 24, Some(GATEWAY)).await;
         ip(&["link", "set", &here, "master", "cni0", "up"]).await;
         ip(&["link", "set", &here, "type", "bridge_slave", "hairpin", "on"]).await;
@@ -188,7 +190,8 @@ async fn a_pod_reaches_a_service_and_through_it_itself(mut world: World) {
         })
         .await;
     // Another pod sees the client's address; the pod itself must not see its own, or it would reply directly.
-    let (other, itself) = ((2, IpAddr::V4(pod(1))), (1, GATEWAY.parse().unwrap()));
+    let other = (2, IpAddr::V4(pod(1)));
+    let itself = (1, GATEWAY.parse().unwrap());
     assert_eq!(seen, BTreeSet::from([other, itself]));
 }
 
@@ -214,7 +217,8 @@ async fn affinity_keeps_a_client_at_its_pod_through_changes_until_it_times_out(m
     for (pod, name) in site.pods.iter().zip(1..) {
         serve(pod, name).await;
     }
-    let (client, service) = (&site.outside, at(NODE, 30080));
+    let client = &site.outside;
+    let service = at(NODE, 30080);
     let timeout = Duration::from_secs(2);
     world.apply(&sticky([1], timeout)).await;
     assert_eq!(seen_by(client, service, 2).await, BTreeSet::from([1]));
@@ -257,7 +261,8 @@ every_mode!(nothing_leaves_untranslated_and_ports_without_endpoints_are_refused)
 async fn nothing_leaves_untranslated_and_ports_without_endpoints_are_refused(mut world: World) {
     let site = site().await;
     // A trap: the external host has these addresses and a return route.
-    let (lost_service, lost_pod) = (Ipv4Addr::new(10, 43, 0, 77), Ipv4Addr::new(10, 42, 7, 7));
+    let lost_service = Ipv4Addr::new(10, 43, 0, 77);
+    let lost_pod = Ipv4Addr::new(10, 42, 7, 7);
     site.outside
         .run(async move {
             for address in [lost_service, lost_pod] {
@@ -315,7 +320,8 @@ async fn datagrams_follow_a_service_to_its_new_backend_and_are_refused_after_the
 
 fn query(name: &'static str) -> Vec<u8> {
     let mut packet = simple_dns::Packet::new_query(7);
-    let (kind, class) = (simple_dns::TYPE::A.into(), simple_dns::CLASS::IN.into());
+    let kind = simple_dns::TYPE::A.into();
+    let class = simple_dns::CLASS::IN.into();
     packet.questions.push(simple_dns::Question::new(
         simple_dns::Name::new_unchecked(name),
         kind,
@@ -346,7 +352,8 @@ async fn a_pod_queries_the_cluster_dns_at_the_nodes_local_address(mut world: Wor
     let zone = dns::zone::Zone::build("cluster.local", &[web()], &[]);
     let zone = Arc::new(RwLock::new(Arc::new(zone)));
     let server = dns::server::Server::bind(&config, zone, Entropy::seeded(1)).await.unwrap();
-    let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let shutdown = CancellationToken::new();
     server.start(&tasks, &shutdown);
     let by_datagram = async {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();

@@ -137,7 +137,8 @@ async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_responds
         }
     };
     let (reply, replies) = watch::channel(false);
-    let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let shutdown = CancellationToken::new();
     let (context, config) = surroundings(world.kind, replies, &tasks, &shutdown);
     let mode = Box::new(Observed { mode: World::new(world.kind).mode, what });
     let proxy = tasks.spawn(kube_proxy::run_with(context, config, mode));

@@ -12,7 +12,8 @@ const SERVICES: u32 = 10_000;
 
 fn at(number: u32, moved: u32) -> PortPlan {
     let address = |base: u32, number| IpAddr::V4(Ipv4Addr::from(base + number));
-    let (services, pods) = (0x0a2b_1000, 0x0a2a_1000);
+    let services = 0x0a2b_1000;
+    let pods = 0x0a2a_1000;
     let frontend = Frontend::Address(address(services, number), Protocol::Tcp, 80);
     port(frontend, [(address(pods, number * 2), 8080), (address(pods, number * 2 + 1 + moved), 8080)])
 }

@@ -87,7 +87,8 @@ pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BT
 }
 
 fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<String>) -> Vec<Shortage> {
-    let (requests, allocatable) = (spec_requests(spec(pod)), allocatable(node));
+    let requests = spec_requests(spec(pod));
+    let allocatable = allocatable(node);
     let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let is_claimed = |name: &str| {
         claim.is_some_and(|claim| claim.request_mappings.iter().any(|one| one.resource_name == name))

@@ -94,8 +94,10 @@ impl AdmissionQueue {
         if self.pods.is_empty() || !self.recheck.is_empty() {
             return;
         }
-        let (api, name) = (Api::all(self.client.clone()), self.node_name.clone());
-        let (runtime, uids) = (self.runtime.clone(), self.pods.keys().cloned().collect_btree());
+        let api = Api::all(self.client.clone());
+        let name = self.node_name.clone();
+        let runtime = self.runtime.clone();
+        let uids = self.pods.keys().cloned().collect_btree();
         self.recheck.spawn(async move {
             let mut backoff = RECHECK_BACKOFF;
             loop {

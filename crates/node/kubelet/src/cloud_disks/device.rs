@@ -55,7 +55,8 @@ impl Devices {
 
     /// The device with this number. It is an error if that is a partition.
     pub fn by_number(&self, number: u64) -> Result<Device> {
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         let sysfs = self.root.join(format!("sys/dev/block/{major}:{minor}")).canonicalize();
         let sysfs = sysfs.with_context(|| format!("{major}:{minor} is not a block device"))?;
         let path = self.root.join("dev").join(sysfs.file_name().unwrap_or_default());

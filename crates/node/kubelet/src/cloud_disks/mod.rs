@@ -58,8 +58,9 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
     if !config.external_cloud && config.provider_id.is_none() {
         return;
     }
-    let (own, node, socket) =
-        (context.clone(), config.node_name.clone(), config.paths().agent_dir().join(SOCKET));
+    let own = context.clone();
+    let node = config.node_name.clone();
+    let socket = config.paths().agent_dir().join(SOCKET);
     let run = async move {
         let id = provider_id(&own, &node).await;
         let Some(driver) = DRIVERS.into_iter().find(|driver| id.starts_with(driver.provider_id_prefix))
@@ -87,7 +88,8 @@ pub(crate) fn start(context: &Context, config: &Config, csi: Arc<CsiManager>, mo
 }
 
 async fn provider_id(context: &Context, name: &str) -> String {
-    let (api, mut backoff) = (Api::<Node>::all(context.client.clone()), RETRY);
+    let api = Api::<Node>::all(context.client.clone());
+    let mut backoff = RETRY;
     loop {
         match request(api.get_opt(name)).await {
             Ok(node) => {

@@ -63,7 +63,8 @@ impl NodePlugin {
 
     pub async fn stage(&self, request: &NodeStageVolumeRequest) -> Result<Empty> {
         let Some(mount) = mount_of(request.volume_capability.as_ref()) else { return Ok(Empty {}) };
-        let (context, target) = (&request.publish_context, Path::new(&request.staging_target_path));
+        let context = &request.publish_context;
+        let target = Path::new(&request.staging_target_path);
         let device = self.device(&request.volume_id, context.get("devicePath")).await?;
         if self.is_mounted(target)? {
             require_same_device(target, &device)?;
@@ -81,7 +82,8 @@ impl NodePlugin {
     }
 
     pub async fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
-        let (staged, target) = (Path::new(&request.staging_target_path), Path::new(&request.target_path));
+        let staged = Path::new(&request.staging_target_path);
+        let target = Path::new(&request.target_path);
         if !self.is_mounted(target)? {
             let device = self.device(&request.volume_id, request.publish_context.get("devicePath")).await?;
             let source = if mount_of(request.volume_capability.as_ref()).is_some() {

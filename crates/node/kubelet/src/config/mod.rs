@@ -293,7 +293,8 @@ impl Config {
 
     /// The hardening settings and limits. Unset ones are null.
     fn published_limits(&self) -> serde_json::Value {
-        let (timing, time) = (&self.timing, crate::lifecycle::go_duration);
+        let timing = &self.timing;
+        let time = crate::lifecycle::go_duration;
         serde_json::json!({
             "readOnlyPort": 0,
             "enforceNodeAllocatable": self.enforcement.levels,

@@ -192,7 +192,8 @@ impl Containerd {
 
     /// containerd reads these files at each pull, so each is replaced atomically.
     fn write_registry_hosts(&self) -> Result<(), ContainerdError> {
-        let (root, hosts) = (self.layout.registry_hosts(), self.additions.hosts());
+        let root = self.layout.registry_hosts();
+        let hosts = self.additions.hosts();
         let fail = |cause| ContainerdError::File { path: root.clone(), cause };
         for (name, text) in hosts {
             host::files::make_dir(&root.join(name), 0o700).map_err(fail)?;
@@ -293,7 +294,8 @@ impl Containerd {
             let gone = !process.alive();
             if gone || Instant::now() >= deadline {
                 let reason = if gone { "it ended".to_owned() } else { reason };
-                let (socket, log) = (self.layout.socket.clone(), self.layout.log());
+                let socket = self.layout.socket.clone();
+                let log = self.layout.log();
                 return Err(ContainerdError::Silent { socket, reason, log });
             }
             sleep(POLL_INTERVAL).await;

@@ -27,7 +27,8 @@ pub(super) fn parse(text: &str) -> Result<Vec<Setting>, String> {
     let root = DeTable::parse(text).map_err(|error| {
         format!("line {}: {}", error.span().map_or(1, |span| line(span.start)), error.message())
     })?;
-    let (mut settings, mut tables) = (Vec::new(), vec![(Key::new(), root.get_ref())]);
+    let mut settings = Vec::new();
+    let mut tables = vec![(Key::new(), root.get_ref())];
     while let Some((parent, table)) = tables.pop() {
         for (name, value) in table.iter() {
             let mut key = parent.clone();

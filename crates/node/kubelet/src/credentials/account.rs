@@ -73,8 +73,8 @@ fn annotations(
     mut all: BTreeMap<String, String>,
     wanted: &TokenAttributes,
 ) -> Result<BTreeMap<String, String>, SkipReason> {
-    let (required, optional) =
-        (&wanted.required_service_account_annotation_keys, &wanted.optional_service_account_annotation_keys);
+    let required = &wanted.required_service_account_annotation_keys;
+    let optional = &wanted.optional_service_account_annotation_keys;
     if let Some(missing) = required.iter().find(|key| !all.contains_key(*key)) {
         return Err(SkipReason::NoAnnotation(missing.clone()));
     }
@@ -93,7 +93,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_plugin_receives_only_the_configured_account_data() {
         let api = FakeApi::default();
-        let (context, tokens) = (context(&api), TokenManager::default());
+        let context = context(&api);
+        let tokens = TokenManager::default();
         let requested = async |name: Option<&str>, wanted: Value| {
             let wanted = serde_json::from_value(wanted).expect("attributes");
             match account(&context, &tokens, &pod("p", name), &wanted).await {

@@ -49,7 +49,8 @@ const CACHE_BY_TOKEN: &str = "Token";
 
 /// Validates the providers, with upstream's messages.
 pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
-    let (mut errors, providers) = (Errors::new(), Path::new("providers"));
+    let mut errors = Errors::new();
+    let providers = Path::new("providers");
     if list.is_empty() {
         errors.required(&providers, "at least 1 item in plugins is required");
     }
@@ -124,8 +125,8 @@ impl TokenAttributes {
         if self.service_account_token_audience.is_empty() {
             errors.required(&path.child("serviceAccountTokenAudience"), "");
         }
-        let (required, optional) =
-            (&self.required_service_account_annotation_keys, &self.optional_service_account_annotation_keys);
+        let required = &self.required_service_account_annotation_keys;
+        let optional = &self.optional_service_account_annotation_keys;
         let required_path = path.child("requiredServiceAccountAnnotationKeys");
         match self.require_service_account {
             None => errors.required(&path.child("requireServiceAccount"), ""),
@@ -141,7 +142,8 @@ impl TokenAttributes {
         if !both.is_empty() {
             errors.invalid(path, json!(both), "annotation keys cannot be both required and optional");
         }
-        let (types, path) = ([CACHE_BY_ACCOUNT, CACHE_BY_TOKEN], path.child("cacheType"));
+        let types = [CACHE_BY_ACCOUNT, CACHE_BY_TOKEN];
+        let path = path.child("cacheType");
         if self.cache_type.is_empty() {
             let types = types.join(", ");
             let detail = format!(

@@ -56,7 +56,8 @@ fn port(host: &str) -> (&str, Option<&str>) {
 
 /// Glob matching: `*` matches any text and `?` one character.
 fn fits(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut read) = (0, 0);
+    let mut at = 0;
+    let mut read = 0;
     // Where to resume if the text after the last `*` does not match.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {

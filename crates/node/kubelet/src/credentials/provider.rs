@@ -115,7 +115,8 @@ impl Provider {
     /// The service account part of the cache key, and the latest expiry of the entry.
     fn holder(&self, account: Option<&Account>) -> (String, Timestamp) {
         let Some(account) = account else { return (String::new(), Timestamp::MAX) };
-        let (identity, annotations) = (&account.identity, &account.annotations);
+        let identity = &account.identity;
+        let annotations = &account.annotations;
         if self.is_for_token() {
             let token = format!("{:x}", Sha256::digest(&account.token));
             return (json!([identity, annotations, token]).to_string(), account.renew_at);
@@ -401,7 +402,9 @@ mod tests {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": "Global",
                 "auth": {"*.example": {"username": "u", "password": password}}})
         };
-        let (p, q, other) = ("token-of-3600-r-u1-p", "token-of-3600-r-u1-q", "token-of-3600-r-u2-o");
+        let p = "token-of-3600-r-u1-p";
+        let q = "token-of-3600-r-u1-q";
+        let other = "token-of-3600-r-u2-o";
         let cases = [
             ("ServiceAccount", "secret", vec![p, other, "-"], "secret"),
             ("Token", "secret", vec![p, q, other, "-"], "secret"),

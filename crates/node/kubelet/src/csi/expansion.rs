@@ -129,11 +129,10 @@ fn failed(claim: &PersistentVolumeClaim, error: &Error, now: &str) -> Option<Val
         conditions.any(|known| known.type_ == ERROR_CONDITION && known.message.as_ref() == Some(&message));
     let condition =
         json!({"type": ERROR_CONDITION, "status": "True", "lastTransitionTime": now, "message": message});
-    match infeasible {
-        true => {
-            Some(json!({"conditions": [condition], "allocatedResourceStatuses": {"storage": INFEASIBLE}}))
-        }
-        false => (!known).then(|| json!({"conditions": [condition]})),
+    if infeasible {
+        Some(json!({"conditions": [condition], "allocatedResourceStatuses": {"storage": INFEASIBLE}}))
+    } else {
+        (!known).then(|| json!({"conditions": [condition]}))
     }
 }
 

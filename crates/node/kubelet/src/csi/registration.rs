@@ -167,8 +167,12 @@ async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>
     let ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_ID_ANNOTATION)?).ok());
     let mut ids: BTreeMap<String, String> = ids.unwrap_or_default();
     match found {
-        Some(found) => drop(ids.insert(name.to_owned(), found.node_id.clone())),
-        None => drop(ids.remove(name)),
+        Some(found) => {
+            ids.insert(name.to_owned(), found.node_id.clone());
+        }
+        None => {
+            ids.remove(name);
+        }
     }
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     // In a merge patch, `labels: null` would delete every label.

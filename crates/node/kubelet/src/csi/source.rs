@@ -149,7 +149,8 @@ mod tests {
             sees_upstream: false,
             number: 1,
         };
-        let (plain, newer) = (driver(&[]), driver(&[SINGLE_NODE_MULTI_WRITER]));
+        let plain = driver(&[]);
+        let newer = driver(&[SINGLE_NODE_MULTI_WRITER]);
         let cases: [(&[&str], i32, i32); 6] = [
             (&["ReadWriteOnce"], 1, 7),
             (&["ReadWriteOncePod"], 1, 6),

@@ -139,7 +139,8 @@ impl CsiManager {
         }
         let mut issued = BTreeMap::new();
         for requested in about.token_requests.iter().flatten() {
-            let (audience, lifetime) = (requested.audience.as_str(), requested.expiration_seconds);
+            let audience = requested.audience.as_str();
+            let lifetime = requested.expiration_seconds;
             let token = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
             let token = self.tokens.get(&self.context, pod, token).await?;
             issued.insert(

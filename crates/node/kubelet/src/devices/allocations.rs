@@ -309,7 +309,8 @@ mod tests {
 
     #[test]
     fn devices_are_exclusive_until_released() {
-        let (mut allocations, none) = (allocations("a b"), Ids::new());
+        let mut allocations = allocations("a b");
+        let none = Ids::new();
         assert_eq!(allocations.take(&request("u", 1, &none), &[]), Ok(ids("a")));
         assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
         assert!(allocations.take(&request("w", 1, &none), &[]).is_err());
@@ -339,7 +340,8 @@ mod tests {
 
     #[test]
     fn counts_follow_health_and_registration() {
-        let (mut allocations, none) = (allocations("a b! c"), Ids::new());
+        let mut allocations = allocations("a b! c");
+        let none = Ids::new();
         assert_eq!((figures(&allocations), allocations.usable().len()), ((3, 2), 2));
         allocations.lose(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "it may come back");

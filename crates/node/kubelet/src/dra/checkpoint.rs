@@ -51,8 +51,8 @@ impl ClaimState {
                     result.skip_node_operations.iter().flatten().any(|one| one == operation || one == "*")
                 })
             };
-            let (skips_prepare, skips_unprepare) =
-                (skips("NodePrepareResources"), skips("NodeUnprepareResources"));
+            let skips_prepare = skips("NodePrepareResources");
+            let skips_unprepare = skips("NodeUnprepareResources");
             (name.clone(), DriverState { skips_prepare, skips_unprepare, devices: Vec::new() })
         };
         let device = |result: &DeviceRequestAllocationResult| {
@@ -106,7 +106,9 @@ impl Checkpoint {
         for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
         {
             match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<ClaimState>(&bytes)?)) {
-                Ok(claim) => drop(checkpoint.claims.insert(claim.key(), claim)),
+                Ok(claim) => {
+                    checkpoint.claims.insert(claim.key(), claim);
+                }
                 Err(error) => checkpoint.damage = Some(format!("cannot read {}: {error}", file.display())),
             }
         }

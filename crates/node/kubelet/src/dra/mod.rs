@@ -57,7 +57,8 @@ impl DraManager {
 
     /// Starts cleaning up after drivers and pods that are gone.
     pub fn start(self: &Arc<Self>) {
-        let (manager, shutdown) = (self.clone(), self.context.shutdown.clone());
+        let manager = self.clone();
+        let shutdown = self.context.shutdown.clone();
         self.context.tasks.spawn_boxed(shutdown.run_until_cancelled_owned(async move {
             let wipe =
                 slices::wipe_abandoned(manager.context.client.clone(), &manager.node, &manager.plugins);

@@ -58,7 +58,8 @@ impl TestNode {
 
     /// Serves the driver. Each claim gets a device for the request `a`, one for `b/sub`, and one for all requests.
     fn serve(&self, [name, prepare, unprepare]: [&'static str; 3]) -> PathBuf {
-        let (preparing, unpreparing) = (self.driver.clone(), self.driver.clone());
+        let preparing = self.driver.clone();
+        let unpreparing = self.driver.clone();
         let service = grpc::Service::default()
             .unary(prepare, move |request: ClaimsRequest| {
                 let (uid, error) = preparing.called("prepare", &request);
@@ -130,7 +131,8 @@ async fn a_shared_claim_is_prepared_once_and_unprepared_after_its_last_pod_even_
         let manager = node.manager();
         let _plugin = node.register(&manager, version);
         node.claim("c", "u1", &["one", "two"]);
-        let (one, two) = (pod("one", "c"), pod("two", "c"));
+        let one = pod("one", "c");
+        let two = pod("two", "c");
         assert_eq!(tokio::join!(manager.prepare(&one), manager.prepare(&two)), (Ok(()), Ok(())));
         assert_eq!(node.calls(), "prepare u1");
 
@@ -156,7 +158,8 @@ async fn a_shared_claim_is_prepared_once_and_unprepared_after_its_last_pod_even_
 #[tokio::test]
 async fn a_pod_needs_a_reservation_and_a_working_driver() {
     let node = TestNode::new();
-    let (manager, pod) = (node.manager(), pod("one", "c"));
+    let manager = node.manager();
+    let pod = pod("one", "c");
     let refused = async |text: &str| {
         let error = manager.prepare(&pod).await.unwrap_err();
         assert!(error.contains(text), "{error}");

@@ -187,7 +187,8 @@ fn is_ext_smaller_than(device: &Path, size: u64) -> Result<bool> {
     let field = |at: usize| {
         superblock[at..at + 4].iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte))
     };
-    let (blocks, block_size) = ((field(0x150) << 32) | field(0x4), 1024_u64 << field(0x18).min(6));
+    let blocks = (field(0x150) << 32) | field(0x4);
+    let block_size = 1024_u64 << field(0x18).min(6);
     Ok(blocks.saturating_mul(block_size).saturating_add(SLACK) < size)
 }
 

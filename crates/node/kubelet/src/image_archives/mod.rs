@@ -207,7 +207,8 @@ async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Output> {
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.limit(IMPORT_TIMEOUT)).await?);
     };
-    let (input, (reader, writer)) = (std::fs::File::open(path)?, io::pipe()?);
+    let input = std::fs::File::open(path)?;
+    let (reader, writer) = io::pipe()?;
     let mut command = loader.command(None)?.limit(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
     let decompressed = small_code::spawn_blocking(move || compression.decompress(input, writer));

@@ -229,7 +229,8 @@ impl ImageManager {
         match self.pull(pod, wanted, sandbox).await {
             Ok((image, took)) => {
                 self.succeeded(&key);
-                let (took, waited) = (go_duration(took), go_duration(started_at.elapsed()));
+                let took = go_duration(took);
+                let waited = go_duration(started_at.elapsed());
                 let note = format!(
                     "Successfully pulled image {name:?} in {took} ({waited} including waiting). Image size: {} bytes.",
                     image.size
@@ -294,7 +295,8 @@ impl ImageManager {
         wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> Result<(Image, Duration), String> {
-        let (name, pulled) = (with_tag(wanted.name), &self.pulled);
+        let name = with_tag(wanted.name);
+        let pulled = &self.pulled;
         let _place = self.pull_slots.acquire().await.map_err(|error| error.to_string())?;
         self.pull_rate.acquire().await;
         let begun = Instant::now();

@@ -107,7 +107,9 @@ impl PullRecords {
         let others = others.map(|other| (other, Access::Everybody)).collect_btree();
         let known = records.pulled.entry(image.id.clone()).or_insert(others);
         match (known.entry(own).or_insert(Access::Holders(BTreeSet::new())), holder) {
-            (Access::Holders(known), Some(holder)) => drop(known.insert(holder)),
+            (Access::Holders(known), Some(holder)) => {
+                known.insert(holder);
+            }
             (access, None) => *access = Access::Everybody,
             (Access::Everybody, Some(_)) => {}
         }

@@ -64,10 +64,8 @@ impl Kubelet {
         mounts: Arc<dyn Mounts>,
         workers: WorkerRegistry,
     ) -> Self {
-        let (events, tokens) = (
-            EventRecorder::new(&context, &config.node_name, config.timing.event_rate),
-            Arc::<TokenManager>::default(),
-        );
+        let events = EventRecorder::new(&context, &config.node_name, config.timing.event_rate);
+        let tokens = Arc::<TokenManager>::default();
         Self {
             groups: config.groups(),
             probed: ProbeCounts::default(),

@@ -92,7 +92,8 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let (socket, containerd) = match &config.runtime_endpoint {
         Some(socket) => (socket.clone(), None),
         None => {
-            let (program, plugins) = (config.containerd.clone(), config.cni_plugins.clone());
+            let program = config.containerd.clone();
+            let plugins = config.cni_plugins.clone();
             let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
             let containerd = containerd.with_additions(config.containerd_additions.clone());
             let containerd = if config.external_cni { containerd.with_external_cni() } else { containerd };
@@ -101,7 +102,8 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     };
     let shutdown = context.shutdown.clone();
     let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
-    let (runtime, mounts) = (Arc::new(runtime), Arc::new(LinuxMounts));
+    let runtime = Arc::new(runtime);
+    let mounts = Arc::new(LinuxMounts);
     let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.to_string()))?;
     let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     kubelet.cpus = Arc::new(cpus);
@@ -124,7 +126,8 @@ impl Kubelet {
             given => given.to_vec(),
         };
         let (pod_cidr, range) = watch::channel(config.pod_cidr.clone());
-        let (own, paths) = (node::informer(context, &config.node_name), config.paths());
+        let own = node::informer(context, &config.node_name);
+        let paths = config.paths();
         if config.pod_cidr.is_none() {
             network::follow(&own, pod_cidr.clone());
         }
@@ -189,9 +192,10 @@ impl Kubelet {
 
     fn start_log_rotation(&self) {
         let Self { context, config, runtime, workers, .. } = self;
-        let (max_size, files) = (config.container_log_max_size, config.container_log_max_files);
-        let (policy, interval) =
-            (log_rotation::RotationPolicy { max_size, files }, config.timing.log_monitor);
+        let max_size = config.container_log_max_size;
+        let files = config.container_log_max_files;
+        let policy = log_rotation::RotationPolicy { max_size, files };
+        let interval = config.timing.log_monitor;
         self.spawn(log_rotation::run(
             context.clock.clone(),
             runtime.clone(),
@@ -208,13 +212,19 @@ impl Kubelet {
         range: watch::Receiver<Option<String>>,
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
-        let (paths, pod_mtu, workers) = (self.config.paths(), self.config.pod_mtu, self.workers.clone());
-        let (events, external_cni) = (self.events.clone(), self.config.external_cni);
+        let paths = self.config.paths();
+        let pod_mtu = self.config.pod_mtu;
+        let workers = self.workers.clone();
+        let events = self.events.clone();
+        let external_cni = self.config.external_cni;
         if !external_cni {
-            let (runtime, plugins) = (self.runtime.clone(), self.config.cni_plugins.clone());
-            let (addresses, pod_cidr) = (containerd.layout().addresses(), range.clone());
+            let runtime = self.runtime.clone();
+            let plugins = self.config.cni_plugins.clone();
+            let addresses = containerd.layout().addresses();
+            let pod_cidr = range.clone();
             let restorer = HostPortRestorer { runtime, plugins, addresses, pod_cidr };
-            let (mut imported, tasks) = (imported.clone(), self.context.tasks.clone());
+            let mut imported = imported.clone();
+            let tasks = self.context.tasks.clone();
             self.spawn(async move {
                 if imported.wait_for(|done| *done).await.is_ok() {
                     restorer.run(tasks).await;
@@ -281,8 +291,10 @@ impl Kubelet {
         pods: &Informer<Pod>,
         machine: &Machine,
     ) -> watch::Receiver<Conditions> {
-        let (events, clock) = (self.events.clone(), self.context.clock.clone());
-        let (runtime, imported) = (self.runtime.clone(), self.imported_images.clone());
+        let events = self.events.clone();
+        let clock = self.context.clock.clone();
+        let runtime = self.runtime.clone();
+        let imported = self.imported_images.clone();
         let images =
             Arc::new(ImageGcManager::new(&self.config, runtime, imported, events.clone(), clock.clone()));
         self.spawn(images.clone().run());

@@ -198,7 +198,8 @@ fn kill(
         return;
     }
     let left = Duration::try_from(limit.duration_since(inputs.now)).unwrap_or(Duration::ZERO);
-    let (name, id) = (container.name.clone(), container.id.clone());
+    let name = container.name.clone();
+    let id = container.id.clone();
     let action = Action::Kill { name, id, grace: left, message, replace };
     match inputs.memory.retry_at.get(&op) {
         Some(time) if *time > inputs.now => decision.wake_at(*time),

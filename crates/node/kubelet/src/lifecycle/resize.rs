@@ -112,7 +112,8 @@ pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Co
 }
 
 fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Change)> {
-    let (runtime, memory) = (inputs.runtime, inputs.memory);
+    let runtime = inputs.runtime;
+    let memory = inputs.memory;
     let sidecars = init_containers(inputs.pod).iter().filter(|container| is_sidecar(container));
     sidecars.chain(&spec(inputs.pod).containers).filter_map(move |container| {
         let found = runtime.newest(&container.name).filter(|found| found.state == State::Running)?;

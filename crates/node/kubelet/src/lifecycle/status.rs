@@ -409,7 +409,8 @@ fn prefixed(inputs: &Inputs<'_>, id: &str) -> String {
 
 /// A duration as Go prints it, in thousandths of a second: `350ms`, `1.5s`, `2m40s`, `5m0s`.
 pub(crate) fn go_duration(duration: Duration) -> String {
-    let (seconds, millis) = (duration.as_secs(), duration.subsec_millis());
+    let seconds = duration.as_secs();
+    let millis = duration.subsec_millis();
     if seconds == 0 && millis > 0 {
         return format!("{millis}ms");
     }
@@ -431,7 +432,10 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
     if let Some(verdict) = init_phase(pod, statuses) {
         return verdict;
     }
-    let (mut running, mut stopped, mut succeeded, mut waiting) = (0, 0, 0, 0);
+    let mut running = 0;
+    let mut stopped = 0;
+    let mut succeeded = 0;
+    let mut waiting = 0;
     let mut restartable = false;
     for (container, status) in spec(pod).containers.iter().zip(&statuses.regular) {
         let state = status.state.clone().unwrap_or_default();

@@ -106,9 +106,15 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
                 memory.containers.entry(rest[0].to_owned()).or_default().replaced = Some(id);
             }
             "ending" => memory.ending_since = number(rest, "ago").map(|ago| at(-ago)),
-            "stopped" => drop(memory.stopped.insert(rest[0].to_owned())),
-            "flight" => drop(memory.in_flight.insert(op(rest), number(rest, "until").map(at))),
-            "again" => drop(memory.retry_at.insert(op(rest), at(number(rest, "in").expect("when")))),
+            "stopped" => {
+                memory.stopped.insert(rest[0].to_owned());
+            }
+            "flight" => {
+                memory.in_flight.insert(op(rest), number(rest, "until").map(at));
+            }
+            "again" => {
+                memory.retry_at.insert(op(rest), at(number(rest, "in").expect("when")));
+            }
             "crash" => {
                 // As if it had been restarted that often just before its current instance.
                 let mut crash = Backoff::default();
@@ -257,7 +263,8 @@ fn check(cases: Vec<Case>) {
         if let Some(wake) = decision.wake {
             found.push(format!("wake +{}s", wake.duration_since(at(0)).as_secs()));
         }
-        let (found, status) = (found.join("; "), summary(&pod_status(&inputs)));
+        let found = found.join("; ");
+        let status = summary(&pod_status(&inputs));
         if found != case.actions || status != case.status {
             wrong.push(format!(
                 "{}\n  actions {found:?}\n  not     {:?}\n  status {status:?}\n  not    {:?}",
@@ -374,7 +381,8 @@ fn running_containers_are_resized_to_their_allocation() {
         actions,
         status,
     };
-    let (two, fine) = (requesting("2"), "Running Ready; main running+");
+    let two = requesting("2");
+    let fine = "Running Ready; main running+";
     check(vec![
         case("the same", &two, "sandbox s0 ready ip=1; main running cpu=2000m", "", "", fine),
         case("unknown", &two, "sandbox s0 ready ip=1; main running", "", "", fine),
@@ -510,7 +518,8 @@ fn backoff_doubles_and_resets() {
 #[test]
 fn a_running_pod_is_restarted_only_if_it_lacks_its_user_namespace() {
     for (host_users, sandbox, killed) in [(false, "", true), (false, "userns", false), (true, "", false)] {
-        let (pod, node) = (pod(&json!({"hostUsers": host_users}), ""), NodeFacts::default());
+        let pod = pod(&json!({"hostUsers": host_users}), "");
+        let node = NodeFacts::default();
         let seen = runtime(&format!("sandbox s0 ready ip=1 {sandbox}; main running"));
         let memory = memory("", &seen);
         let inputs =

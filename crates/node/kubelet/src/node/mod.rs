@@ -103,7 +103,8 @@ fn revision_of(node: &Node) -> u64 {
 
 impl NodeStatusManager {
     pub async fn run(mut self) {
-        let (mut images, timing) = (Vec::new(), self.config.timing);
+        let mut images = Vec::new();
+        let timing = self.config.timing;
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
@@ -253,7 +254,8 @@ impl NodeStatusManager {
             log("the size of the data directory's file system", error);
             Disk::default()
         });
-        let (pressure, devices) = (self.pressure.borrow().clone(), self.devices.borrow().clone());
+        let pressure = self.pressure.borrow().clone();
+        let devices = self.devices.borrow().clone();
         let ending = *self.ending.borrow();
         let without_attachments = self.volumes.borrow().clone();
         let volumes = csi::in_use(&self.config.paths(), &without_attachments);

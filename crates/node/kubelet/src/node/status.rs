@@ -27,7 +27,8 @@ const MAX_IMAGE_NAMES: usize = 5;
 /// Allocatable resources: capacity less reservations and hard eviction thresholds.
 pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let (reserved, pressure) = (&config.reserved, &config.pressure);
+    let reserved = &config.reserved;
+    let pressure = &config.pressure;
     let kept = |signal, whole, reserved: u64| {
         whole - pressure.kept_back(signal, whole).saturating_add(reserved).min(whole)
     };
@@ -75,7 +76,8 @@ pub(super) fn node_status(
         allocatable.insert(name.clone(), Quantity(amount.allocatable.to_string()));
     }
     for (page_size, bytes) in &facts.machine.huge_pages {
-        let (name, amount) = (format!("hugepages-{}", binary(*page_size)), Quantity(binary(*bytes)));
+        let name = format!("hugepages-{}", binary(*page_size));
+        let amount = Quantity(binary(*bytes));
         capacity.insert(name.clone(), amount.clone());
         allocatable.insert(name, amount);
     }
@@ -441,14 +443,16 @@ mod tests {
         let wanted = status(&facts(), &shown, 0);
         assert_eq!(wanted.allocatable.as_ref().expect("a list")["x.io/dongle"].0, "4");
         assert!(differs(Some(&shown), &wanted));
-        let (shown, wanted) = (&wanted, status(&facts(), &wanted, 0));
+        let shown = &wanted;
+        let wanted = status(&facts(), &wanted, 0);
         assert!(differs(Some(shown), &wanted));
         assert_eq!(withdrawn(shown, &wanted), ["x.io/dongle"]);
     }
 
     #[test]
     fn huge_pages_are_a_resource_and_not_allocatable_memory() {
-        let (config, mut facts) = (Config::new("n", "/d"), facts());
+        let config = Config::new("n", "/d");
+        let mut facts = facts();
         let before = resources(&config, &facts.machine, 0).memory;
         facts.machine.huge_pages = [(2 << 20, 64 << 20), (1 << 30, 0)].into();
         assert_eq!(resources(&config, &facts.machine, 0).memory, before - (64 << 20));
@@ -538,7 +542,8 @@ mod tests {
 
     #[test]
     fn extended_resources_come_from_plugins_and_from_patches() {
-        let (name, mut facts) = ("example.com/gpu".to_owned(), facts());
+        let name = "example.com/gpu".to_owned();
+        let mut facts = facts();
         facts.devices.insert(name.clone(), Amount { capacity: 3, allocatable: 2, is_served: true });
         let with = status(&facts, &NodeStatus::default(), 1);
         let amounts =

@@ -58,7 +58,9 @@ fn read(flag: &str, path: &Path) -> Result<(KubeletConfiguration, Value)> {
 
 /// The `.conf` files below a directory, in lexical order.
 fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
-    let (mut files, mut pending, mut entries) = (Vec::new(), vec![directory.to_owned()], 0);
+    let mut files = Vec::new();
+    let mut pending = vec![directory.to_owned()];
+    let mut entries = 0;
     while let Some(current) = pending.pop() {
         let unreadable = || format!("--config-dir: cannot read {}", current.display());
         for entry in std::fs::read_dir(&current).with_context(unreadable)? {

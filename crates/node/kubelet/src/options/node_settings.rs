@@ -38,7 +38,8 @@ pub(super) fn apply(file: &KubeletConfiguration, config: &mut crate::Config) -> 
 
 fn timing(file: &KubeletConfiguration) -> Result<Timing> {
     let default = Timing::default();
-    let (update, lease) = (file.node_status_update_frequency.0, file.node_lease_duration_seconds);
+    let update = file.node_status_update_frequency.0;
+    let lease = file.node_lease_duration_seconds;
     let log_monitor = file.container_log_monitor_interval.0.unwrap_or(default.log_monitor);
     if log_monitor < Duration::from_secs(3) {
         bail!("containerLogMonitorInterval: must be at least 3s");

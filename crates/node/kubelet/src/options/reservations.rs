@@ -18,8 +18,10 @@ pub(super) fn apply(
     system: &Amounts,
     config: &mut crate::Config,
 ) -> Result<()> {
-    let (mut kube, mut system) = (parse("kubeReserved", kube)?, parse("systemReserved", system)?);
-    let (kube_cgroup, system_cgroup) = (&file.kube_reserved_cgroup.0, &file.system_reserved_cgroup.0);
+    let mut kube = parse("kubeReserved", kube)?;
+    let mut system = parse("systemReserved", system)?;
+    let kube_cgroup = &file.kube_reserved_cgroup.0;
+    let system_cgroup = &file.system_reserved_cgroup.0;
     if !file.reserved_system_cpus.is_empty() {
         if !kube_cgroup.is_empty() || !system_cgroup.is_empty() {
             bail!("reservedSystemCPUs: cannot be used with kubeReservedCgroup or systemReservedCgroup");

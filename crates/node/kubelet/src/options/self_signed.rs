@@ -11,7 +11,8 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, SanType
 
 /// Loads the certificate in this directory, or creates one. It never expires, since no client verifies it.
 pub fn load_or_create(directory: &Path, node: &str, addresses: &[IpAddr]) -> Result<Arc<Identity>> {
-    let (certificate, key) = (directory.join("kubelet.crt"), directory.join("kubelet.key"));
+    let certificate = directory.join("kubelet.crt");
+    let key = directory.join("kubelet.key");
     if certificate.exists() && key.exists() {
         match Identity::from_files(&certificate, &key) {
             Ok(identity) => return Ok(identity),

@@ -98,7 +98,8 @@ impl SharedFlags {
 fn label(text: &str) -> Result<(String, String), String> {
     let (key, value) =
         text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form key=value"))?;
-    let (key, value) = (key.trim(), value.trim());
+    let key = key.trim();
+    let value = value.trim();
     let problems = [names::is_qualified_name(key), names::is_valid_label_value(value)].concat();
     if !problems.is_empty() {
         return Err(problems.join("; "));

@@ -363,7 +363,8 @@ impl PodWorker {
         if pod.metadata.generation != self.pod.metadata.generation {
             self.reset_backoff();
         }
-        let (old, new) = (&self.pod.metadata, &pod.metadata);
+        let old = &self.pod.metadata;
+        let new = &pod.metadata;
         if old.labels != new.labels || old.annotations != new.annotations {
             // Downward API volumes show them.
             self.refresh_at = Some(self.now());

@@ -127,7 +127,8 @@ fn start_of(
 impl PodWorker {
     /// Starts one action. Returns false when the worker is done.
     pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
-        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        let deps = self.deps.clone();
+        let pod = self.granted.clone();
         let Some(op) = action.op() else { return self.apply_immediately(&action) };
         tracing::debug!(pod = crate::pod::full_name(&pod), %op, "starting pod operation");
 
@@ -221,7 +222,8 @@ impl PodWorker {
     }
 
     fn create_sandbox(&mut self, attempt: u32) {
-        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        let deps = self.deps.clone();
+        let pod = self.granted.clone();
         self.ops.start(Op::Sandbox, async move {
             if let Err(error) = deps.dra.prepare(&pod).await {
                 return Outcome::ClaimsFailed(error);
@@ -235,7 +237,8 @@ impl PodWorker {
     }
 
     fn prepare(&mut self, ips: Vec<String>) {
-        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        let deps = self.deps.clone();
+        let pod = self.granted.clone();
         self.refresh_at = None;
         self.has_new_volumes = false;
         // Only a resize changes the limits of a running pod, in the right order.
@@ -348,7 +351,8 @@ impl PodWorker {
     }
 
     fn failed(&mut self, op: Op, error: &str, now: Timestamp) {
-        let (deps, pod) = (&self.deps, &self.pod);
+        let deps = &self.deps;
+        let pod = &self.pod;
         match &op {
             Op::Sandbox => {
                 let note = format!("Failed to create pod sandbox: {error}");

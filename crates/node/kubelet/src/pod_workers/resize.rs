@@ -48,9 +48,10 @@ impl PodWorker {
         } else if !ending {
             self.request_resize(&mut grants, &wanted);
         }
-        self.granted = match is_same(&grants, &wanted) {
-            true => self.pod.clone(),
-            false => Arc::new(as_granted(&self.pod, &grants)),
+        self.granted = if is_same(&grants, &wanted) {
+            self.pod.clone()
+        } else {
+            Arc::new(as_granted(&self.pod, &grants))
         };
         self.grants = Some(grants);
     }

@@ -343,8 +343,8 @@ impl SyncLoop {
     }
 
     fn preempt(&self, victim: &Pod) {
-        let (reason, message) =
-            ("Preempting".to_owned(), "Preempted in order to admit critical pod".to_owned());
+        let reason = "Preempting".to_owned();
+        let message = "Preempted in order to admit critical pod".to_owned();
         self.deps.events.pod_event(victim, EventType::Warning, &reason, &message);
         self.deps.cpus.release(uid(victim));
         self.workers.evict(

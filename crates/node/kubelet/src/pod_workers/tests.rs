@@ -94,8 +94,9 @@ impl Node {
         let context = api.context(Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time")));
         let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
         let data = tempfile::tempdir().expect("a temporary directory");
-        let (workers, pressure, ending) =
-            (WorkerRegistry::default(), watch::Sender::default(), watch::Sender::default());
+        let workers = WorkerRegistry::default();
+        let pressure = watch::Sender::default();
+        let ending = watch::Sender::default();
         let begun = tokio::time::Instant::now();
         Self {
             api,
@@ -112,7 +113,8 @@ impl Node {
     }
 
     fn start(&self, config: &Config) -> UserNamespaceCounts {
-        let (context, workers) = (&self.context, self.workers.clone());
+        let context = &self.context;
+        let workers = self.workers.clone();
         for directory in [config.paths().pods_dir(), config.paths().logs_dir()] {
             std::fs::create_dir_all(directory).expect("a directory");
         }

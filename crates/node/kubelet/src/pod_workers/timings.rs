@@ -65,7 +65,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_first_start_that_this_kubelet_sees_is_timed() {
-        let (running, pending) = ("Running", "Pending");
+        let running = "Running";
+        let pending = "Pending";
         for phases in
             [[pending, running, pending, running], [running; 4], [pending, "Failed", "Failed", "Failed"]]
         {

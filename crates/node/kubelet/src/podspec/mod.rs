@@ -77,7 +77,8 @@ pub(crate) fn container_hash(container: &Container) -> String {
 /// file name limit; here the pod's name is truncated.
 pub(crate) fn log_directory_name(pod: &Pod) -> String {
     const MAX_FILE_NAME: usize = 255;
-    let (namespace, uid) = (namespace(pod), uid(pod));
+    let namespace = namespace(pod);
+    let uid = uid(pod);
     let max_name = MAX_FILE_NAME.saturating_sub(namespace.len() + uid.len() + 2);
     let name = name(pod);
     format!("{namespace}_{}_{uid}", name.get(..max_name).unwrap_or(name))

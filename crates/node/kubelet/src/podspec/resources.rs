@@ -100,7 +100,8 @@ pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
 }
 
 fn most_at_once(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
-    let (mut beside, mut most) = (0_i64, 0_i64);
+    let mut beside = 0_i64;
+    let mut most = 0_i64;
     for container in spec(pod).init_containers.iter().flatten() {
         let own = amount(container);
         most = most.max(beside.saturating_add(own));

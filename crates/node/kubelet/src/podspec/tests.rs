@@ -239,7 +239,8 @@ fn world() -> World {
 
 fn env(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
     let world = world();
-    let (pod_ips, host_ips) = (["10.42.0.5".to_owned()], ["192.0.2.1".to_owned()]);
+    let pod_ips = ["10.42.0.5".to_owned()];
+    let host_ips = ["192.0.2.1".to_owned()];
     let downward = Downward { pod, pod_ips: &pod_ips, host_ips: &host_ips, node: &NODE };
     let sources = EnvSources {
         downward,
@@ -352,7 +353,8 @@ fn name_resolution_follows_the_policy() {
 
 #[test]
 fn pods_get_name_servers_that_they_can_reach() {
-    let (default, on_host) = (json!({"dnsPolicy": "Default"}), json!({"hostNetwork": true}));
+    let default = json!({"dnsPolicy": "Default"});
+    let on_host = json!({"hostNetwork": true});
     let own = json!({"dnsPolicy": "Default", "dnsConfig": {"nameservers": ["192.0.2.9"]}});
     for (file, spec, expected) in [
         ("nameserver 127.0.0.1\nnameserver 192.0.2.1", &default, "192.0.2.1"),

@@ -401,7 +401,8 @@ mod tests {
         let server = async {
             let (mut handshake, _) = listener.accept().await.expect("a connection");
             handshake.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("sent");
-            let ((mut stream, _), mut request) = (listener.accept().await.expect("a retry"), Vec::new());
+            let (mut stream, _) = listener.accept().await.expect("a retry");
+            let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.expect("a request"));
             }

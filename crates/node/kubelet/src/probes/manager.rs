@@ -127,7 +127,9 @@ impl PodProbers {
             jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
             counts: (self.manager.counts.clone(), subject),
         };
-        let (pending, signals, own) = (self.pending.clone(), self.signals.clone(), key.clone());
+        let pending = self.pending.clone();
+        let signals = self.signals.clone();
+        let own = key.clone();
         let runtime = self.manager.runtime.clone();
         let report = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
             let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);

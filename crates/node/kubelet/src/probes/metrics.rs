@@ -82,7 +82,8 @@ mod tests {
     fn outcomes_are_counted_while_their_pod_is_here() {
         let metadata = serde_json::from_value(serde_json::json!({"name": "p", "namespace": "n", "uid": "u"}));
         let pod = Pod { metadata: metadata.expect("metadata"), ..Pod::default() };
-        let (counts, subject) = (ProbeCounts::default(), ProbeLabels::new(&pod, "c", "Liveness"));
+        let counts = ProbeCounts::default();
+        let subject = ProbeLabels::new(&pod, "c", "Liveness");
         counts.add(&subject, &Outcome::Success);
         counts.add(&subject, &Outcome::Success);
         counts.add(&subject, &Outcome::Failure("words".to_owned()));

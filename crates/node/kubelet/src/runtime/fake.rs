@@ -74,7 +74,8 @@ fn nanos(clock: &Clock) -> i64 {
 impl FakeRuntime {
     pub fn new(clock: Clock, tasks: TaskTracker) -> Self {
         let state = State { images: [String::from("image:1")].into(), ..State::default() };
-        let (start, changes) = (clock.now().as_second(), broadcast::Sender::new(64));
+        let start = clock.now().as_second();
+        let changes = broadcast::Sender::new(64);
         Self { clock, start, tasks, state: Arc::new(Mutex::new(state)), changes, script: Mutex::default() }
     }
 
@@ -182,8 +183,10 @@ impl FakeRuntime {
     }
 
     fn end_after(&self, id: &str, after: Duration, code: i32) {
-        let (state, clock, changes, id) =
-            (self.state.clone(), self.clock.clone(), self.changes.clone(), id.to_owned());
+        let state = self.state.clone();
+        let clock = self.clock.clone();
+        let changes = self.changes.clone();
+        let id = id.to_owned();
         self.tasks.spawn(async move {
             tokio::time::sleep(after).await;
             end(&state, &clock, &changes, &id, code);

@@ -305,7 +305,8 @@ impl Runtime for cri::Client {
         // containerd's own stream is preferred. It reports only exits, and 1.7 gives each CRI event to just one
         // subscriber, which may be the stream of an earlier kubelet.
         let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
-        let (client, request) = (self.clone(), SubscribeRequest { filters });
+        let client = self.clone();
+        let request = SubscribeRequest { filters };
         match opened(async move { client.subscribe_containerd(request).await }.boxed()).await {
             // The exit of an exec process, such as a probe's, changes nothing.
             Ok(stream) => forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended)),

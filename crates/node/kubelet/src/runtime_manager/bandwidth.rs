@@ -26,7 +26,8 @@ impl RuntimeManager {
     }
 
     async fn try_limit_bandwidth(&self, pod: &Pod, sandbox: &str) -> Result<(), String> {
-        let (ingress, egress) = (rate(pod, INGRESS)?, rate(pod, EGRESS)?);
+        let ingress = rate(pod, INGRESS)?;
+        let egress = rate(pod, EGRESS)?;
         if ingress.is_none() && egress.is_none() {
             return Ok(());
         }

@@ -61,12 +61,16 @@ impl EnvResolver {
         for found in of_environment(pod, container) {
             match &found {
                 ObjectRef::ConfigMap(name) => match self.objects.config_map(place, name).await {
-                    Cached::Found(object) => drop(config_maps.insert(name.clone(), object)),
+                    Cached::Found(object) => {
+                        config_maps.insert(name.clone(), object);
+                    }
                     Cached::Missing => {}
                     Cached::Unread => return Err(EnvError::Unread(format!("configmap {name:?}"))),
                 },
                 ObjectRef::Secret(name) => match self.objects.secret(place, name).await {
-                    Cached::Found(object) => drop(secrets.insert(name.clone(), object)),
+                    Cached::Found(object) => {
+                        secrets.insert(name.clone(), object);
+                    }
                     Cached::Missing => {}
                     Cached::Unread => return Err(EnvError::Unread(format!("secret {name:?}"))),
                 },

@@ -31,10 +31,8 @@ pub(super) fn load(path: &Path) -> io::Result<Resolver> {
 fn behind_stub(file: ResolvConf, read: impl Fn(&str) -> Option<ResolvConf>) -> Resolver {
     let is_systemd =
         |server: &NameServer| [[127, 0, 0, 53], [127, 0, 0, 54]].map(IpAddr::from).contains(&server.address);
-    let upstreams = match file.name_servers.iter().any(is_systemd) {
-        true => SYSTEMD_UPSTREAMS,
-        false => NETWORK_MANAGER_UPSTREAMS,
-    };
+    let upstreams =
+        if file.name_servers.iter().any(is_systemd) { SYSTEMD_UPSTREAMS } else { NETWORK_MANAGER_UPSTREAMS };
     let mut resolver = Resolver::new(file);
     if resolver.is_host_only
         && let Some(upstreams) = read(upstreams).map(Resolver::new)

@@ -87,7 +87,8 @@ impl RuntimeManager {
             Some((_, id)) => id,
             None => None,
         };
-        let (image_ref, restart_count) = (image.id.clone(), start.attempt);
+        let image_ref = image.id.clone();
+        let restart_count = start.attempt;
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
         let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
         run_options.add_to(&mut config);

@@ -55,7 +55,8 @@ impl<T: Clone> TtlCache<T> {
 
 impl Authorizer {
     pub fn new(client: kube::Client, node: &str, trusted: Vec<String>) -> Self {
-        let (owners, verdicts) = (TtlCache(Mutex::default()), TtlCache(Mutex::default()));
+        let owners = TtlCache(Mutex::default());
+        let verdicts = TtlCache(Mutex::default());
         Self { client, node: node.to_owned(), trusted, owners, verdicts }
     }
 
@@ -75,7 +76,8 @@ impl Authorizer {
         if certified.is_some() && self.trusted.contains(&name) {
             return Ok(());
         }
-        let (verb, subresources) = (verb(method), subresources(path));
+        let verb = verb(method);
+        let subresources = subresources(path);
         for subresource in subresources {
             if self.may(&user, verb, subresource).await.map_err(|error| {
                 tracing::warn!(%error, "SubjectAccessReview failed");

@@ -68,7 +68,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn traffic_in_either_direction_postpones_the_timeout() {
-        let (activity, (connection, mut peer)) = (Notify::new(), tokio::io::duplex(8));
+        let activity = Notify::new();
+        let (connection, mut peer) = tokio::io::duplex(8);
         let mut observed = Observed { connection, activity: &activity };
         let traffic = async {
             sleep(Duration::from_secs(4)).await;

@@ -123,14 +123,14 @@ fn health(part: Option<&str>, verbose: bool, silence: Duration) -> Response<Body
     if well && !verbose {
         return text(StatusCode::OK, "ok");
     }
-    let lines = wanted.iter().map(|name| match is_well(name) {
-        true => format!("[+]{name} ok\n"),
-        false => format!("[-]{name} failed: reason withheld\n"),
+    let lines = wanted.iter().map(|name| {
+        if is_well(name) { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: reason withheld\n") }
     });
     let lines: String = lines.collect();
-    match well {
-        true => text(StatusCode::OK, format!("{lines}healthz check passed\n")),
-        false => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}healthz check failed")),
+    if well {
+        text(StatusCode::OK, format!("{lines}healthz check passed\n"))
+    } else {
+        text(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}healthz check failed"))
     }
 }
 

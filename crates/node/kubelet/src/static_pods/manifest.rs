@@ -77,7 +77,9 @@ pub(crate) fn read(
             length => Err(ManifestError::TooLarge(length)),
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {
-            Ok(pod) => drop(found.insert(name, pod)),
+            Ok(pod) => {
+                found.insert(name, pod);
+            }
             Err(error) => {
                 tracing::warn!(file = %file.display(), %error, "invalid static pod manifest");
                 found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
@@ -93,7 +95,9 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
     for (file, pod) in files {
         let key = ObjectKey::of(pod);
         match wanted.entry(key) {
-            Entry::Vacant(place) => drop(place.insert(pod.clone())),
+            Entry::Vacant(place) => {
+                place.insert(pod.clone());
+            }
             Entry::Occupied(place) => {
                 tracing::warn!(file, pod = %place.key(), "skipping a manifest that duplicates another static pod");
             }

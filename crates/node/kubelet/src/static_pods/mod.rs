@@ -187,7 +187,8 @@ impl MirrorPodWriter {
         if held || !self.busy.insert(key.clone()) {
             return;
         }
-        let (client, node_name) = (self.client.clone(), self.node_name.clone());
+        let client = self.client.clone();
+        let node_name = self.node_name.clone();
         self.tasks.spawn_boxed(async move {
             let result = match &step {
                 Step::Create(pod) => request(create(&client, &node_name, pod)).await,
@@ -224,7 +225,9 @@ impl MirrorPodWriter {
     fn ended(&mut self, key: ObjectKey, response: Result<(), String>) {
         self.busy.remove(&key);
         match response {
-            Ok(()) => drop(self.held.insert(key, (0, Instant::now() + REWRITE_DELAY))),
+            Ok(()) => {
+                self.held.insert(key, (0, Instant::now() + REWRITE_DELAY));
+            }
             Err(error) => {
                 tracing::warn!(pod = %key, error, "failed to write the mirror pod; retrying");
                 let times = self.held.get(&key).map_or(0, |(times, _)| *times);

@@ -57,7 +57,8 @@ fn parse_diskstats(text: &str, is_disk: impl Fn(&str) -> bool) -> Devices {
     let device = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let count = |index: usize| fields.get(index)?.parse::<u64>().ok();
-        let (read_bytes, written_bytes) = (count(5)? * SECTOR_BYTES, count(9)? * SECTOR_BYTES);
+        let read_bytes = count(5)? * SECTOR_BYTES;
+        let written_bytes = count(9)? * SECTOR_BYTES;
         let io = Io { reads: count(3)?, read_bytes, writes: count(7)?, written_bytes };
         let number = format!("{}:{}", fields[0], fields[1]);
         (io != Io::default() && is_disk(&number)).then(|| (number, (format!("/dev/{}", fields[2]), io)))

@@ -69,8 +69,9 @@ impl Stats {
         let mut layers = layers(self.runtime.as_ref(), None).await;
         let (images, containers) = self.of_runtime().await;
         let pods: Vec<Arc<Pod>> = self.pods.list();
-        let (pods_dir, logs_dir, data_dir) =
-            (self.pods_dir.clone(), self.logs_dir.clone(), self.data_dir.clone());
+        let pods_dir = self.pods_dir.clone();
+        let logs_dir = self.logs_dir.clone();
+        let data_dir = self.data_dir.clone();
         let at = self.context.clock.now();
         let mut external = self.external.measure(&self.csi, &pods_dir, &pods).await;
         let work = move || {

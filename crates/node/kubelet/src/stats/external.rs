@@ -65,7 +65,8 @@ impl ExternalVolumes {
             let Some((disk, used)) = measurements.entry(path).or_default().result(deadline).await else {
                 continue;
             };
-            let (name, claim) = (volume.name.clone(), claim_name(pod, volume));
+            let name = volume.name.clone();
+            let claim = claim_name(pod, volume);
             by_pod.entry(uid(pod).to_owned()).or_default().push(VolumeUse {
                 name,
                 claim,

@@ -116,7 +116,9 @@ impl Stats {
 
     pub async fn pod_disks(&self, pod: &Arc<Pod>) -> Result<PodDisks, StatsError> {
         let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
-        let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
+        let pods_dir = self.pods_dir.clone();
+        let logs_dir = self.logs_dir.clone();
+        let pod = pod.clone();
         let work = move || disks::of_pod(&pods_dir, &logs_dir, &pod, layers);
         Ok(small_code::spawn_blocking(work).await?)
     }

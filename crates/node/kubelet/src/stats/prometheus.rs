@@ -7,7 +7,8 @@ use super::{ContainerSample, PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
 
 pub(crate) fn resource(sample: &Sample) -> String {
-    let (mut page, at) = (Page::default(), Some(sample.at));
+    let mut page = Page::default();
+    let at = Some(sample.at);
     let containers =
         || sample.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)));
     let of_usage = |usage: &Usage| (usage.cpu.total, usage.memory.working_set());

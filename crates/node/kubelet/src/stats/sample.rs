@@ -64,7 +64,8 @@ impl Stats {
     pub(super) async fn sample(&self) -> Result<Sample, StatsError> {
         let at = self.context.clock.now();
         let subjects = self.subjects();
-        let (hierarchy, groups) = (self.hierarchy.clone(), self.groups.clone());
+        let hierarchy = self.hierarchy.clone();
+        let groups = self.groups.clone();
         let work = move || sample(&hierarchy, &groups, subjects, at);
         let (mut sample, lost) = small_code::spawn_blocking(work).await??;
         if lost {

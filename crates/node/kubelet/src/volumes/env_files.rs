@@ -13,7 +13,8 @@ const MAX_BYTES: usize = 1 << 20;
 
 /// The container's env files; missing ones are left out.
 pub(crate) fn env_files(pod_dir: &Path, pod: &Pod, container: &Container) -> Result<EnvFiles, ConfigError> {
-    let (mut files, mut budget) = (EnvFiles::new(), MAX_BYTES);
+    let mut files = EnvFiles::new();
+    let mut budget = MAX_BYTES;
     let variables = container.env.iter().flatten();
     for reference in variables.filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref()) {
         let FileKeySelector { path, volume_name, .. } = reference;

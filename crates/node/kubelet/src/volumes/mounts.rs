@@ -171,7 +171,9 @@ impl VolumeManager {
         below: &str,
         place: PathBuf,
     ) -> Result<PathBuf, ConfigError> {
-        let (mounts, relative, at) = (self.mounts.clone(), without_trailing_slash(below), place.clone());
+        let mounts = self.mounts.clone();
+        let relative = without_trailing_slash(below);
+        let at = place.clone();
         let bound =
             blocking(move || host::mount::bind_beneath(mounts.as_ref(), &volume, &relative, &at)).await;
         bound.map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;

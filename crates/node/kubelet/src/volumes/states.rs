@@ -69,7 +69,8 @@ mod tests {
 
     #[tokio::test]
     async fn volumes_count_from_their_first_attempt_until_teardown() {
-        let (states, now) = (VolumeStates::default(), Instant::now());
+        let states = VolumeStates::default();
+        let now = Instant::now();
         let expect = |desired: u32, actual: u32, errors: u32| {
             let text = instrumentation::KUBELET.page().text();
             for line in [

@@ -79,7 +79,9 @@ mod tests {
             bundle("x:y:1", Some("x/y"), "live", &format!("{}{}", block("AQ=="), block("Aw=="))),
             bundle("x:y:2", Some("x/y"), "test", &block("AQ==")),
         ];
-        let (one, two, three) = (block("AQ=="), block("Ag=="), block("Aw=="));
+        let one = block("AQ==");
+        let two = block("Ag==");
+        let three = block("Aw==");
         let live = json!({"matchLabels": {"env": "live"}});
         let zero = "combination of signerName and labelSelector matched zero ClusterTrustBundles";
         let cases: [(Value, Result<String, &str>); 10] = [

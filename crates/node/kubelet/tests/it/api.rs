@@ -67,7 +67,8 @@ impl FakeApi {
 
     /// A component context that talks to this server.
     pub fn context(&self, clock: Clock) -> Context {
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         Context { client: self.client(), clock, entropy: Entropy::seeded(1), tasks, shutdown }
     }
 
@@ -270,7 +271,8 @@ impl FakeApi {
     fn follow(&self, path: String, selector: String, from: usize) -> Reply {
         let start = (self.clone(), self.changes.subscribe(), from);
         let lines = stream::unfold(start, move |(api, mut changes, mut at)| {
-            let (path, selector) = (path.clone(), selector.clone());
+            let path = path.clone();
+            let selector = selector.clone();
             async move {
                 loop {
                     let next = {
@@ -371,7 +373,9 @@ fn merge(object: &mut Value, patch: &Value) {
             _ => None,
         };
         match (value, key) {
-            (Value::Null, _) => drop(target.remove(field)),
+            (Value::Null, _) => {
+                target.remove(field);
+            }
             (Value::Array(items), Some(key)) => {
                 merge_list(target.entry(field).or_insert_with(|| json!([])), items, key)
             }
@@ -390,7 +394,9 @@ fn merge_list(list: &mut Value, items: &[Value], key: &str) {
     for item in items {
         let at = list.iter().position(|known| known.get(key) == item.get(key));
         match (at, item.get("$patch").is_some()) {
-            (Some(at), true) => drop(list.remove(at)),
+            (Some(at), true) => {
+                list.remove(at);
+            }
             (Some(at), false) => list[at] = item.clone(),
             (None, true) => {}
             (None, false) => list.push(item.clone()),

@@ -68,7 +68,8 @@ fn only_leaked_networks_are_released() {
         block_on(async {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
-            let (addresses, namespaces) = (ours.layout().addresses(), ours.layout().network_namespaces());
+            let addresses = ours.layout().addresses();
+            let namespaces = ours.layout().network_namespaces();
             write_cni_config(&ours.layout().cni_config, addresses.parent().expect("a folder"));
             let running = ours.ensure().await.expect("started");
             let client = cri::Client::new(&ours.layout().socket);

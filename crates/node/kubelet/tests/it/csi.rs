@@ -145,8 +145,12 @@ impl Driver {
                 segments: [("topology.example.com/rack".to_owned(), "r1".to_owned())].into(),
             }),
         };
-        let (stage, publish, unpublish, unstage) = (self.clone(), self.clone(), self.clone(), self.clone());
-        let (stats, expand) = (self.clone(), self.clone());
+        let stage = self.clone();
+        let publish = self.clone();
+        let unpublish = self.clone();
+        let unstage = self.clone();
+        let stats = self.clone();
+        let expand = self.clone();
         let service = Service::default()
             .unary("/csi.v1.Node/NodeExpandVolume", move |request| ready(expand.expand(&request)))
             .unary("/csi.v1.Node/NodeGetVolumeStats", move |request| ready(stats.usage(&request)))

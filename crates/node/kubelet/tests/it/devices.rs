@@ -179,7 +179,8 @@ fn a_plugin_registers_through_the_plugin_watcher() {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
             machine.start();
-            let (registry, own) = (data.join("agent/plugins_registry"), data.join("agent/plugins"));
+            let registry = data.join("agent/plugins_registry");
+            let own = data.join("agent/plugins");
             until("the directory of registrations", || registry.exists()).await;
             let plugin = FakePlugin::start(&own, &data, "a b");
             let info = PluginInfo {

@@ -23,7 +23,8 @@ const CDI_SPEC: &str = r#"{"cdiVersion": "0.5.0", "kind": "example.com/gpu",
 /// Starts the driver. The flag says whether its claim is prepared.
 fn start_driver(socket: &Path) -> Arc<AtomicBool> {
     let prepared = Arc::new(AtomicBool::new(false));
-    let (on_prepare, on_unprepare) = (prepared.clone(), prepared.clone());
+    let on_prepare = prepared.clone();
+    let on_unprepare = prepared.clone();
     let info = PluginInfo {
         r#type: DRA_PLUGIN.to_owned(),
         name: DRIVER.to_owned(),

@@ -81,7 +81,8 @@ impl Machine {
             tracing::debug!("an earlier kubelet of this process logs already");
         }
         let context = Context { entropy: Entropy::from_os(), ..self.api.context(Clock::system()) };
-        let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
+        let tasks = context.tasks.clone();
+        let shutdown = context.shutdown.clone();
         let main = tokio::spawn(kubelet::run(context, self.config.clone()));
         self.running = Some(Running { shutdown, tasks, main });
     }

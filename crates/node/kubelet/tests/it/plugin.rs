@@ -89,7 +89,9 @@ impl FakePlugin {
         let listener = UnixListener::bind(socket).expect("a socket");
         let (devices, seen) = watch::channel(devices);
         let calls = Calls::default();
-        let (allocated, reported, dir) = (calls.clone(), calls.clone(), dir.to_owned());
+        let allocated = calls.clone();
+        let reported = calls.clone();
+        let dir = dir.to_owned();
         let options =
             DevicePluginOptions { pre_start_required: true, get_preferred_allocation_available: true };
         let ready = |value| std::future::ready(Ok::<_, Status>(value));

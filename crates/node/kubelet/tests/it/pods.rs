@@ -106,7 +106,8 @@ fn a_restarted_kubelet_adopts_pods_and_removes_orphans() {
             let mut machine = Machine::new(&data);
             machine.start();
             let spec = json!({"containers": [shell(FOREVER)], "terminationGracePeriodSeconds": 5});
-            let (kept, lost) = (machine.pod("kept", spec.clone()), machine.pod("lost", spec));
+            let kept = machine.pod("kept", spec.clone());
+            let lost = machine.pod("lost", spec);
             let before = machine.status(&kept, "ready", is_ready).await;
             kill_container(&before);
             let before =

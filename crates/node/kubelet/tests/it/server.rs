@@ -111,7 +111,8 @@ fn logs_are_served_to_the_api_server_only() {
     isolated("server::logs_are_served_to_the_api_server_only", || {
         block_on(async {
             let (_guard, data) = data_dir();
-            let (authority, other) = (Authority::new(), Authority::new());
+            let authority = Authority::new();
+            let other = Authority::new();
             let mut machine = Machine::new(&data);
             machine.config.server = Some((([127, 0, 0, 1], 10250).into(), authority.server()));
             machine.start();

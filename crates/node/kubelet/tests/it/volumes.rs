@@ -148,9 +148,11 @@ fn guarded_volume(data: &Path) -> std::path::PathBuf {
 fn swap(volume: &Path, pause: Duration, ended: &AtomicBool, swaps: &AtomicU32) {
     let outside = volume.with_file_name("outside");
     let through_root = Path::new("/proc/self/root").join(outside.strip_prefix("/").expect("absolute"));
-    let (part, link) = (volume.join("part"), volume.join("link"));
+    let part = volume.join("part");
+    let link = volume.join("link");
     let exchange = || {
-        let (here, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);
+        let here = rustix::fs::CWD;
+        let flags = rustix::fs::RenameFlags::EXCHANGE;
         rustix::fs::renameat_with(here, &part, here, &link, flags).expect("swapped");
         swaps.fetch_add(1, Ordering::Relaxed);
         if !pause.is_zero() {
@@ -171,7 +173,8 @@ fn swap(volume: &Path, pause: Duration, ended: &AtomicBool, swaps: &AtomicU32) {
 
 /// Runs `body` while links are swapped in. Afterwards nothing was written outside either.
 fn while_swapping(volume: &Path, pause: Duration, body: impl FnOnce(&AtomicU32)) {
-    let (ended, swaps) = (AtomicBool::new(false), AtomicU32::new(0));
+    let ended = AtomicBool::new(false);
+    let swaps = AtomicU32::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| swap(volume, pause, &ended, &swaps));
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(&swaps)));
@@ -187,8 +190,10 @@ fn while_swapping(volume: &Path, pause: Duration, body: impl FnOnce(&AtomicU32))
 fn sub_path_mounts_resist_symlink_races() {
     isolated("volumes::sub_path_mounts_resist_symlink_races", || {
         let (_guard, data) = data_dir();
-        let (volume, place) = (guarded_volume(&data), data.join("place"));
-        let (mut mounted, mut refused) = (0, 0);
+        let volume = guarded_volume(&data);
+        let place = data.join("place");
+        let mut mounted = 0;
+        let mut refused = 0;
         while_swapping(&volume, Duration::ZERO, |swaps| {
             for part in ["part", "part/file", "part/made/below"].iter().cycle() {
                 if mounted + refused >= MOUNTS && swaps.load(Ordering::Relaxed) >= SWAPS {

@@ -53,7 +53,8 @@ fn create_service(api: &FakeApi, pod: &Host) {
 }
 
 async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
-    let (first, second) = (Host::node(1).await, Host::node(2).await);
+    let first = Host::node(1).await;
+    let second = Host::node(2).await;
     let external = Host::new(Ipv4Addr::new(198, 51, 100, 9));
     first.connect("eth0", &second, "192.0.2.1").await;
     first.connect("eth1", &external, "198.51.100.1").await;
@@ -69,7 +70,8 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
             create_service(api, &pod);
             hosts.push(pod);
         }
-        let (context, config) = (api.context(), config(number));
+        let context = api.context();
+        let config = config(number);
         let spec = json!({"podCIDR": format!("10.42.{number}.0/24")});
         api.put("nodes", &json!({"metadata": {"name": config.node_name}, "spec": spec}));
         let proxy = kube_proxy::Config {
@@ -94,7 +96,9 @@ type Probe = (Ipv4Addr, &'static str, SocketAddr);
 
 /// Sends all probes at once. Returns those that the model allows, those that arrived, and the total.
 async fn sweep(hosts: &[Host], model: &Model) -> (BTreeSet<Probe>, BTreeSet<Probe>, usize) {
-    let (mut probes, mut allowed, mut arrived) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut probes = Vec::new();
+    let mut allowed = BTreeSet::new();
+    let mut arrived = BTreeSet::new();
     for (from, to) in hosts.iter().flat_map(|from| hosts.iter().map(move |to| (from, to))) {
         for (protocol, port) in all_ports() {
             let service =
@@ -198,7 +202,8 @@ fn evaluation_matches_the_model() {
         let endpoint =
             |index: usize| Endpoint { address: addresses[index % 4].into(), pod: pods.get(index % 4) };
         for (source, target) in (0..4).flat_map(|from| [1, 2, 3].map(|step| (from, (from + step) % 4))) {
-            let (from, to) = (endpoint(source), endpoint(target));
+            let from = endpoint(source);
+            let to = endpoint(target);
             for (protocol, port) in all_ports() {
                 let connection =
                     Connection { from, to, port: (Protocol::parse(Some(protocol)).unwrap(), port) };

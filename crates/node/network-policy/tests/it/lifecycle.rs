@@ -35,8 +35,11 @@ struct Site {
 impl Site {
     async fn new() -> Option<Self> {
         isolate().then_some(())?;
-        let (api, node, directory) = (FakeApi::default(), Host::node(1).await, tempfile::tempdir().unwrap());
-        let (client, server) = (node.add_pod(2).await, node.add_pod(3).await);
+        let api = FakeApi::default();
+        let node = Host::node(1).await;
+        let directory = tempfile::tempdir().unwrap();
+        let client = node.add_pod(2).await;
+        let server = node.add_pod(3).await;
         api.put("nodes", &json!({"metadata": {"name": "node-1"}, "spec": {"podCIDR": "10.42.1.0/24"}}));
         api.put("pods", &pod("a", "client", client.address));
         api.put("pods", &pod("a", "server", server.address));
@@ -70,7 +73,8 @@ impl Site {
 
     /// Whether a pod of this name may start at the server's address.
     async fn start(&self, gate: &StartGate, name: &str, limit: Duration) -> Result<(), String> {
-        let (gate, address) = (gate.clone(), self.server.address);
+        let gate = gate.clone();
+        let address = self.server.address;
         let pod = Pod::decode(&pod("a", name, address).to_string()).unwrap();
         self.node.run(async move { gate.wait(&pod, &[address.to_string()], limit).await }).await
     }
@@ -206,7 +210,8 @@ async fn no_packet_passes_while_rules_are_replaced() {
     let Some(mut site) = Site::new().await else { return };
     site.restart().await;
     site.enforce(&deny_all("server")).await;
-    let (socket, web) = (site.client.run(UdpSocket::bind("0.0.0.0:0")).await.unwrap(), site.web());
+    let socket = site.client.run(UdpSocket::bind("0.0.0.0:0")).await.unwrap();
+    let web = site.web();
     let flood = site.client.runtime.spawn(async move {
         while timeout(Duration::from_millis(1), socket.recv(&mut [0])).await.is_err() {
             socket.send_to(b"?", web).await.unwrap();

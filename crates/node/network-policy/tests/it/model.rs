@@ -66,7 +66,8 @@ impl Model {
                     .collect();
                 specs.is_empty()
                     || specs.iter().flat_map(|spec| items(&spec[kind.to_lowercase()])).any(|rule| {
-                        let (peers, ports) = (items(&rule[field]), items(&rule["ports"]));
+                        let peers = items(&rule[field]);
+                        let ports = items(&rule["ports"]);
                         (peers.is_empty() || peers.iter().any(|one| self.is_peer(one, namespace, peer)))
                             && (ports.is_empty()
                                 || ports.iter().any(|one| self.is_port(one, to, protocol, port)))

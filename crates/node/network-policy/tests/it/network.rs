@@ -58,9 +58,10 @@ impl Host {
                     Some(ipproto::SCTP),
                 );
                 let sctp = Arc::new(UdpSocket::from_std(raw.unwrap().into()).unwrap());
-                let (stop, thread) =
-                    (CancellationToken::new(), rustix::thread::gettid().as_raw_nonzero().get());
-                let (runtime, _stop) = (Handle::current(), stop.clone().drop_guard());
+                let stop = CancellationToken::new();
+                let thread = rustix::thread::gettid().as_raw_nonzero().get();
+                let runtime = Handle::current();
+                let _stop = stop.clone().drop_guard();
                 sender.send(Self { address, runtime, thread, sctp: sctp.clone(), _stop }).unwrap();
                 stop.run_until_cancelled(receive_sctp(&sctp)).await;
             });
@@ -87,7 +88,8 @@ impl Host {
     /// A pod on this node's bridge that serves all ports.
     pub async fn add_pod(&self, number: u8) -> Self {
         let node = self.address.octets()[3];
-        let (pod, link) = (Self::new(Ipv4Addr::new(10, 42, node, number)), format!("veth{number}"));
+        let pod = Self::new(Ipv4Addr::new(10, 42, node, number));
+        let link = format!("veth{number}");
         self.connect(&link, &pod, &format!("10.42.{node}.1")).await;
         self.ip(&format!("link set {link} master {BRIDGE}; link set {link} type bridge_slave hairpin on"))
             .await;

@@ -45,10 +45,12 @@ pub(super) fn chains(family: IpFamily, bridge: &str, services: &[IpNet], dns: &[
 
 /// The `iptables-restore` script for a table that `iptables-save` printed; `None` if nothing is to be done.
 pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
-    let (mut declarations, mut commands) = (String::new(), String::new());
+    let mut declarations = String::new();
+    let mut commands = String::new();
     for Chain { built_in, rules } in chains {
         let name = format!("{ALLOW_CHAIN_PREFIX}{built_in}");
-        let (existing, jump) = (rules_of(saved, built_in), format!("-j {name}"));
+        let existing = rules_of(saved, built_in);
+        let jump = format!("-j {name}");
         let others: Vec<&str> = existing.iter().copied().filter(|rule| *rule != jump).collect();
         let end = others.iter().position(|rule| is_default_verdict(rule));
         let has = |start: String| saved.lines().any(|line| line.starts_with(&start));
@@ -63,7 +65,8 @@ pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
                 commands += &format!("-A {name} {matches} -m comment --comment \"{comment}\" -j ACCEPT\n");
             }
         }
-        let (end, jumps) = (end.unwrap_or(others.len()), existing.len() - others.len());
+        let end = end.unwrap_or(others.len());
+        let jumps = existing.len() - others.len();
         let place = existing.iter().position(|rule| *rule == jump).filter(|_| jumps == 1);
         // Other programs keep their own accepting rules last too; competing with them would never end.
         let in_place = place

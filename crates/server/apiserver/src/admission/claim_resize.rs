@@ -24,9 +24,10 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
         return Err(forbidden(request, "Only bound persistent volume claims can be expanded"));
     }
     let class = storage_class(new);
-    let found = match class == storage_class(old) && !class.is_empty() {
-        true => lookup.get("storage.k8s.io", "storageclasses", "", class).await?,
-        false => None,
+    let found = if class == storage_class(old) && !class.is_empty() {
+        lookup.get("storage.k8s.io", "storageclasses", "", class).await?
+    } else {
+        None
     };
     if found.is_some_and(|class| class.get("allowVolumeExpansion") == Some(&Value::Bool(true))) {
         return Ok(());
@@ -72,7 +73,8 @@ mod tests {
             ("none", "2Gi", "Bound", "must support resize"),
         ];
         for (class, size, phase, want) in table {
-            let (new, old) = (claim(class, size, phase), claim(class, "1Gi", phase));
+            let new = claim(class, size, phase);
+            let old = claim(class, "1Gi", phase);
             let kind = resource("", "PersistentVolumeClaim", "persistentvolumeclaims", Scope::Namespaced);
             let mut write = Write::new(Operation::Update, kind, "a", Some(new), Some(old));
             let found = check(&*lookup, &write.request()).await.err();

@@ -18,7 +18,8 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     if request.resource.group != GROUP || !request.info.subresource.is_empty() {
         return;
     }
-    let (old, plural) = (request.old, &*request.resource.plural);
+    let old = request.old;
+    let plural = &*request.resource.plural;
     let Some(spec) = request.object.as_deref_mut().and_then(|object| object.get_mut("spec")) else { return };
     let now = Value::from(rfc3339(clock.now()));
     match plural {
@@ -149,7 +150,8 @@ mod tests {
         };
         let rule =
             |effect: &str, time: Value| json!({"spec": {"taint": {"effect": effect, "timeAdded": time}}});
-        let (then, now) = (json!("2025-01-01T00:00:00Z"), json!("2026-01-01T00:00:00Z"));
+        let then = json!("2025-01-01T00:00:00Z");
+        let now = json!("2026-01-01T00:00:00Z");
         let time = |rule: Value| rule["spec"]["taint"]["timeAdded"].clone();
         assert_eq!(time(admitted("devicetaintrules", rule("None", Value::Null), None)), now);
         assert_eq!(time(admitted("devicetaintrules", rule("None", then.clone()), None)), then);

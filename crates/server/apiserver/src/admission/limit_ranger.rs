@@ -38,7 +38,8 @@ fn sets_pod_resources(request: &AdmissionRequest<'_>) -> bool {
 }
 
 fn complete(pod: &mut Value, range: &Value) {
-    let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
+    let mut requests = Amounts::new();
+    let mut limits = Amounts::new();
     for limit in limits_of(range, "Container") {
         requests.extend(amounts::read(limit.get("defaultRequest")));
         limits.extend(amounts::read(limit.get("default")));
@@ -113,7 +114,8 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
         match text(limit, "/type") {
             "Container" => {
                 for container in CONTAINERS.iter().flat_map(|(list, _)| items(spec(pod), list)) {
-                    let (requests, limits) = (Side::Requests.of(container), Side::Limits.of(container));
+                    let requests = Side::Requests.of(container);
+                    let limits = Side::Limits.of(container);
                     evaluate("Container", limit, &requests, &limits, &mut found);
                 }
             }
@@ -131,7 +133,8 @@ fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
 }
 
 fn of_claim(claim: &Value, range: &Value) -> Vec<String> {
-    let (requests, kind) = (Side::Requests.of(spec(claim)), "PersistentVolumeClaim");
+    let requests = Side::Requests.of(spec(claim));
+    let kind = "PersistentVolumeClaim";
     let mut found = Vec::new();
     for limit in limits_of(range, kind) {
         for (name, least) in amounts::read(limit.get("min")) {

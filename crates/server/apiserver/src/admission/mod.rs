@@ -89,7 +89,8 @@ impl Admission {
 
     /// Mutating admission, and what is decided before anything is validated.
     pub async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
-        let (lookup, settings) = (&*self.lookup, &*self.settings);
+        let lookup = &*self.lookup;
+        let settings = &*self.settings;
         let mut timer = PluginTimer::new(request, true);
         if settings.runs("NamespaceLifecycle") {
             timer.checked("NamespaceLifecycle", namespace_lifecycle::admit(lookup, request).await)?;
@@ -153,7 +154,8 @@ impl Admission {
     }
 
     pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
-        let (lookup, settings) = (&*self.lookup, &*self.settings);
+        let lookup = &*self.lookup;
+        let settings = &*self.settings;
         let mut timer = PluginTimer::new(request, false);
         if settings.runs("LimitRanger") {
             timer.checked("LimitRanger", limit_ranger::check(lookup, request).await)?;
@@ -277,9 +279,10 @@ mod tests {
         };
         let kind = resource("", "Pod", "pods", Scope::Namespaced);
         let mut write = Write::new(Operation::Create, kind, "a", Some(pod()), None);
-        let response = match validating {
-            true => admission.check(&write.request()).await,
-            false => admission.admit(&mut write.request()).await,
+        let response = if validating {
+            admission.check(&write.request()).await
+        } else {
+            admission.admit(&mut write.request()).await
         };
         response.err().map(|error| error.message().to_owned()).unwrap_or_default()
     }
@@ -319,7 +322,8 @@ mod tests {
         for first in 0..validating.len() {
             let mut there: Vec<_> = validating[first..].iter().map(|(_, object)| object.clone()).collect();
             there.extend([namespace.clone(), account.clone()]);
-            let (found, want) = (outcome(&there, true).await, validating[first].0);
+            let found = outcome(&there, true).await;
+            let want = validating[first].0;
             assert!(found.contains(want), "{found} instead of {want}");
         }
     }

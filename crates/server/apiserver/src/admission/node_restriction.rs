@@ -160,7 +160,8 @@ async fn refused_pod(lookup: &dyn Lookup, node: &str, pod: &Value) -> Result<Opt
         return Err(ApiError::not_found("", "nodes", node));
     };
     if owner["uid"] != meta::uid(&found) {
-        let (want, got) = (text(owner, "/uid"), meta::uid(&found));
+        let want = text(owner, "/uid");
+        let got = meta::uid(&found);
         return Ok(Some(format!("node {node} UID mismatch: expected {want} got {got}")));
     }
     Ok(referenced_objects(pod).map(|what| format!("node {node:?} can not create pods that reference {what}")))
@@ -398,7 +399,8 @@ async fn audience(
         [audience] => audience,
         _ => return refuse(request, "node may only request 0 or 1 audiences"),
     };
-    let (verb, account) = ("request-serviceaccounts-token-audience", &request.info.name);
+    let verb = "request-serviceaccounts-token-audience";
+    let account = &request.info.name;
     if token_audience::is_wanted(lookup, pod, audience).await?
         || is_granted(authorizer, request, verb, audience, account).await?
     {
@@ -442,7 +444,8 @@ async fn certificate(
     request: &AdmissionRequest<'_>,
 ) -> Result<(), ApiError> {
     let Some(spec) = request.object.as_deref().map(references::spec) else { return Ok(()) };
-    let (spec_text, namespace) = (|field: &str| text(spec, field), request.info.namespace.as_str());
+    let spec_text = |field: &str| text(spec, field);
+    let namespace = request.info.namespace.as_str();
     if request.operation != Operation::Create {
         return refuse(request, format_args!("unexpected operation {}", request.operation.as_str()));
     }
@@ -453,7 +456,8 @@ async fn certificate(
         );
         return refuse(request, why);
     }
-    let (name, account) = (spec_text("/podName"), spec_text("/serviceAccountName"));
+    let name = spec_text("/podName");
+    let account = spec_text("/serviceAccountName");
     let pod = lookup.get("", "pods", namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
     let full = format!("{namespace}/{name}");
@@ -494,7 +498,8 @@ async fn certificate(
         sources.any(|source| text(source, "/podCertificate/signerName") == signer)
     });
     // As in the names of trust bundles, which have no slashes either.
-    let (verb, what) = ("request-serviceaccounts-podcertificate-signer", signer.replace('/', ":"));
+    let verb = "request-serviceaccounts-podcertificate-signer";
+    let what = signer.replace('/', ":");
     if wants || is_granted(authorizer, request, verb, &what, account).await? {
         return Ok(());
     }

@@ -157,7 +157,8 @@ impl AdmissionSettings {
         for (index, PluginEntry { name, path: other, configuration }) in
             file.plugins.into_iter().flatten().enumerate()
         {
-            let (plugin, name) = (name, format!("{name:?}"));
+            let plugin = name;
+            let name = format!("{name:?}");
             ensure!(seen.insert(name.clone()), "plugins[{index}].name: {name} is configured twice");
             if !self.runs(&name) {
                 tracing::warn!(
@@ -197,7 +198,8 @@ impl AdmissionSettings {
         match plugin {
             ConfigurablePlugin::PodSecurity => {
                 expect("pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
-                let (defaults, exemptions) = (file.defaults.take(), file.exemptions.take());
+                let defaults = file.defaults.take();
+                let exemptions = file.exemptions.take();
                 self.pod_security =
                     PodSecuritySettings::new(&defaults.unwrap_or_default(), exemptions.unwrap_or_default());
             }

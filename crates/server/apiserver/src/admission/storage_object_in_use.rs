@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn pvs_and_pvcs_are_created_with_a_finalizer() {
-        let (volume, claim) = (PROTECTED[0].1, PROTECTED[1].1);
+        let volume = PROTECTED[0].1;
+        let claim = PROTECTED[1].1;
         let table = [
             (Operation::Create, "persistentvolumes", json!({}), json!([volume])),
             (Operation::Create, "persistentvolumeclaims", json!({"metadata": {}}), json!([claim])),

@@ -45,7 +45,8 @@ impl<'a> PluginTimer<'a> {
     }
 
     fn handles(&self, plugin: &str) -> bool {
-        let (plural, operation) = (self.plural, self.step.operation);
+        let plural = self.plural;
+        let operation = self.step.operation;
         let creates_pod = plural == "pods" && operation == Operation::Create && self.subresource.is_empty();
         let updates_pod = plural == "pods" && operation == Operation::Update && self.subresource != "status";
         match plugin {

@@ -81,7 +81,8 @@ pub fn of_service<'a>(
     service: Option<&Value>,
     slices: impl Iterator<Item = &'a Value>,
 ) -> Option<Availability> {
-    let (namespace, name) = (text(spec, "/service/namespace"), text(spec, "/service/name"));
+    let namespace = text(spec, "/service/namespace");
+    let name = text(spec, "/service/name");
     let port = spec["service"]["port"].as_u64().unwrap_or(443);
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
@@ -130,8 +131,8 @@ mod tests {
             Some(json!({"spec": {"type": "ClusterIP", "ports": [{"name": "https", "port": port}]}}))
         };
         let slice = |port: &str, endpoints: Value| json!({"ports": [{"name": port, "port": 4443}], "endpoints": endpoints});
-        let (ready, unready) =
-            (json!([{"addresses": ["10.0.0.1"]}]), json!([{"conditions": {"ready": false}}]));
+        let ready = json!([{"addresses": ["10.0.0.1"]}]);
+        let unready = json!([{"conditions": {"ready": false}}]);
         let in_namespace = "service/metrics in \"kube-system\"";
         let table = [
             (None, vec![], "ServiceNotFound", format!("{in_namespace} is not present")),

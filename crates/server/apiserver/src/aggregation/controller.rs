@@ -47,7 +47,9 @@ pub async fn run(context: ControllerContext, index: Arc<ApiServiceIndex>, backen
     let (Some(own), Some(definitions), Some(services), Some(slices)) = caches else { return };
 
     let prober = AvailabilityProber { context, index, backends, own: own.clone(), services, slices };
-    let (known, probes, tasks) = (BTreeMap::new(), BTreeMap::new(), JoinSet::new());
+    let known = BTreeMap::new();
+    let probes = BTreeMap::new();
+    let tasks = JoinSet::new();
     Controller { prober, own, definitions, known, probes, tasks }.run().await;
 }
 
@@ -160,7 +162,8 @@ impl Controller {
 impl ObservedApiService {
     fn of(object: &Cached) -> Option<ObservedApiService> {
         let value = object.content()?;
-        let (spec, is_local) = (&value["spec"], !value["spec"]["service"].is_object());
+        let spec = &value["spec"];
+        let is_local = !value["spec"]["service"].is_object();
         let wanted = local::of_definition(text(spec, "/group"), text(spec, "/version"));
         Some(ObservedApiService {
             revision: object.revision,
@@ -192,8 +195,8 @@ struct AvailabilityProber {
 impl AvailabilityProber {
     /// Probes one backend until cancelled.
     async fn probe_forever(self, remote: Arc<RemoteApiService>) {
-        let (namespace, name) =
-            (text(&remote.spec, "/service/namespace"), text(&remote.spec, "/service/name"));
+        let namespace = text(&remote.spec, "/service/namespace");
+        let name = text(&remote.spec, "/service/name");
         let service = Selection::one(namespace, name);
         let slices =
             Selection::parse(self.slices.resource(), namespace, &format!("{SERVICE_NAME}={name}"), "");
@@ -240,7 +243,8 @@ impl AvailabilityProber {
         let list = serde_json::from_slice(&list).unwrap_or(Value::Null);
         let index = remote.get(&self.backends, "/openapi/v3").await.unwrap_or_default();
         let index = serde_json::from_slice(&index).unwrap_or(Value::Null);
-        let (resources, openapi) = (documents::resources(remote, &list), documents::openapi(remote, &index));
+        let resources = documents::resources(remote, &list);
+        let openapi = documents::openapi(remote, &index);
         self.note(remote, BackendDiscovery { resources: Some(resources), stale: false, openapi });
         Ok(())
     }

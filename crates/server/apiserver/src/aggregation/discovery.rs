@@ -24,11 +24,13 @@ pub fn merge<'a>(
     }
     let mut all: Vec<(i64, GroupDiscovery)> = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| !group.resources().is_empty()) {
-        let (own, others) = (priority(group.name()), by_group.remove(group.name()).unwrap_or_default());
+        let own = priority(group.name());
+        let others = by_group.remove(group.name()).unwrap_or_default();
         let highest = others.iter().map(|remote| remote.group_priority).chain([own]).max();
-        let described = match others.is_empty() {
-            true => group.described().clone(),
-            false => merge_group(group.name(), Some(group.described()), &others),
+        let described = if others.is_empty() {
+            group.described().clone()
+        } else {
+            merge_group(group.name(), Some(group.described()), &others)
         };
         all.push((highest.unwrap_or(own), described));
     }

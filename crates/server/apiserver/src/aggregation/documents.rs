@@ -63,7 +63,8 @@ pub fn openapi(remote: &RemoteApiService, index: &Value) -> Option<String> {
 
 /// The paths of one version in a v2 document, and the definitions that they reference.
 fn part(remote: &RemoteApiService, document: &Value) -> (Map<String, Value>, Map<String, Value>) {
-    let (own, below) = (remote.path(), format!("{}/", remote.path()));
+    let own = remote.path();
+    let below = format!("{}/", remote.path());
     let paths = document["paths"].as_object().into_iter().flatten();
     let paths = paths.filter(|(path, _)| **path == own || path.starts_with(&below));
     let paths: Map<String, Value> = paths.map(|(path, item)| (path.clone(), item.clone())).collect_btree();

@@ -129,7 +129,8 @@ impl ApiServiceIndex {
         }
         drop(merged);
         let whole = Arc::new(discovery::merge(catalog, held.remotes.values()));
-        let (catalog, at) = (catalog.clone(), held.at);
+        let catalog = catalog.clone();
+        let at = held.at;
         let made = MergedDiscovery { catalog, at, discovery_generation, whole: whole.clone() };
         *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(made);
         whole

@@ -57,9 +57,10 @@ pub async fn pass(
     }
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
     if redirects || (upgrading && status.as_u16() < 400) {
-        let message = match redirects {
-            true => "the backend attempted to redirect this request, which is not permitted".to_owned(),
-            false => format!("invalid upgrade response: status code {}", status.as_u16()),
+        let message = if redirects {
+            "the backend attempted to redirect this request, which is not permitted".to_owned()
+        } else {
+            format!("invalid upgrade response: status code {}", status.as_u16())
         };
         return Err(ApiError::new(Reason::Unknown, message).with_code(StatusCode::BAD_GATEWAY.as_u16()));
     }

@@ -83,7 +83,8 @@ pub(super) struct Bitmap {
 /// The first value and the size of a range such as `30000-32767` or `10.0.0.0/24`.
 fn extent(text: &str) -> Option<(Slot, u128)> {
     if let Some((first, last)) = text.split_once('-') {
-        let (first, last) = (first.parse::<u16>().ok()?, last.parse::<u16>().ok()?);
+        let first = first.parse::<u16>().ok()?;
+        let last = last.parse::<u16>().ok()?;
         return Some((Slot::Port(first), u128::from(last.checked_sub(first)?) + 1));
     }
     let range: range::Range = text.parse().ok()?;
@@ -103,14 +104,16 @@ impl Bitmap {
         };
         let (first, size) = extent(&range)?;
         data.reverse();
-        let (key, revision) = (item.key.clone(), item.mod_revision);
+        let key = item.key.clone();
+        let revision = item.mod_revision;
         Some(Bitmap { key, revision, range, first, size, bits: data, is_changed: false })
     }
 
     /// As JSON, which a stock server reads too.
     fn encode(&self) -> String {
         let data: Vec<u8> = self.bits.iter().rev().copied().skip_while(|byte| *byte == 0).collect();
-        let (range, data) = (json!(self.range), STANDARD.encode(data));
+        let range = json!(self.range);
+        let data = STANDARD.encode(data);
         format!(
             r#"{{"kind":"RangeAllocation","apiVersion":"v1","metadata":{{}},"range":{range},"data":"{data}"}}"#
         )

@@ -29,7 +29,8 @@ pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Resul
     };
     let mut object: Value = context.client.request(send("GET", PATH, &Value::Null)).await.map_err(failed)?;
     if !addresses::ranges(&object).eq(addresses::ranges(wanted)) {
-        let (found, flags) = (&object["spec"]["cidrs"], &wanted["spec"]["cidrs"]);
+        let found = &object["spec"]["cidrs"];
+        let flags = &wanted["spec"]["cidrs"];
         tracing::warn!(%found, %flags, "the default ServiceCIDR does not match --service-cluster-ip-range; leaving it unchanged");
     }
     let said = items(&object["status"], "conditions").any(|condition| text(condition, "/type") == "Ready");

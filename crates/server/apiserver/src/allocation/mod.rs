@@ -141,7 +141,8 @@ async fn plan_service(
     mut new: Option<&mut Value>,
     dry_run: bool,
 ) -> Result<Allocations, ApiError> {
-    let (mut claims, write) = (Allocations::default(), ServiceWrite::new(old, dry_run));
+    let mut claims = Allocations::default();
+    let write = ServiceWrite::new(old, dry_run);
     if new.is_none() && write.before == Assigned::default() {
         return Ok(claims);
     }
@@ -174,7 +175,8 @@ async fn plan_service(
     if reservation.old_ports.len() <= MAX_INLINE_PORTS {
         claims.release.extend(reservation.old_ports.drain(..).map(ports::key));
     }
-    let (before, after) = (before.slots(), after.slots());
+    let before = before.slots();
+    let after = after.slots();
     let is_covered = |slot: &bitmaps::Slot| addresses.bitmaps.get(*slot).is_some();
     reservation.new_bits = after.difference(&before).copied().filter(is_covered).collect();
     reservation.old_bits = before.difference(&after).copied().filter(is_covered).collect();
@@ -201,7 +203,8 @@ pub async fn preview(
     }
     let kind = crate::references::text(service, "/spec/type");
     let allocating = async {
-        let (write, mut service) = (ServiceWrite::new(request.old, request.dry_run), service.clone());
+        let write = ServiceWrite::new(request.old, request.dry_run);
+        let mut service = service.clone();
         let addresses = Addresses::now(allocator).await?;
         if request.old.is_none_or(|old| old["spec"]["type"] == "ExternalName") && kind != "ExternalName" {
             addresses.allocate(&write, &mut service, &mut BTreeMap::new())?;

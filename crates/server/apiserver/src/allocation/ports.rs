@@ -83,12 +83,11 @@ impl PortAllocation<'_> {
         if self.lookups <= MAX_LOOKUPS && !self.known.contains(&port) {
             self.lookups += 1;
             let allocator = self.allocator;
-            let (ports, claims) = match self.lookups > MAX_LOOKUPS {
-                true => (allocator.node_ports.clone(), claims(allocator).await?),
-                false => {
-                    let claim = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
-                    (port..=port, Vec::from_iter(claim))
-                }
+            let (ports, claims) = if self.lookups > MAX_LOOKUPS {
+                (allocator.node_ports.clone(), claims(allocator).await?)
+            } else {
+                let claim = allocator.backend.store.get(&key(port)).await.map_err(store_error)?;
+                (port..=port, Vec::from_iter(claim))
             };
             let in_bitmap = |port: u16| self.bitmaps.get(Slot::Port(port));
             self.known.extend(ports.filter(|port| in_bitmap(*port) == Some(true)));
@@ -123,7 +122,8 @@ impl PortAllocation<'_> {
     /// A port that is not known to be taken. The lower band, which is for static assignment, is used last.
     fn pick(&self) -> Option<u16> {
         let range = &self.allocator.node_ports;
-        let (first, size) = (u128::from(*range.start()), range.len() as u128);
+        let first = u128::from(*range.start());
+        let size = range.len() as u128;
         let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
         pick_upper(&self.allocator.entropy, first..first + size, reserved, |port| {
             u16::try_from(port).ok().filter(|port| !self.known.contains(port) && !self.own.contains(port))
@@ -169,13 +169,15 @@ impl PortAllocation<'_> {
                 continue;
             }
             let first = shared.get(&number).copied();
-            let mut port = match sent == 0 && !write.is_update {
-                true => first.or(requested.get(&number).copied()).unwrap_or(0),
-                false => sent,
+            let mut port = if sent == 0 && !write.is_update {
+                first.or(requested.get(&number).copied()).unwrap_or(0)
+            } else {
+                sent
             };
-            let is_allocated = match write.is_update {
-                true => write.has_port(port) || self.allocated.contains(&port),
-                false => first == Some(port),
+            let is_allocated = if write.is_update {
+                write.has_port(port) || self.allocated.contains(&port)
+            } else {
+                first == Some(port)
             };
             if port == 0 {
                 let full = || ApiError::internal("failed to allocate a nodePort: range is full");

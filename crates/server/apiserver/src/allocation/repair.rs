@@ -140,13 +140,15 @@ impl Repair {
     async fn compare_bitmaps(&mut self, services: &ResourceCache) -> Result<bool, ApiError> {
         let allocator = &*self.allocator;
         let mut bitmaps = Bitmaps::read(&allocator.backend).await?;
-        let (before, now) = (std::mem::take(&mut self.unused_bits), Instant::now());
+        let before = std::mem::take(&mut self.unused_bits);
+        let now = Instant::now();
         if bitmaps.0.is_empty() {
             return Ok(false);
         }
         allocator.cache.catch_up().await?;
         let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
-        let (mut used, mut all_readable) = (BTreeSet::new(), true);
+        let mut used = BTreeSet::new();
+        let mut all_readable = true;
         for service in &services {
             match service.content() {
                 Some(service) => used.extend(Assigned::of(&service).slots()),
@@ -181,7 +183,8 @@ impl Repair {
         sources: &ResourceCache,
         beside_stock: bool,
     ) -> Result<bool, ApiError> {
-        let (allocator, everything) = (&*self.allocator, Selection::all(""));
+        let allocator = &*self.allocator;
+        let everything = Selection::all("");
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
         let objects = allocator.cache.snapshot(objects, &everything, usize::MAX).await?.objects;
         let services = allocator.cache.snapshot(services, &everything, usize::MAX).await?.objects;
@@ -267,7 +270,8 @@ impl Repair {
             }
         }
         for (port, several) in holders {
-            let (key, service) = (ports::key(port), &several[0].service);
+            let key = ports::key(port);
+            let service = &several[0].service;
             let txn = unchanged(service)
                 .when(key.as_str(), Compare::Absent)
                 .put(key.as_str(), service.key.to_string());
@@ -282,7 +286,8 @@ impl Repair {
 
     /// Emits an Event for a Service. Its fixed name limits it to one per Event TTL.
     async fn emit_event(&self, service: &Value, address: IpAddr, reason: &str, note: String) {
-        let (namespace, name) = (meta::namespace(service), meta::name(service));
+        let namespace = meta::namespace(service);
+        let name = meta::name(service);
         tracing::warn!(namespace, name, note, "inconsistent cluster IP allocation");
         let bits = match address {
             IpAddr::V4(address) => u128::from(address.to_bits()),

@@ -43,7 +43,8 @@ impl Reservation {
         allocator: &ServiceAllocator,
         mut txn: Txn,
     ) -> Result<Option<Txn>, ApiError> {
-        let (backend, _turn) = (&*allocator.backend, allocator.reserving.lock().await);
+        let backend = &*allocator.backend;
+        let _turn = allocator.reserving.lock().await;
         if !self.new_bits.is_empty() {
             self.has_bits = bitmaps::update(backend, &self.new_bits, true).await?;
             if !self.has_bits {

@@ -119,7 +119,8 @@ async fn check(
     token: &str,
     wanted: &[String],
 ) -> Result<Result<(UserInfo, Origin), String>, ApiError> {
-    let (now, own) = (authenticator.clock.now(), authenticator.tokens.audiences());
+    let now = authenticator.clock.now();
+    let own = authenticator.tokens.audiences();
     let configured = &authenticator.methods.sign_in.authentication;
     let is_for_server = || wanted.iter().any(|audience| own.contains(audience));
     // Upstream joins the distinct errors of its token authenticators.

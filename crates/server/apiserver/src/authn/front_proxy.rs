@@ -88,8 +88,9 @@ pub struct FrontProxy {
 pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<Option<UserInfo>, ApiError> {
     let FrontProxy { certificate, rules } = proxy;
     let names = |names: &[String]| names.iter().filter_map(|name| name.parse::<HeaderName>().ok()).collect();
-    let (users, uids, groups): (Vec<_>, Vec<_>, Vec<_>) =
-        (names(&rules.username_headers), names(&rules.uid_headers), names(&rules.group_headers));
+    let users: Vec<_> = names(&rules.username_headers);
+    let uids: Vec<_> = names(&rules.uid_headers);
+    let groups: Vec<_> = names(&rules.group_headers);
     let first = |names: &[HeaderName]| {
         let mut values = names.iter().filter_map(|name| headers.get(name)?.to_str().ok());
         values.find(|value| !value.is_empty()).unwrap_or_default().to_owned()

@@ -111,9 +111,10 @@ impl Authenticator {
             None => bearer::websocket_token(&request.headers)?.map(Cow::Owned),
         };
         let Some(token) = token else {
-            return match self.methods.allows_anonymous(request.uri.path()) {
-                true => Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED])),
-                false => Err(ApiError::unauthorized()),
+            return if self.methods.allows_anonymous(request.uri.path()) {
+                Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]))
+            } else {
+                Err(ApiError::unauthorized())
             };
         };
         let (mut user, origin) = bearer::user(self, &token).await?;

@@ -67,7 +67,8 @@ async fn binding(
     let text = |field: &str| {
         binding.get("roleRef").and_then(|role| role.get(field)).and_then(Value::as_str).unwrap_or_default()
     };
-    let (kind, name) = (text("kind"), text("name"));
+    let kind = text("kind");
+    let name = text("name");
     let plural = if kind == "Role" { "roles" } else { "clusterroles" };
     if may(authorizer, request, "bind", plural, name).await? {
         return Ok(());

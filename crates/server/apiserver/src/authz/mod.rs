@@ -84,7 +84,9 @@ impl Authorizer {
         if user.in_group(MASTERS) {
             return Ok(Verdict::Allow(String::new()));
         }
-        let (links, mut reasons, mut errors) = (self.chain.links(), Vec::new(), Vec::new());
+        let links = self.chain.links();
+        let mut reasons = Vec::new();
+        let mut errors = Vec::new();
         for link in links.iter() {
             let verdict = match &link.mode {
                 Mode::Node => self.node.decide(user, info).await?,
@@ -110,9 +112,10 @@ impl Authorizer {
             }
         }
         let reason = reasons.join("\n");
-        Ok(match errors.is_empty() {
-            true => Verdict::NoOpinion(reason),
-            false => Verdict::Failed { denied: false, reason, error: combine(&errors) },
+        Ok(if errors.is_empty() {
+            Verdict::NoOpinion(reason)
+        } else {
+            Verdict::Failed { denied: false, reason, error: combine(&errors) }
         })
     }
 
@@ -139,7 +142,9 @@ impl Authorizer {
         user: &UserInfo,
         namespace: &str,
     ) -> Result<(Vec<Rule>, Vec<String>), ApiError> {
-        let (links, mut rules, mut errors) = (self.chain.links(), Vec::new(), Vec::new());
+        let links = self.chain.links();
+        let mut rules = Vec::new();
+        let mut errors = Vec::new();
         let unresolved = |name: &str| format!("{name} authorizer does not support user rule resolution");
         for link in links.iter() {
             match &link.mode {

@@ -72,7 +72,8 @@ async fn binding_refusal(
     policies: &str,
     spec: &Value,
 ) -> Result<Option<String>, ApiError> {
-    let (policy_name, reference) = (text(spec, "policyName"), &spec["paramRef"]);
+    let policy_name = text(spec, "policyName");
+    let reference = &spec["paramRef"];
     let policy = lookup.get(GROUP, policies, "", policy_name).await?;
     let param_kind = policy.as_ref().map(|policy| policy["spec"]["paramKind"].clone()).unwrap_or_default();
     let verb = if text(reference, "name").is_empty() { "list" } else { "get" };

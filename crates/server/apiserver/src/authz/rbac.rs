@@ -74,8 +74,12 @@ impl Table {
     fn set(&mut self, resource: &str, (namespace, name): (&str, &str), object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match (resource.ends_with("bindings"), object) {
-            (false, Some(role)) => drop(self.roles.insert(key.into(), Rule::of_role(role).into())),
-            (false, None) => drop(self.roles.remove(&RoleKey::from(key))),
+            (false, Some(role)) => {
+                self.roles.insert(key.into(), Rule::of_role(role).into());
+            }
+            (false, None) => {
+                self.roles.remove(&RoleKey::from(key));
+            }
             (true, binding) => {
                 self.remove_binding(&key);
                 if let Some(binding) = binding {
@@ -86,11 +90,14 @@ impl Table {
     }
 
     fn add_binding(&mut self, key: ObjectKey, binding: &Value) {
-        let (namespace, name) = (&key.0, &key.1);
-        let (kind, role) = (text(&binding["roleRef"], "kind"), text(&binding["roleRef"], "name"));
-        let origin = match namespace.is_empty() {
-            true => format!("ClusterRoleBinding {}", go_quote(name)),
-            false => format!("RoleBinding {}", go_quote(&format!("{name}/{namespace}"))),
+        let namespace = &key.0;
+        let name = &key.1;
+        let kind = text(&binding["roleRef"], "kind");
+        let role = text(&binding["roleRef"], "name");
+        let origin = if namespace.is_empty() {
+            format!("ClusterRoleBinding {}", go_quote(name))
+        } else {
+            format!("RoleBinding {}", go_quote(&format!("{name}/{namespace}")))
         };
         let mut subjects = Vec::new();
         for subject in binding["subjects"].as_array().into_iter().flatten() {
@@ -193,7 +200,8 @@ fn role_key(kind: &str, name: &str, namespace: &str) -> Result<RoleKey, String> 
 
 /// The kind and name under which a subject authenticates, and how it is described.
 fn read_subject(subject: &Value, namespace: &str) -> Option<(SubjectKind, String, String)> {
-    let (kind, name) = (text(subject, "kind"), text(subject, "name"));
+    let kind = text(subject, "kind");
+    let name = text(subject, "name");
     match kind {
         "User" => Some((SubjectKind::User, name.to_owned(), format!("User {}", go_quote(name)))),
         "Group" => Some((SubjectKind::Group, name.to_owned(), format!("Group {}", go_quote(name)))),
@@ -225,7 +233,8 @@ impl Rbac {
 
     /// Brings the table up to date with the cache.
     async fn update(&self) -> Result<(), ApiError> {
-        let (lookup, write) = (&*self.lookup, || self.table.write().unwrap_or_else(PoisonError::into_inner));
+        let lookup = &*self.lookup;
+        let write = || self.table.write().unwrap_or_else(PoisonError::into_inner);
         let at = Some(changed_at(lookup));
         if self.table().at == at {
             return Ok(());
@@ -278,7 +287,9 @@ impl Rbac {
     ) -> Result<(Vec<Rule>, Vec<String>), ApiError> {
         self.lookup.fresh().await?;
         self.update().await?;
-        let (table, mut rules, mut errors) = (self.table(), Vec::new(), Vec::new());
+        let table = self.table();
+        let mut rules = Vec::new();
+        let mut errors = Vec::new();
         for grant in table.of(user, namespace) {
             match table.rules(&grant.role) {
                 Ok(found) => rules.extend(found.iter().cloned()),
@@ -490,8 +501,8 @@ mod tests {
     #[tokio::test]
     async fn a_new_binding_is_read_without_the_others() {
         let lookup = Arc::new(Growing::default());
-        let (rbac, info) =
-            (Rbac::new(lookup.clone()), RequestInfo { verb: "get".into(), ..RequestInfo::default() });
+        let rbac = Rbac::new(lookup.clone());
+        let info = RequestInfo { verb: "get".into(), ..RequestInfo::default() };
         for revision in 1..=200_u64 {
             lookup.revision.store(revision, Relaxed);
             let verdict =

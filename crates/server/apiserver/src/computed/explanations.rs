@@ -74,7 +74,9 @@ impl Explanations {
 fn metered(client: kube::Client, max_bytes: usize, exceeded: CancellationToken) -> kube::Client {
     let total = Arc::new(AtomicUsize::new(0));
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-        let (client, total, exceeded) = (client.clone(), total.clone(), exceeded.clone());
+        let client = client.clone();
+        let total = total.clone();
+        let exceeded = exceeded.clone();
         let count = move |data: bytes::Bytes| {
             let size = estimate::json_fragment(&data);
             if total.fetch_add(size, Ordering::Relaxed) + size > max_bytes {

@@ -81,7 +81,8 @@ pub(crate) async fn read(
     if lists {
         ListOptions::parse(&call.query, false)?;
     }
-    let (tenant, mut objects) = (Tenant::of(&call.user), Vec::new());
+    let tenant = Tenant::of(&call.user);
+    let mut objects = Vec::new();
     let _memory = match group {
         "metrics.k8s.io" => {
             Some(sources.memory.reserve(tenant, sources.metrics.bytes_for(plural, &selection)).await?)

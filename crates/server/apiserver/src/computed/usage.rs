@@ -89,7 +89,8 @@ pub(super) async fn of_pods(
 
 /// Amounts as metrics have them, and when they were measured; `None` if something is missing.
 fn usage(of: &ResourceStats) -> Option<(Value, Timestamp)> {
-    let (cpu, memory) = (of.cpu.as_ref()?, of.memory.as_ref()?.working_set_bytes?);
+    let cpu = of.cpu.as_ref()?;
+    let memory = of.memory.as_ref()?.working_set_bytes?;
     let used = Quantity::parse(&format!("{}n", cpu.usage_nano_cores?)).ok()?;
     let memory = Quantity::from_units(i64::try_from(memory).ok()?, Notation::BinarySi);
     Some((json!({"cpu": used.to_string(), "memory": memory.to_string()}), parse(&cpu.time)?))

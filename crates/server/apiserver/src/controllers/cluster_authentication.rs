@@ -89,7 +89,8 @@ async fn publish(context: &ControllerContext, own: Authentication, mut retired: 
 
 /// The data without some CAs; `None` if it has none of them.
 fn without(known: &Map<String, Value>, retired: &str) -> Option<Map<String, Value>> {
-    let (mut data, retired) = (known.clone(), pki::rotation::certificates(retired));
+    let mut data = known.clone();
+    let retired = pki::rotation::certificates(retired);
     for bundle in data.values_mut() {
         let all = pki::rotation::certificates(bundle.as_str().unwrap_or_default());
         if all.iter().any(|certificate| retired.contains(certificate)) {

@@ -130,7 +130,8 @@ impl EndpointReconciler {
     }
 
     async fn reconcile_forever(&mut self) {
-        let (all, one) = (Selection::all("kube-system"), Selection::one("default", "kubernetes"));
+        let all = Selection::all("kube-system");
+        let one = Selection::one("default", "kubernetes");
         let mut backoff = transport::retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
         loop {
             // Any later change wakes the wait below.
@@ -261,7 +262,9 @@ fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
     for server in servers {
         by_port.entry(server.port()).or_default().push(server.ip());
     }
-    let (mut endpoints, mut subsets, mut slices) = (json!({}), Vec::new(), Vec::new());
+    let mut endpoints = json!({});
+    let mut subsets = Vec::new();
+    let mut slices = Vec::new();
     for (port, addresses) in by_port {
         let [own, mut slice] = servers_at(&addresses, port);
         if !slices.is_empty() {

@@ -52,7 +52,8 @@ pub async fn run(context: ControllerContext, backend: Arc<StorageBackend>, ttl: 
 
 async fn sweep(context: &ControllerContext, backend: &StorageBackend, ttl: Duration, until: u64) {
     let Some(cache) = context.cache.by_name("", "events") else { return };
-    let (prefix, now) = (storage_keys::prefix(cache.resource()), context.clock.now());
+    let prefix = storage_keys::prefix(cache.resource());
+    let now = context.clock.now();
     let mut old = Vec::new();
     for event in cache.list(&Selection::all("")).into_iter().filter(|event| event.revision <= until) {
         tokio::task::coop::consume_budget().await;
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn a_sweep_skips_what_was_written_within_the_ttl() {
-        let (start, mut sweeps) = (Instant::now(), Sweeps::default());
+        let start = Instant::now();
+        let mut sweeps = Sweeps::default();
         let until = |sweep: u32| {
             sweeps.begin(start + sweep * SWEEP_INTERVAL, 100 + u64::from(sweep), 3 * SWEEP_INTERVAL)
         };

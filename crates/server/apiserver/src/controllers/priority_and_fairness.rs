@@ -49,7 +49,8 @@ impl Stored {
             let (objects, changes) = cache.list_and_subscribe(&Selection::all(""));
             Some((objects.iter().filter_map(|object| object.content()).collect(), changes))
         };
-        let ((schemas, first), (levels, second)) = (load(Resource::Schemas)?, load(Resource::Levels)?);
+        let (schemas, first) = load(Resource::Schemas)?;
+        let (levels, second) = load(Resource::Levels)?;
         Some(Stored { schemas, levels, changes: [first, second] })
     }
 
@@ -68,7 +69,8 @@ impl Stored {
 
 /// Starts the controller, and waits until the default configuration is in effect.
 pub async fn start(context: ControllerContext, dispatcher: Arc<Dispatcher>) {
-    let (lifecycle, settled) = (context.lifecycle.clone(), Arc::new(Notify::new()));
+    let lifecycle = context.lifecycle.clone();
+    let settled = Arc::new(Notify::new());
     lifecycle.spawn_until_shutdown(dispatcher.clone().run());
     let signal = settled.clone();
     lifecycle.spawn_until_shutdown(async move {
@@ -91,11 +93,14 @@ async fn follow(context: &ControllerContext, dispatcher: &Dispatcher) {
 }
 
 async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled: &Notify) {
-    let (mut restore_at, mut backoff, mut written) = (Some(Instant::now()), RETRY_BACKOFF, BTreeSet::new());
+    let mut restore_at = Some(Instant::now());
+    let mut backoff = RETRY_BACKOFF;
+    let mut written = BTreeSet::new();
     while let Some(stored) = Stored::load(context) {
         // A client that sees the condition may rely on the configuration.
         dispatcher.configure(&stored.schemas, &stored.levels);
-        let (now, (mut requests, delay)) = (Instant::now(), restorations(&stored));
+        let now = Instant::now();
+        let (mut requests, delay) = restorations(&stored);
         restore_at = delay.map(|delay| restore_at.map_or(now + delay, |at| at.min(now + delay)));
         if restore_at.take_if(|at| *at <= now).is_none() {
             let time = context.clock.now_rfc3339();
@@ -128,7 +133,8 @@ async fn maintain(context: &ControllerContext, dispatcher: &Dispatcher, settled:
 
 /// The requests that restore the default objects, and how long they may be delayed.
 fn restorations(stored: &Stored) -> (Vec<Request<Vec<u8>>>, Option<Duration>) {
-    let (mut requests, mut delays) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut delays = Vec::new();
     for (resource, objects) in [(Resource::Levels, &stored.levels), (Resource::Schemas, &stored.schemas)] {
         let collection = format!("/apis/{GROUP}/v1/{}", resource.plural());
         for write in ensure::defaults(resource, objects) {

@@ -149,7 +149,8 @@ struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Takes the cached results, claims the unclaimed conversions, and returns the owners of the rest.
     fn begin(&mut self) -> (ConversionGuard<'a>, Vec<usize>, Vec<(usize, u64)>) {
-        let (mut own, mut others) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut others = Vec::new();
         let mut places = self.replies.lock();
         places.askers += 1;
         let number = places.askers;
@@ -228,7 +229,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_conversions_are_shared() {
-        let (replies, requested) = (ConversionCache::default(), Mutex::default());
+        let replies = ConversionCache::default();
+        let requested = Mutex::default();
         let seen = || std::mem::take(&mut *requested.lock().expect("no panic"));
         let send_request = |definition, names| send_request(&replies, &requested, definition, names);
         let all = tokio::join!(
@@ -264,8 +266,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_conversions_are_evicted() {
-        let (replies, requested) =
-            (ConversionCache { max_bytes: 4, ..ConversionCache::default() }, Mutex::default());
+        let replies = ConversionCache { max_bytes: 4, ..ConversionCache::default() };
+        let requested = Mutex::default();
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
             send_request(&replies, &requested, 1, &names).await;
         }

@@ -306,7 +306,8 @@ fn prune(value: &mut Value, resource: &Resource) {
 fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
     let mut reply = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
     if review.ends_with("/v1") {
-        let (version, kind) = (meta::api_version(&reply), meta::kind(&reply));
+        let version = meta::api_version(&reply);
+        let kind = meta::kind(&reply);
         if (version, kind) != (review, REVIEW) {
             return Err(format!(
                 "expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}"
@@ -364,7 +365,8 @@ fn restore_metadata(before: &Value, mut after: Value, wanted: &str) -> Result<Va
     if version != wanted {
         return not(format!("invalid groupVersion (expected {wanted}, received {version})"));
     }
-    let (expected, kind) = (meta::kind(before), meta::kind(&after));
+    let expected = meta::kind(before);
+    let kind = meta::kind(&after);
     if kind != expected {
         return not(format!("invalid kind (expected {expected}, received {kind})"));
     }
@@ -406,7 +408,8 @@ fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> Resu
         return Err(format!("metadata.{field}[{key}] must be a string in converted object"));
     }
     if metadata.get(field).and_then(Value::as_object) != Some(&new) {
-        let (mut errors, path) = (Errors::new(), Path::new("metadata"));
+        let mut errors = Errors::new();
+        let path = Path::new("metadata");
         match field {
             "labels" => meta::validate_labels(&new, &path.child(field), &mut errors),
             _ => meta::validate_annotations(&new, &path.child(field), &mut errors),

@@ -52,7 +52,8 @@ impl Body {
 
     /// A shorter form of this body, which its reservation covers.
     pub fn with_bytes(&self, bytes: Bytes) -> Body {
-        let (media, max_decoded_bytes) = (self.media.clone(), self.max_decoded_bytes);
+        let media = self.media.clone();
+        let max_decoded_bytes = self.max_decoded_bytes;
         Body { bytes, media, max_decoded_bytes, reservation: Reservation::default(), _upload: None }
     }
 
@@ -120,7 +121,8 @@ pub fn object(
         return Err(unrecognized(DecodeError::Malformed(unmarshal::not_an_object(&value, GO_TYPE_META))));
     }
     check_kind(resource, &mut value)?;
-    let (kind, version) = (&resource.kind, &resource.version);
+    let kind = &resource.kind;
+    let version = &resource.version;
     let (value, empty) = typed(resource, value, old).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
@@ -239,7 +241,8 @@ pub fn must_be_object(value: &Value) -> Result<(), ApiError> {
 /// Checks `apiVersion` and `kind` against the path, and fills them in if missing.
 fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
     let expected = resource.api_version();
-    let (version, kind) = (meta::api_version(value), meta::kind(value));
+    let version = meta::api_version(value);
+    let kind = meta::kind(value);
     if !version.is_empty() && version != expected {
         return Err(ApiError::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version ({expected})"
@@ -257,7 +260,8 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
 }
 
 fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
-    let (schema, mut errors) = (resource.schema.view(), Errors::new());
+    let schema = resource.schema.view();
+    let mut errors = Errors::new();
     match resource.defined {
         // The rest of a custom resource is validated after admission.
         Some(_) => structural::validate_field(value, schema, "metadata", Checks::BUILT_IN, &mut errors),

@@ -91,7 +91,9 @@ fn punctuation(bytes: &[u8]) -> usize {
 }
 
 fn structure(bytes: &[u8]) -> usize {
-    let (mut total, mut in_string, mut escaped) = (0, false, false);
+    let mut total = 0;
+    let mut in_string = false;
+    let mut escaped = false;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,

@@ -220,7 +220,8 @@ impl ConnectionAccount {
     }
 
     fn charge(self: &Arc<Self>, tenant: Tenant, data: Bytes) -> Bytes {
-        let (outbox, size) = (&self.outbox, data.len());
+        let outbox = &self.outbox;
+        let size = data.len();
         self.queued.fetch_add(size as u64, Relaxed);
         outbox.by_user[tenant.stripe()].fetch_add(size, Relaxed);
         let is_new = size < MIN_LARGE_BYTES || {
@@ -257,10 +258,12 @@ impl AsRef<[u8]> for UnsentFrame {
 
 impl Drop for UnsentFrame {
     fn drop(&mut self) {
-        let (account, size) = (&self.account, self.data.len());
+        let account = &self.account;
+        let size = self.data.len();
         let outbox = &account.outbox;
         let was_last = size < MIN_LARGE_BYTES || {
-            let (mut frames, key) = (lock(&outbox.large_frames), (self.data.as_ptr().addr(), size));
+            let mut frames = lock(&outbox.large_frames);
+            let key = (self.data.as_ptr().addr(), size);
             let others = frames.remove(&key).map_or(0, |holders| holders - 1);
             frames.extend((others > 0).then_some((key, others)));
             others == 0
@@ -295,7 +298,8 @@ mod tests {
 
     #[test]
     fn a_shared_frame_counts_once_and_before_it_is_polled() {
-        let (outbox, shared) = (Outbox::new(4 * MIB), Bytes::from(vec![0; MIB]));
+        let outbox = Outbox::new(4 * MIB);
+        let shared = Bytes::from(vec![0; MIB]);
         let respond = |_| outbox.connect().meter(USER, full(shared.clone()));
         let bodies: Vec<Body> = (0..100).map(respond).collect();
         assert_eq!((outbox.total(), bodies[0].size_hint().exact()), (MIB, Some(MIB as u64)));
@@ -306,7 +310,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_connection_pauses_and_is_closed_while_another_goes_on() {
         let outbox = Outbox::new(4 * MIB);
-        let (stalled, reading) = (outbox.connect(), outbox.connect());
+        let stalled = outbox.connect();
+        let reading = outbox.connect();
         let mut body = stalled.clone().meter(USER, endless());
         let unsent: Vec<_> = std::iter::from_fn(|| body.frame().now_or_never()).take(100).collect();
         assert_eq!(unsent.len(), 5);

@@ -46,7 +46,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn users_take_turns_and_none_starves() {
-        let (pool, order) = (FairPool::new(10 * UNIT), std::sync::Mutex::new(Vec::new()));
+        let pool = FairPool::new(10 * UNIT);
+        let order = std::sync::Mutex::new(Vec::new());
         let request = async |id: u64| {
             let _permit = pool.acquire(Tenant { id, is_system: false }, usize::MAX).await.expect("admitted");
             order.lock().expect("not poisoned").push(id);

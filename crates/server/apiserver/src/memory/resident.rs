@@ -19,7 +19,8 @@ pub struct ResidentGuard {
 
 impl ResidentGuard {
     pub fn new(max_bytes: usize) -> ResidentGuard {
-        let (unsampled, is_exceeded) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let unsampled = AtomicUsize::new(0);
+        let is_exceeded = AtomicBool::new(false);
         ResidentGuard { max_bytes, measure: anonymous_bytes, unsampled, is_exceeded }
     }
 

@@ -131,14 +131,13 @@ async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiErro
         .flat_map(|group| group.versions().into_iter().map(|version| (group.name(), version)))
         .map(|(group, version)| Spec::V3(group.to_owned(), version.to_owned()))
         .collect();
-    let made = match specs.is_empty() {
-        true => Vec::new(),
-        false => {
-            generate(openapi, Value::Null, specs, |spec, bytes| {
-                (spec.clone(), TaggedDocument::new(bytes).tag().to_owned())
-            })
-            .await?
-        }
+    let made = if specs.is_empty() {
+        Vec::new()
+    } else {
+        generate(openapi, Value::Null, specs, |spec, bytes| {
+            (spec.clone(), TaggedDocument::new(bytes).tag().to_owned())
+        })
+        .await?
     };
     for group in groups.iter().filter(unknown) {
         let own = made.iter().filter_map(|(spec, tag)| match spec {
@@ -180,7 +179,8 @@ async fn of_version(
     }
     let spec = Spec::V3(group.name().to_owned(), version.to_owned());
     let document = Arc::new(document(openapi, Value::Null, spec).await?);
-    let (group, version) = (Arc::downgrade(group), version.to_owned());
+    let group = Arc::downgrade(group);
+    let version = version.to_owned();
     *last = Some(CachedSpec { group, version, document: document.clone() });
     Ok(document)
 }
@@ -197,7 +197,8 @@ async fn generate<T: Send + 'static>(
     specs: Vec<Spec>,
     keep: impl Fn(&Spec, Vec<u8>) -> T + Send + 'static,
 ) -> Result<Vec<T>, ApiError> {
-    let (cache, git_version) = (openapi.cache.clone(), openapi.git_version.clone());
+    let cache = openapi.cache.clone();
+    let git_version = openapi.git_version.clone();
     let work = move || {
         let descriptions = api_catalog::catalog().descriptions();
         let catalog = cache.catalog();

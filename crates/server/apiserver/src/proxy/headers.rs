@@ -88,8 +88,12 @@ fn join_cookies(headers: &mut HeaderMap) {
 /// Sets a header, or takes it out if it cannot have that value.
 fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     match HeaderValue::from_str(value) {
-        Ok(value) => drop(headers.insert(name, value)),
-        Err(_) => drop(headers.remove(name)),
+        Ok(value) => {
+            headers.insert(name, value);
+        }
+        Err(_) => {
+            headers.remove(name);
+        }
     }
 }
 

@@ -95,7 +95,8 @@ fn decode(received: &Bytes, encoding: &[u8]) -> Option<Bytes> {
 
 /// `None` if nothing changes, or the result would be too large.
 fn rewrite(page: &[u8], links: &Redirects<'_>) -> Option<Vec<u8>> {
-    let (mut out, mut copied) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut copied = 0;
     for range in (Scanner { page, position: 0 }).urls() {
         let Some(url) = std::str::from_utf8(&page[range.clone()]).ok().and_then(|url| links.location(url))
         else {

@@ -180,7 +180,8 @@ fn names<'a>(pod: &'a Value, field: &str) -> Vec<&'a str> {
 /// The requested container, or the only one.
 pub fn container(call: &ResourceCall, pod: &Value) -> Result<String, ApiError> {
     let containers = names(pod, "containers");
-    let (init, ephemeral) = (names(pod, "initContainers"), names(pod, "ephemeralContainers"));
+    let init = names(pod, "initContainers");
+    let ephemeral = names(pod, "ephemeralContainers");
     let pod_name = meta::name(pod);
     match call.query.get("container").filter(|name| !name.is_empty()) {
         Some(name) => {

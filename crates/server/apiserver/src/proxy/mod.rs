@@ -72,12 +72,10 @@ pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Respons
         streams::authorize(&*proxy.gate, &call).await?;
     }
     let warnings = admit(&proxy.admission, &call, &tail).await?;
-    let target::Request { target, path_and_query } = match stream {
-        true => streams::of(&proxy.cache, &proxy.kubelets, &call).await?,
-        false => {
-            target::of(&proxy.cache, &proxy.kubelets, &call, &tail, parts.uri.query().unwrap_or_default())
-                .await?
-        }
+    let target::Request { target, path_and_query } = if stream {
+        streams::of(&proxy.cache, &proxy.kubelets, &call).await?
+    } else {
+        target::of(&proxy.cache, &proxy.kubelets, &call, &tail, parts.uri.query().unwrap_or_default()).await?
     };
     if !upgrading && stream {
         return Err(ApiError::bad_request("Upgrade request required"));
@@ -122,9 +120,10 @@ async fn admit(chain: &AdmissionChain, call: &ResourceCall, tail: &str) -> Resul
     let others = &call.resource.subresources.others;
     let kind = others.iter().find(|other| other.name == call.info.subresource.as_str());
     let kind = kind.map(|entry| &*entry.kind).unwrap_or_default();
-    let mut options = match streams::is_stream(&call.info.subresource) {
-        true => streams::options(call, kind)?,
-        false => json!({"kind": kind, "apiVersion": "v1", "path": tail}),
+    let mut options = if streams::is_stream(&call.info.subresource) {
+        streams::options(call, kind)?
+    } else {
+        json!({"kind": kind, "apiVersion": "v1", "path": tail})
     };
     let admission = AdmissionAttributes {
         call,

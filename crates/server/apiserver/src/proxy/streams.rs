@@ -59,8 +59,10 @@ pub(super) async fn of(
     let name = &call.info.name;
     let pod = cache.get("", "pods", &call.namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
-    let (namespace, name) = (encode(meta::namespace(&pod)), encode(meta::name(&pod)));
-    let (query, mut pairs): (_, Vec<(&str, String)>) = (&call.query, Vec::new());
+    let namespace = encode(meta::namespace(&pod));
+    let name = encode(meta::name(&pod));
+    let query = &call.query;
+    let mut pairs: Vec<(&str, String)> = Vec::new();
     let path = if call.info.subresource == "portforward" {
         pairs.extend(query.integers("ports")?.iter().map(|port| ("port", port.to_string())));
         format!("/portForward/{namespace}/{name}")

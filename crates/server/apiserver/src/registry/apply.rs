@@ -147,12 +147,14 @@ fn read(
 /// Checks the applied object's version, kind and name against the path.
 fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), ApiError> {
     let (version, kind) = expected(lens, &call.resource);
-    let (sent, sent_kind) = (meta::api_version(applied), meta::kind(applied));
+    let sent = meta::api_version(applied);
+    let sent_kind = meta::kind(applied);
     if sent != version || sent_kind != kind {
         let core = if sent.contains('/') { "" } else { "/" };
         return Err(ApiError::bad_request(format!("invalid object type: {core}{sent}, Kind={sent_kind}")));
     }
-    let (name, requested) = (meta::name(applied), &call.info.name);
+    let name = meta::name(applied);
+    let requested = &call.info.name;
     if !name.is_empty() && name != requested {
         return Err(update::other_name(name, requested));
     }

@@ -90,10 +90,13 @@ async fn store(
         let bytes = match bound(&stored, binding, registry.clock.now()) {
             Ok(_) if dry_run => return Ok(()),
             Ok(bytes) => bytes,
-            Err(error) => match states.is_final(&stored, Err(&error)).await? {
-                true => return Err(error),
-                false => continue,
-            },
+            Err(error) => {
+                if states.is_final(&stored, Err(&error)).await? {
+                    return Err(error);
+                } else {
+                    continue;
+                }
+            }
         };
         registry.sections.carry_over(&pod.stored, &stored.bytes(), &bytes);
         let txn = storage::replacement(&pod.store_key(), stored.revision, bytes.clone());

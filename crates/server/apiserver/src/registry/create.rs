@@ -139,7 +139,8 @@ async fn create_prepared(
     }
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
-    let (mut attempts, before) = (0, warnings.len());
+    let mut attempts = 0;
+    let before = warnings.len();
     loop {
         warnings.truncate(before);
         attempts += 1;

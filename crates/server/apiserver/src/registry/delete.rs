@@ -99,7 +99,8 @@ async fn attempt(
     built_in_only: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<(bool, Cached)>, ApiError> {
-    let (key, store_key) = (call.key(), call.store_key());
+    let key = call.key();
+    let store_key = call.store_key();
     let outline = Outline::of(&stored.bytes(), call.stored.rules.section);
     let (old, outline) = match outline.as_ref().and_then(|outline| sections::decode(outline, stored.revision))
     {
@@ -108,9 +109,10 @@ async fn attempt(
     };
     options.check(call, &old)?;
     // Deletion works on the stored version; admission sees the requested one.
-    let shown = match built_in_only {
-        true => registry.converter.of_call(call, stored, old.clone()).await?,
-        false => registry.converter.value(call, stored).await?,
+    let shown = if built_in_only {
+        registry.converter.of_call(call, stored, old.clone()).await?
+    } else {
+        registry.converter.value(call, stored).await?
     };
     let admission = AdmissionAttributes {
         call,

@@ -35,19 +35,25 @@ pub async fn delete_collection(
 ) -> Result<Reply, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     let cache = registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
-    let (selection, memory, tenant) = (call.selection()?, &registry.memory, Tenant::of(&call.user));
+    let selection = call.selection()?;
+    let memory = &registry.memory;
+    let tenant = Tenant::of(&call.user);
     registry.cache.catch_up().await?;
     let Found { objects, revision, .. } = registry.cache.snapshot(&cache, &selection, usize::MAX).await?;
     let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
     warnings.extend(propagation_warning(call, &options));
     let selected = registry.converter.selected(call, &selection, objects).await?;
     let keys: Vec<Box<str>> = selected.into_iter().map(|object| object.key.clone()).collect();
-    let (mut deleted, mut whole_bytes, mut is_abridged, mut read_error) = (Vec::new(), 0, false, None);
+    let mut deleted = Vec::new();
+    let mut whole_bytes = 0;
+    let mut is_abridged = false;
+    let mut read_error = None;
     for key in keys {
         let size = cache.get(&key).map_or(0, |object| estimate::json(&object.bytes()));
-        let _memory = match size > MAX_UNRESERVED_BYTES {
-            true => memory.reserve_more(tenant, size * STORED_COPIES).await?,
-            false => Reservation::default(),
+        let _memory = if size > MAX_UNRESERVED_BYTES {
+            memory.reserve_more(tenant, size * STORED_COPIES).await?
+        } else {
+            Reservation::default()
         };
         let (namespace, name) = key.split_once('/').unwrap_or(("", &*key));
         match delete_object(registry, &call.about(namespace, name), &options, warnings).await {

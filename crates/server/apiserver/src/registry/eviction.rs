@@ -218,7 +218,8 @@ async fn consume_disruption(
         admit: false,
         owner: &owner,
     };
-    let (pod, now) = (call.info.name.as_str(), registry.clock.now());
+    let pod = call.info.name.as_str();
+    let now = registry.clock.now();
     match change
         .run(registry, &mut Vec::new(), &|budget| taken(budget.clone(), pod, now).map(DesiredObject::from))
         .await

@@ -44,9 +44,10 @@ impl<'a> FieldManager<'a> {
             Lens::Main | Lens::Part("finalize") if stored.subresources.status => Part::ButStatus,
             _ => Part::Whole,
         };
-        let (requested, other) = match call.is_view() {
-            true => (&call.resource, Some(stored)),
-            false => (stored, api_catalog::catalog().view_of(stored)),
+        let (requested, other) = if call.is_view() {
+            (&call.resource, Some(stored))
+        } else {
+            (stored, api_catalog::catalog().view_of(stored))
         };
         FieldManager {
             call,

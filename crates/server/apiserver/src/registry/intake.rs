@@ -25,11 +25,13 @@ pub async fn receive(
     body: RequestBody,
     limit: usize,
 ) -> Result<Body, ApiError> {
-    let (memory, tenant) = (&registry.memory, Tenant::of(&call.user));
+    let memory = &registry.memory;
+    let tenant = Tenant::of(&call.user);
     let mut body = decode::read_charged((&memory.uploads, tenant), &call.headers, body, limit).await?;
-    let stored = match call.info.name.is_empty() {
-        true => None,
-        false => registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key())),
+    let stored = if call.info.name.is_empty() {
+        None
+    } else {
+        registry.cache.resource(&call.stored).and_then(|cache| cache.get(&call.key()))
     };
     let can_multiply = body.media.ends_with("yaml") || body.media.ends_with("json-patch+json");
     let length = body.bytes.len() + stored.as_ref().map_or(0, |object| object.size());

@@ -197,7 +197,8 @@ impl List<'_> {
         if let Some(cached) = cache.get(key).filter(is_same) {
             return Ok(cached);
         }
-        let (all, object) = (&self.registry.cache, Cached::new(key, item.value.clone(), item.mod_revision));
+        let all = &self.registry.cache;
+        let object = Cached::new(key, item.value.clone(), item.mod_revision);
         all.retention().retire(&object);
         all.shed();
         if all.retention().is_overflowing() { Err(limits::too_many_requests()) } else { Ok(Arc::new(object)) }
@@ -205,7 +206,8 @@ impl List<'_> {
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
         self.registry.cache.reach(revision).await?;
-        let (prefix, below) = (self.prefix(), self.call.prefix());
+        let prefix = self.prefix();
+        let below = self.call.prefix();
         let mut after = after.map(|key| format!("{below}{key}"));
         let cache = cache(self.registry, self.call)?;
         let mean_bytes = cache.mean_bytes().max(1);

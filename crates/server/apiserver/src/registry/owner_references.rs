@@ -18,7 +18,8 @@ pub fn deduplicate(object: &mut Value, stage: Stage) -> Option<String> {
     if references.len() < 2 {
         return None;
     }
-    let (mut seen, mut uids) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut uids = Vec::new();
     references.retain(|reference| {
         let first = seen.insert(reference.to_string());
         if !first {

@@ -119,7 +119,8 @@ impl Edit for Replacement<'_> {
 }
 
 fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
-    let (sent, requested) = (meta::name(object), &call.info.name);
+    let sent = meta::name(object);
+    let requested = &call.info.name;
     if sent.is_empty() {
         return Err(ApiError::bad_request(format!(
             "the name of the object ({requested} based on URL) was undeterminable: name must be provided"

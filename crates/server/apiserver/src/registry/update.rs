@@ -438,7 +438,8 @@ impl Change<'_> {
         new: &Value,
         owners: &Tracked,
     ) -> Result<Bytes, ApiError> {
-        let (resource, before) = (&*self.call.stored, base.stored.bytes());
+        let resource = &*self.call.stored;
+        let before = base.stored.bytes();
         let storable = registry.converter.storable(self.call, new).await?;
         let bytes = sections::encode(resource, &storable, owners.json.as_bytes(), base.outline.as_ref())?;
         storable::check_limits(&bytes, &before)?;
@@ -458,7 +459,9 @@ impl Change<'_> {
         (mut new, mut empty): (Value, EmptyFields),
         owners: &Tracked,
     ) -> Result<Attempt, ApiError> {
-        let (call, old, stored) = (self.call, &*before, base.stored);
+        let call = self.call;
+        let old = &*before;
+        let stored = base.stored;
         let admission = self.admission(base, old);
         self.mutate(registry, &admission, (&mut new, &mut empty, old), base, warnings).await?;
         if !self.is_independent(base, &new, old) {
@@ -478,7 +481,8 @@ impl Change<'_> {
         if base.withholds_section() && warnings.len() > base.warnings {
             return Ok(Attempt::NeedsWhole);
         }
-        let (key, store_key) = (call.key(), call.store_key());
+        let key = call.key();
+        let store_key = call.store_key();
         let bytes = self.encode(registry, base, &new, owners).await?;
         // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes();

@@ -110,7 +110,9 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
 
 /// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
 fn addressable(object: &Value, errors: &mut Errors) {
-    let (metadata, name, prefix) = (Path::new("metadata"), meta::name(object), meta::generate_name(object));
+    let metadata = Path::new("metadata");
+    let name = meta::name(object);
+    let prefix = meta::generate_name(object);
     for message in names::path_segment_name(prefix, true) {
         errors.invalid(&metadata.child("generateName"), prefix, message);
     }

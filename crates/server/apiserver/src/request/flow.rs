@@ -263,10 +263,8 @@ impl FlowStage {
             return body;
         }
         let had_seats = state.seats.take().is_some();
-        let _counted = match limits::is_system(&call.user) {
-            true => None,
-            false => Some(self.slow_uploads.acquire(&call.user)?),
-        };
+        let _counted =
+            if limits::is_system(&call.user) { None } else { Some(self.slow_uploads.acquire(&call.user)?) };
         let body = timeout(self.request_timeout.saturating_sub(UPLOAD_GRACE), reading).await;
         let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
         state.unbounded = true;
@@ -287,7 +285,8 @@ impl FlowStage {
         state: &mut FlowState,
         mut work: BoxFuture<'static, T>,
     ) -> BoxFuture<'static, T> {
-        let (pacer, seats) = (self.pacer.clone(), state.seats.take());
+        let pacer = self.pacer.clone();
+        let seats = state.seats.take();
         let Some(mut paced) = state.paced.clone() else { return work };
         let mut started = false;
         Box::pin(poll_fn(move |context| {

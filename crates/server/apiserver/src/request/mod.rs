@@ -94,7 +94,8 @@ impl RequestHandler {
 
     async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let (head, is_safe) = (parts.method == http::Method::HEAD, parts.method.is_safe());
+        let head = parts.method == http::Method::HEAD;
+        let is_safe = parts.method.is_safe();
         let accept = parts.headers.get(ACCEPT).cloned();
         let mut state = RequestState {
             observation: Observation::received(&parts),
@@ -139,9 +140,10 @@ impl RequestHandler {
             return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
                 .await;
         }
-        let query = match path::is_passed_on(parts.uri.path()) {
-            true => Query::default(),
-            false => Query::parse(parts.uri.query().unwrap_or_default())?,
+        let query = if path::is_passed_on(parts.uri.path()) {
+            Query::default()
+        } else {
+            Query::parse(parts.uri.query().unwrap_or_default())?
         };
         let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
         state.observation.parsed(&parsed.info);
@@ -300,14 +302,17 @@ impl RequestHandler {
 
     /// With `nested`, the client serves a request that already holds seats.
     fn new_client(self: &Arc<Self>, user: UserInfo, nested: bool) -> kube::Client {
-        let (handler, metrics) = (self.clone(), ClientMetrics::of(&user));
+        let handler = self.clone();
+        let metrics = ClientMetrics::of(&user);
         let service = tower::service_fn(move |mut request: Request<kube::client::Body>| {
             if nested {
                 request.extensions_mut().insert(NestedRequest);
             }
-            let (handler, user) = (handler.clone(), user.clone());
+            let handler = handler.clone();
+            let user = user.clone();
             async move {
-                let (method, started) = (request.method().clone(), Instant::now());
+                let method = request.method().clone();
+                let started = Instant::now();
                 let response = handler.call(user, request).await;
                 metrics.record(&method, response.status(), started.elapsed());
                 Ok::<_, std::convert::Infallible>(response)

@@ -47,8 +47,9 @@ pub async fn find(
 ) -> Result<Route, ApiError> {
     let Parsed { info, rest, tail } = parsed;
     let deadline = Instant::now() + timeout::of(&info, &query, request_timeout)?;
-    let (method, target, headers) =
-        (parts.method.clone(), parts.uri.clone(), std::mem::take(&mut parts.headers));
+    let method = parts.method.clone();
+    let target = parts.uri.clone();
+    let headers = std::mem::take(&mut parts.headers);
     let call = Call { info, rest, query, user, method, target, headers, deadline };
     if !call.info.is_resource {
         return Ok(Route::Document(call));

@@ -63,7 +63,8 @@ pub async fn list(
     }
     let objects = converter.shown(call, page.objects.clone()).await?;
     telemetry::audit(Level::RequestResponse, |record| {
-        let (head, items) = (table::without_items(clock, call, page), table::items(clock, call));
+        let head = table::without_items(clock, call, page);
+        let items = table::items(clock, call);
         // As upstream, the items of a built-in list do not repeat their type.
         let is_untyped = call.custom.is_none() && call.accept.transform == Transform::None;
         let mut values = objects.iter().map(|object| {

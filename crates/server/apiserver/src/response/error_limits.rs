@@ -15,7 +15,8 @@ pub fn status(error: &ApiError) -> Value {
     shorten(status.get_mut("message"), MAX_MESSAGE_BYTES);
     shorten(status.pointer_mut("/details/name"), MAX_CAUSE_BYTES);
     if let Some(causes) = status.pointer_mut("/details/causes").and_then(Value::as_array_mut) {
-        let (all, mut total) = (causes.len(), 0);
+        let all = causes.len();
+        let mut total = 0;
         causes.truncate(MAX_CAUSES);
         causes.retain_mut(|cause| {
             total += shorten(cause.get_mut("message"), MAX_CAUSE_BYTES)
@@ -34,8 +35,8 @@ pub fn status(error: &ApiError) -> Value {
 fn shorten(value: Option<&mut Value>, limit: usize) -> usize {
     let Some(Value::String(text)) = value else { return 0 };
     if text.len() > limit {
-        let (start, end) =
-            (text.floor_char_boundary(limit / 4 * 3), text.ceil_char_boundary(text.len() - limit / 4));
+        let start = text.floor_char_boundary(limit / 4 * 3);
+        let end = text.ceil_char_boundary(text.len() - limit / 4);
         *text = format!("{} ... ({} bytes omitted) ... {}", &text[..start], end - start, &text[end..]);
     }
     text.len()

@@ -71,7 +71,8 @@ impl EventRenderer {
         } else if is_metadata(&self.call) {
             table::write_metadata(object, out);
         } else if let Some(row) = self.later_row(object) {
-            let (version, revision) = (self.call.accept.meta_version, object.revision);
+            let version = self.call.accept.meta_version;
+            let revision = object.revision;
             let head = format!(
                 r#"{{"apiVersion":"meta.k8s.io/{version}","columnDefinitions":null,"kind":"Table","metadata":{{"resourceVersion":"{revision}"}},"rows":["#
             );
@@ -150,7 +151,8 @@ impl Render for EventRenderer {
     }
 
     fn bookmark(&self, revision: u64, initial_end: bool) -> Value {
-        let (resource, kind) = (&self.call.resource, "PartialObjectMetadata");
+        let resource = &self.call.resource;
+        let kind = "PartialObjectMetadata";
         match self.call.accept.transform {
             Transform::None => bookmark(&resource.api_version(), &resource.kind, revision, initial_end),
             Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => bookmark(

@@ -57,8 +57,9 @@ impl LongListLimiter {
             return Ok(None);
         }
         let permit = self.lists.claim(tenant, 1).ok_or_else(limits::too_many_requests)?;
-        let (ended, shutdown, deadline) =
-            (CancellationToken::new(), self.lifecycle.shutdown.clone(), call.deadline);
+        let ended = CancellationToken::new();
+        let shutdown = self.lifecycle.shutdown.clone();
+        let deadline = call.deadline;
         let guard = ended.clone().drop_guard();
         self.lifecycle.tasks.spawn_boxed(async move {
             tokio::select! {
@@ -108,7 +109,8 @@ async fn long_list(
     mut encoder: ListEncoder,
     total: usize,
 ) -> Result<Response<Body>, ApiError> {
-    let (tenant, list) = (Tenant::of(&call.user), table::without_items(&responder.clock, call, &page));
+    let tenant = Tenant::of(&call.user);
+    let list = table::without_items(&responder.clock, call, &page);
     // Objects that are not stored bring their claim. So the result of a collection delete is always sent.
     let (mut claim, permit) = match page.claim.take() {
         Some(claim) => (claim, None),
@@ -151,7 +153,8 @@ async fn long_list(
 
 /// A protobuf list is prefixed with its length, so its items are measured before any is sent.
 async fn protobuf_size(encoder: &ListEncoder, objects: &[Arc<Cached>]) -> Result<usize, ApiError> {
-    let (mut total, mut since_yield) = (0, 0);
+    let mut total = 0;
+    let mut since_yield = 0;
     for object in objects {
         total += encoder.protobuf_size(object)?;
         since_yield += object.size();

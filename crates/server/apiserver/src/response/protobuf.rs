@@ -67,7 +67,8 @@ impl Protobuf {
 
     /// The body of a response with one object.
     pub fn response(&self, object: &Cached) -> Option<Bytes> {
-        let (message, mut out) = (self.message(object, false)?, BytesMut::new());
+        let message = self.message(object, false)?;
+        let mut out = BytesMut::new();
         write(&self.transcoder.response_head(message.size()), &message, ENVELOPE_END, &mut out);
         Some(out.freeze())
     }
@@ -123,7 +124,8 @@ impl Protobuf {
         if message.len() > MAX_COPIED_BYTES || self.kept.bytes.load(Ordering::Relaxed) > self.max_kept_bytes {
             return None;
         }
-        let (key, message) = ([self.prefix.as_str(), &*object.key].concat(), Bytes::copy_from_slice(message));
+        let key = [self.prefix.as_str(), &*object.key].concat();
+        let message = Bytes::copy_from_slice(message);
         let packed =
             self.kept.packer.lock().unwrap_or_else(PoisonError::into_inner).pack(&key, message, None);
         let counted = RetainedBytes::new(&self.kept.bytes, packed.footprint() + MESSAGE_OVERHEAD_BYTES);
@@ -152,7 +154,8 @@ mod tests {
     #[test]
     fn the_messages_of_secrets_share_no_bytes() {
         for (plural, is_shared) in [("configmaps", true), ("secrets", false)] {
-            let (mut packer, message) = (Packer::default(), Bytes::from("x".repeat(1000)));
+            let mut packer = Packer::default();
+            let message = Bytes::from("x".repeat(1000));
             let keys = ["n/a-1", "n/a-2"].map(|key| key_prefix(plural) + key);
             let packed = keys.map(|key| packer.pack(&key, message.clone(), None));
             assert_eq!(packed[1].as_whole().is_none(), is_shared, "{plural}");
@@ -161,7 +164,8 @@ mod tests {
 
     #[test]
     fn messages_are_kept_within_their_budget_and_until_their_object_goes() {
-        let (transcoder, kept) = (Transcoder::new("v1", "ConfigMap"), Arc::<KeptMessages>::default());
+        let transcoder = Transcoder::new("v1", "ConfigMap");
+        let kept = Arc::<KeptMessages>::default();
         let prefix = key_prefix("configmaps");
         let protobuf =
             Protobuf { transcoder, is_metadata: false, prefix, kept: kept.clone(), max_kept_bytes: 1500 };
@@ -170,7 +174,8 @@ mod tests {
             Cached::new("n/a", crate::storage::encode(&object).expect("stored"), revision)
         }));
         for object in objects.iter().chain(&objects) {
-            let (value, mut item) = (object.value().expect("decoded"), BytesMut::new());
+            let value = object.value().expect("decoded");
+            let mut item = BytesMut::new();
             assert_eq!(protobuf.response(object), api_protobuf::reply(&value).ok());
             protobuf.write_item(object, &mut item).expect("encoded");
             assert_eq!(item, api_protobuf::list::item(&value).expect("encoded"));

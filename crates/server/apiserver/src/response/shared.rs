@@ -55,7 +55,8 @@ impl SharedEncodings {
     }
 
     pub fn for_call(self: &Arc<Self>, call: &ResourceCall) -> Sharing {
-        let (resource, accept) = (&call.resource, call.accept);
+        let resource = &call.resource;
+        let accept = call.accept;
         let form = format!(
             "{}/{}/{} {:?} {:?} {:?} {} {} {:?}",
             resource.group,

@@ -159,7 +159,8 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
     if is_metadata(call) {
         return Items { field: "items", shown: ItemForm::Metadata, is_untyped, rows: None };
     }
-    let (call, now) = (call.clone(), clock.now());
+    let call = call.clone();
+    let now = clock.now();
     let rows = row_writer(&call).map(|rows| (rows, call.resource.clone(), now));
     let field = if call.accept.transform == Transform::Table { ROWS } else { "items" };
     let shown = move |object: &Cached| {

@@ -98,7 +98,8 @@ fn field_selector(selector: &Value) -> String {
         return text(selector, "/rawSelector").to_owned();
     };
     let term = |requirement: &Value| {
-        let (field, operator) = (text(requirement, "/key"), text(requirement, "/operator"));
+        let field = text(requirement, "/key");
+        let operator = text(requirement, "/operator");
         let [Value::String(value)] = &requirement["values"].as_array()?[..] else { return None };
         let is_usable = matches!(operator, "In" | "NotIn") && !field.contains([',', '=', '!', '\\']);
         is_usable.then(|| FieldTerm {
@@ -148,7 +149,8 @@ async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) ->
 /// Reports a selector of an access review that is wholly or partly unusable.
 fn selector_error(review: &Value, name: &str) -> Option<String> {
     let selector = review["spec"]["resourceAttributes"].get(name)?;
-    let (raw, of_labels) = (text(selector, "/rawSelector"), name == "labelSelector");
+    let raw = text(selector, "/rawSelector");
+    let of_labels = name == "labelSelector";
     let requirements = selector["requirements"].as_array().map_or(&[][..], Vec::as_slice);
     let is_usable = |requirement: &&Value| match text(requirement, "/operator") {
         "In" | "NotIn" => {
@@ -168,7 +170,8 @@ fn selector_error(review: &Value, name: &str) -> Option<String> {
 async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {
     let namespace = text(review, "/spec/namespace").to_owned();
     let (found, errors) = authorizer.rules(user, &namespace).await?;
-    let (mut resources, mut others) = (Vec::new(), Vec::new());
+    let mut resources = Vec::new();
+    let mut others = Vec::new();
     for rule in &found {
         let value = rule_value(rule);
         if rule.urls.is_empty() { resources.push(value) } else { others.push(value) }

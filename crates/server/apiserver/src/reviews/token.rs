@@ -138,7 +138,9 @@ async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<
     let Some(wanted) = request.pointer("/spec/boundObjectRef").filter(|wanted| !wanted.is_null()) else {
         return Ok(bound);
     };
-    let (version, kind, name) = (text(wanted, "/apiVersion"), text(wanted, "/kind"), text(wanted, "/name"));
+    let version = text(wanted, "/apiVersion");
+    let kind = text(wanted, "/kind");
+    let name = text(wanted, "/name");
     let find = async |plural: &str, namespace: &str| -> Result<Arc<Value>, ApiError> {
         let found = lookup.get("", plural, namespace, name).await?;
         found.ok_or_else(|| ApiError::not_found("", plural, name))

@@ -542,7 +542,8 @@ mod tests {
     #[test]
     fn keys_from_files() {
         let made = |algorithm| rcgen::KeyPair::generate_for(algorithm).expect("a key").serialize_pem();
-        let (p256, p384) = (made(&rcgen::PKCS_ECDSA_P256_SHA256), made(&rcgen::PKCS_ECDSA_P384_SHA384));
+        let p256 = made(&rcgen::PKCS_ECDSA_P256_SHA256);
+        let p384 = made(&rcgen::PKCS_ECDSA_P384_SHA384);
         for (pem, algorithm) in [(&*p256, "ES256"), (&*p384, "ES384"), (RSA, "RS256")] {
             let [first, mut again] =
                 [1, 2].map(|seed| Tokens::from_pem(pem, ISSUER, Entropy::seeded(seed)).expect("a key"));

@@ -49,7 +49,8 @@ impl TracingConfig {
 
     fn parse(text: &str) -> Result<TracingConfig, String> {
         let file: TracingConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
-        let (version, kind) = (file.api_version.as_str(), file.kind.as_str());
+        let version = file.api_version.as_str();
+        let kind = file.kind.as_str();
         if !VERSIONS.contains(&version) || kind != "TracingConfiguration" {
             let expected = VERSIONS[0];
             return Err(format!(
@@ -125,7 +126,8 @@ mod tests {
             "samplingRatePerMillion: 1000001",
             "samplingRate: 1",
         ] {
-            let (error, name) = (parse(field).expect_err(field), field.split(':').next().unwrap_or_default());
+            let error = parse(field).expect_err(field);
+            let name = field.split(':').next().unwrap_or_default();
             assert!(error.contains("line 3") && error.contains(name), "{field}: {error}");
         }
     }

@@ -19,7 +19,10 @@ impl TraceContext {
             let field = fields.next().filter(|field| field.len() == digits && field.bytes().all(is_digit))?;
             u128::from_str_radix(field, 16).ok()
         };
-        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, u64::try_from(hex(16)?).ok()?, hex(2)?);
+        let version = hex(2)?;
+        let trace_id = hex(32)?;
+        let span_id = u64::try_from(hex(16)?).ok()?;
+        let flags = hex(2)?;
         // Later versions may append fields.
         let is_valid =
             version != 0xff && (version != 0 || fields.next().is_none()) && trace_id != 0 && span_id != 0;

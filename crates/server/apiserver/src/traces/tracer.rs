@@ -44,13 +44,15 @@ impl Tracer {
             KeyValue::text("service.name", "apiserver"),
             KeyValue::text("service.instance.id", instance),
         ];
-        let ((queue, spans), closing) = (mpsc::channel(MAX_QUEUED_SPANS), CancellationToken::new());
+        let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
+        let closing = CancellationToken::new();
         let mut exporter = JoinSet::new();
         exporter.spawn_boxed(
             Exporter { collector, resource: Resource { attributes }, queue: spans, closing: closing.clone() }
                 .run(),
         );
-        let (rate_per_million, exporter) = (config.rate_per_million, Mutex::new(exporter));
+        let rate_per_million = config.rate_per_million;
+        let exporter = Mutex::new(exporter);
         Arc::new(Tracer { rate_per_million, queue, clock, entropy, closing, exporter })
     }
 
@@ -182,7 +184,9 @@ mod tests {
 
     fn tracer(rate_per_million: u64) -> (Arc<Tracer>, mpsc::Receiver<SpanData>) {
         let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
-        let (clock, entropy, closing) = (Clock::system(), Entropy::seeded(1), CancellationToken::new());
+        let clock = Clock::system();
+        let entropy = Entropy::seeded(1);
+        let closing = CancellationToken::new();
         (
             Arc::new(Tracer { rate_per_million, queue, clock, entropy, closing, exporter: Mutex::default() }),
             spans,
@@ -192,7 +196,8 @@ mod tests {
     #[test]
     fn only_a_trusted_client_decides_the_sampling() {
         let client = |is_sampled| Some(TraceContext { trace_id: 7, span_id: 8, is_sampled });
-        let (never, (always, mut spans)) = (tracer(0).0, tracer(MILLION));
+        let never = tracer(0).0;
+        let (always, mut spans) = tracer(MILLION);
         let start = Timestamp::UNIX_EPOCH;
         assert_eq!(never.sample(client(true), true, start).map(|span| span.context().trace_id), Some(7));
         assert!(never.sample(client(true), false, start).is_none());

@@ -122,15 +122,19 @@ impl Cache {
         stale: bool,
     ) -> Result<Arc<Cache>, StoreError> {
         let retention = Arc::<Retention>::default();
-        let (mut built_in, mut by_plural) = (Resources::new(), Vec::new());
+        let mut built_in = Resources::new();
+        let mut by_plural = Vec::new();
         for (name, resource) in catalog.stored() {
             let cache = Arc::new(ResourceCache::new(resource, retention.clone()));
             by_plural.push((name.plural.as_str().into(), (name.group.to_string(), cache.clone())));
             built_in.insert(prefix_of(&name.group, &name.plural), cache);
         }
-        let (by_plural, catalog) = (NameIndex::from_iter(by_plural), RwLock::new(Arc::new(catalog)));
-        let (custom, revision) = (RwLock::default(), watch::Sender::new(0));
-        let (packer, recent) = (Mutex::default(), Mutex::default());
+        let by_plural = NameIndex::from_iter(by_plural);
+        let catalog = RwLock::new(Arc::new(catalog));
+        let custom = RwLock::default();
+        let revision = watch::Sender::new(0);
+        let packer = Mutex::default();
+        let recent = Mutex::default();
         let cache =
             Cache { store, stale, built_in, by_plural, custom, catalog, revision, packer, recent, retention };
         let (mut listed, revision) = cache.list_store().await?;
@@ -352,7 +356,8 @@ impl Cache {
         mut at: Option<u64>,
         mut visit: impl FnMut(store::Item),
     ) -> Result<u64, StoreError> {
-        let (mut after, mut limit): (Option<Arc<str>>, _) = (None, PAGE_SIZE);
+        let mut after: Option<Arc<str>> = None;
+        let mut limit = PAGE_SIZE;
         loop {
             let page = self.store.list(prefix, ListOptions { at, limit, after: after.as_deref() }).await?;
             limit =

@@ -113,7 +113,9 @@ impl FieldIndex {
         let entry = Entry(object.clone());
         match self.by_value.get_mut(value) {
             Some(entries) => drop(entries.replace(entry)),
-            None => drop(self.by_value.insert(value.into(), BTreeSet::from([entry]))),
+            None => {
+                self.by_value.insert(value.into(), BTreeSet::from([entry]));
+            }
         }
     }
 

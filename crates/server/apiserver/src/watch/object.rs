@@ -177,7 +177,8 @@ impl Cached {
             resource.qualified_plural(),
             self.key
         );
-        let (group, kind) = (resource.group.to_string(), resource.plural.to_string());
+        let group = resource.group.to_string();
+        let kind = resource.plural.to_string();
         let details = Details { name: self.name().to_owned(), group, kind, ..Details::default() };
         ApiError::new(Reason::StorageReadError, message).with_details(details)
     }
@@ -353,7 +354,8 @@ mod tests {
         ] {
             for (revision, member) in [(0, ""), (7, r#""resourceVersion":"7","#)] {
                 let stored = format!(r#"{{"metadata":{{"kind":"a"}}{members}}}"#);
-                let (object, mut out) = (Cached::new("a", stored.into(), revision), BytesMut::new());
+                let object = Cached::new("a", stored.into(), revision);
+                let mut out = BytesMut::new();
                 object.write_untyped_json(&mut out);
                 object.write_untyped_json(&mut out);
                 let expected = format!(r#"{{"metadata":{{{member}"kind":"a"}}{kept}}}"#);

@@ -652,7 +652,8 @@ mod tests {
             Next::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
-        let (mut quick, mut slow) = (watcher(), watcher());
+        let mut quick = watcher();
+        let mut slow = watcher();
         put(1);
         put(2);
         drop(watcher());

@@ -78,7 +78,8 @@ impl Retention {
 
     /// Whether memory must be freed. After an attempt that fell short, only once usage has grown again.
     pub(super) fn is_exceeded(&self) -> bool {
-        let (bytes, limit) = (self.bytes.load(Relaxed), self.limit.load(Relaxed));
+        let bytes = self.bytes.load(Relaxed);
+        let limit = self.limit.load(Relaxed);
         if bytes <= limit {
             self.remained.store(0, Relaxed);
         }
@@ -163,7 +164,8 @@ mod tests {
             }
             retention.backlog(vec![Arc::new(object)])
         };
-        let (mut current, mut idle) = (backlog(false), backlog(true));
+        let mut current = backlog(false);
+        let mut idle = backlog(true);
         tokio::time::advance(Duration::from_secs(2)).await;
         let mut active = backlog(true);
         assert!(retention.is_exceeded());

@@ -169,7 +169,8 @@ struct Watcher {
 impl Watcher {
     /// Also returns the number of initial events.
     fn new(request: WatchRequest) -> Result<(Watcher, usize), TooOld> {
-        let (mut initial, mut count) = (None, 0);
+        let mut initial = None;
+        let mut count = 0;
         let mut skip_until = 0;
         // Read before the cursor is created, so the cursor's initial state includes this revision.
         let reached = request.all.revision();

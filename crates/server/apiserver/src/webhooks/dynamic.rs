@@ -83,7 +83,8 @@ impl DynamicAdmission {
         let options = Value::Null;
         let admission =
             AdmissionAttributes { operation, ..AdmissionAttributes::creating(call, false, &options) };
-        let (catalog, subject) = (self.cache.catalog(), Subject::new(&admission, None));
+        let catalog = self.cache.catalog();
+        let subject = Subject::new(&admission, None);
         let hook_matches = |hook: &Hook| hook.matching.has_rule_for(&catalog, &subject);
         let policy_matches = |policy: &BoundPolicy| policy.has_rule_for(&catalog, &subject);
         mutating.iter().chain(&validating).any(|hooks| hooks.iter().any(hook_matches))

@@ -141,7 +141,8 @@ impl PolicyEvaluation<'_, '_> {
             match action {
                 Action::Deny => self.refuse(Some(binding), complaint.message.clone(), &complaint.reason),
                 Action::Warn => {
-                    let (name, message) = (&binding.name, &complaint.message);
+                    let name = &binding.name;
+                    let message = &complaint.message;
                     let text = format!(
                         "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {message}"
                     );

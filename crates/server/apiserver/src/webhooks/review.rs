@@ -255,7 +255,8 @@ fn usable_patch(patch: Vec<u8>, patch_type: Option<&str>) -> Result<Vec<u8>, Inv
 
 fn denial(name: &str, result: ResponseStatus) -> ApiError {
     let text = |text: Option<String>| text.filter(|text| !text.is_empty());
-    let (message, reason) = (text(result.message), text(result.reason));
+    let message = text(result.message);
+    let reason = text(result.reason);
     let denied = format!("admission webhook {} denied the request", go_quote(name));
     let message = match message.or_else(|| reason.clone()) {
         Some(why) => format!("{denied}: {why}"),

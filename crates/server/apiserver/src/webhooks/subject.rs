@@ -28,7 +28,8 @@ pub struct Subject<'a> {
 
 impl<'a> Subject<'a> {
     pub fn new(admission: &'a AdmissionAttributes<'a>, object: Option<&Value>) -> Subject<'a> {
-        let (info, stored) = (&admission.call.info, &admission.call.stored);
+        let info = &admission.call.info;
+        let stored = &admission.call.stored;
         let changed = admission.operation == Operation::Update;
         let name = match info.name.as_str() {
             "" => object.or(admission.old).map(meta::name).unwrap_or_default(),
@@ -59,7 +60,9 @@ impl<'a> Subject<'a> {
 
     /// Other resources with the same objects and the same subresource.
     pub fn other_forms(&self, catalog: &Catalog) -> &[Arc<Resource>] {
-        let (requested, stored, subresource) = (self.resource(), self.stored(), self.subresource());
+        let requested = self.resource();
+        let stored = self.stored();
+        let subresource = self.subresource();
         self.others.get_or_init(|| {
             let same: Vec<&Arc<Resource>> = match self.admission.call.custom {
                 Some(_) => catalog.every_version(&stored.group, &stored.plural).collect(),

@@ -67,7 +67,8 @@ fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
         let words = |field: &str| -> BTreeSet<&str> {
             rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect_btree()
         };
-        let (versions, plurals) = (words("apiVersions"), words("resources"));
+        let versions = words("apiVersions");
+        let plurals = words("resources");
         let groups = words("apiGroups").into_iter().filter_map(|group| catalog.group(group));
         for resource in groups.flat_map(|group| group.resources()) {
             if versions.contains(&*resource.version) && plurals.contains(&*resource.plural) {

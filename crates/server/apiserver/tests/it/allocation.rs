@@ -369,8 +369,8 @@ async fn allocations_after_a_restart() {
 async fn a_stock_servers_allocations_are_respected_until_they_have_leaked() {
     let fixture = small().await;
     // It is about to store a Service with the port 30001 and the address 10.43.0.9.
-    let (key, bitmap) =
-        ("/registry/ranges/servicenodeports", json!({"range": "30000-30019", "data": "Ag=="}));
+    let key = "/registry/ranges/servicenodeports";
+    let bitmap = json!({"range": "30000-30019", "data": "Ag=="});
     fixture.store.commit(Txn::new().put(key, bitmap.to_string())).await.expect("committed");
     let parent = json!({"resource": "services", "namespace": "default", "name": "coming"});
     let labels = json!({"ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"});

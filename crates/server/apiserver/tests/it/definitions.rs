@@ -23,14 +23,16 @@ async fn establish_all() {
     let fixture = Fixture::new().await;
     let mut watch = fixture.watch(&format!("{DEFINITIONS}?watch=1")).await;
     for at in 0..MANY {
-        let (plural, kind) = (format!("kinds{at}"), format!("Kind{at}"));
+        let plural = format!("kinds{at}");
+        let kind = format!("Kind{at}");
         let schema = json!({"openAPIV3Schema": {"type": "object"}});
         let version = json!({"name": "v1", "served": true, "storage": true, "schema": schema});
         let definition = json!({"metadata": {"name": format!("{plural}.example.com")}, "spec": {
             "group": "example.com", "scope": "Cluster", "names": {"plural": plural, "kind": kind}, "versions": [version]}});
         fixture.must("POST", DEFINITIONS, Some(&definition)).await;
     }
-    let (mut events, mut established) = (0, BTreeSet::new());
+    let mut events = 0;
+    let mut established = BTreeSet::new();
     while established.len() < MANY {
         let event = watch.next().await.expect("an event");
         events += 1;

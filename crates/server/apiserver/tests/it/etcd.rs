@@ -81,7 +81,8 @@ async fn servers_read_and_watch_each_others_writes() {
     let at =
         a.must("GET", MAPS, None).await["metadata"]["resourceVersion"].as_str().expect("text").to_owned();
     let path = format!("{MAPS}?watch=true&resourceVersion={at}");
-    let (mut by_a, mut by_b) = (a.watch(&path).await, b.watch(&path).await);
+    let mut by_a = a.watch(&path).await;
+    let mut by_b = b.watch(&path).await;
     for number in 0..15 {
         let (writer, reader) = if number % 2 == 0 { (&a, &b) } else { (&b, &a) };
         let name = format!("m{number}");
@@ -113,7 +114,8 @@ async fn servers_read_and_watch_each_others_writes() {
 async fn addresses_and_ports_are_unique_across_servers() {
     let etcd = Etcd::start(1).await;
     let config = Config { node_ports: 30000..=30019, ..Config::default() };
-    let (a, b) = (Replica::new(&etcd, 1, config.clone()).await, Replica::new(&etcd, 1, config).await);
+    let a = Replica::new(&etcd, 1, config.clone()).await;
+    let b = Replica::new(&etcd, 1, config).await;
     let made = (0..30).map(|number| {
         // The same seed: they try the same ports.
         let replica = if number % 2 == 0 { &a } else { &b };
@@ -136,7 +138,8 @@ async fn addresses_and_ports_are_unique_across_servers() {
 async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() {
     let etcd = Etcd::start(1).await;
     let config = Config { node_ports: 30000..=30599, ..Config::default() };
-    let (a, b) = (Replica::new(&etcd, 1, config.clone()).await, Replica::new(&etcd, 2, config).await);
+    let a = Replica::new(&etcd, 1, config.clone()).await;
+    let b = Replica::new(&etcd, 2, config).await;
     let service = |name: &str, ports: std::ops::Range<u16>| {
         let ports: Vec<Value> = ports.map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
         json!({"metadata": {"name": name}, "spec": {"type": "NodePort", "ports": ports}})
@@ -147,7 +150,8 @@ async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() 
     };
     let (one, two, path) = (service("one", 1..126), service("two", 1..176), format!("{SERVICES}/one"));
     let (one, two) = tokio::join!(a.must("POST", SERVICES, Some(&one)), b.must("POST", SERVICES, Some(&two)));
-    let (one, two) = (node_ports(one), node_ports(two));
+    let one = node_ports(one);
+    let two = node_ports(two);
     assert_eq!(one.iter().chain(&two).collect::<BTreeSet<_>>().len(), 300);
     // One update releases 125 ports and allocates 300.
     let changed = node_ports(b.must("PUT", &path, Some(&service("one", 1001..1301))).await);
@@ -260,7 +264,8 @@ async fn unreadable_values_block_neither_other_objects_nor_a_start() {
         }
     };
     let start = |seed| Replica::with(options(vec!["/registry/secrets/".to_owned()]), seed, Config::default());
-    let (running, raw) = (start(1).await, EtcdStore::open(options(Vec::new())).await.expect("opened"));
+    let running = start(1).await;
+    let raw = EtcdStore::open(options(Vec::new())).await.expect("opened");
     let values = [
         ("secrets", "k8s:enc:aescbc:v1:unknown:xxxx"),
         ("pods", "k8s\0garbage"),

@@ -56,7 +56,8 @@ async fn first_frame(response: &mut Response<Body>) -> Bytes {
 }
 
 async fn length(response: Response<Body>) -> usize {
-    let (mut body, mut length) = (response.into_body(), 0);
+    let mut body = response.into_body();
+    let mut length = 0;
     while let Some(frame) = body.frame().await {
         length += frame.expect("no error").data_ref().map_or(0, Bytes::len);
     }
@@ -113,10 +114,11 @@ async fn watchers_share_the_buffer_of_an_event() {
     let fixture = server().await;
     for (number, (accept, size)) in [("application/json", 500_000), (PROTOBUF, 100)].into_iter().enumerate() {
         let path = format!("{MAPS}?watch=true&fieldSelector=metadata.name%3Dm{number:03}");
-        let (mut one, mut other) =
-            (fixture.call(get(&path, accept)).await, fixture.call(get(&path, accept)).await);
+        let mut one = fixture.call(get(&path, accept)).await;
+        let mut other = fixture.call(get(&path, accept)).await;
         fixture.must("POST", MAPS, Some(&map(number, "x", size))).await;
-        let (one, other) = (first_frame(&mut one).await, first_frame(&mut other).await);
+        let one = first_frame(&mut one).await;
+        let other = first_frame(&mut other).await;
         assert!(one.len() > size && one.as_ptr() == other.as_ptr(), "{accept}");
     }
 }
@@ -160,8 +162,8 @@ async fn open_watches_are_limited_for_each_user() {
 #[tokio::test(start_paused = true)]
 async fn dense_objects_are_refused_and_errors_are_short() {
     let fixture = server().await;
-    let (pods, revisions) =
-        ("/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/controllerrevisions");
+    let pods = "/api/v1/namespaces/default/pods";
+    let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
     for (containers, code) in [(100_000, 413), (20_000, 422)] {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": vec![json!({}); containers]}});
         let post = request("POST", pods, Some(&pod));
@@ -184,7 +186,8 @@ async fn dense_objects_are_refused_and_errors_are_short() {
 async fn a_connection_that_does_not_read_is_closed_when_memory_is_short() {
     let secured = Secured::start(server().await, Config::default()).await;
     fill(&secured.fixture, 1, 1_000_000).await;
-    let (client, path) = (secured.client(Version::Http2).await, format!("{MAPS}/m000"));
+    let client = secured.client(Version::Http2).await;
+    let path = format!("{MAPS}/m000");
     let mut unread = Vec::new();
     // Twice the limit is unsent after about 40. The next response then waits until the connection is closed.
     let sending = async {

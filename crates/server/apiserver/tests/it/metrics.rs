@@ -92,7 +92,8 @@ async fn clients_cannot_create_series() {
 
 #[tokio::test]
 async fn time_in_webhooks_is_measured_and_left_out_of_the_sli() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["secrets"]}]);
     let configuration = json!({"metadata": {"name": "a"}, "webhooks": [receiver.hook("all", "all", rules)]});
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";

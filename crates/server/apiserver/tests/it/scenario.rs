@@ -191,7 +191,8 @@ impl<'a> Run<'a> {
 
     async fn reply(&self, request: Request<Bytes>) -> (String, HeaderMap, Value) {
         let response = self.transport.send(request).await;
-        let (code, headers) = (response.status().as_u16().to_string(), response.headers().clone());
+        let code = response.status().as_u16().to_string();
+        let headers = response.headers().clone();
         let bytes = text(response).await;
         let value = serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
         (code, headers, value)

@@ -149,7 +149,8 @@ async fn prepared(group: &str) -> Fixture {
 
 /// Runs the steps. Returns for each the error, the warnings and the stored object.
 async fn transcript(group: &str) -> Vec<String> {
-    let (fixture, mut lines) = (prepared(group).await, Vec::new());
+    let fixture = prepared(group).await;
+    let mut lines = Vec::new();
     for (index, (path, subresource, write, code, needs_whole)) in
         pod_steps().into_iter().chain(other_steps()).enumerate()
     {
@@ -191,7 +192,8 @@ async fn transcript(group: &str) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn a_reduced_write_equals_a_whole_one() {
     // A policy that matches gets whole objects.
-    let (reduced, whole) = (transcript("other.example").await, transcript("*").await);
+    let reduced = transcript("other.example").await;
+    let whole = transcript("*").await;
     for (index, (reduced, whole)) in reduced.iter().zip(&whole).enumerate() {
         assert_eq!(reduced, whole, "step {index}");
     }
@@ -209,7 +211,8 @@ async fn replicas_that_share_their_preparation_equal_those_that_do_not() {
         }
         (code, pod, name)
     };
-    let (first, second) = (create("", pod.clone()).await, create("", pod.clone()).await);
+    let first = create("", pod.clone()).await;
+    let second = create("", pod.clone()).await;
     let alone = create("", format!(" {pod}")).await;
     assert_eq!((first.0, &first.1, &second.1), (201, &alone.1, &alone.1));
     assert_ne!(first.2, second.2);

@@ -78,7 +78,8 @@ async fn lead_to(server: &Arc<ApiServer>, wanted: &[&str]) -> Duration {
 async fn the_kubernetes_service_lists_the_running_servers() {
     let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
     let store = Arc::new(store);
-    let (a, b) = (server(&store, 1).await, server(&store, 2).await);
+    let a = server(&store, 1).await;
+    let b = server(&store, 2).await;
     lead_to(&a, &["192.0.2.1", "192.0.2.2"]).await;
     let own = format!("{LEASES}/apiserver-192.0.2.1");
     let first = call(&a, "GET", &own, None).await.1;

@@ -404,11 +404,12 @@ async fn oversized_requests_are_rejected() {
 #[test]
 fn a_stored_pki_configures_tls_and_gives_the_same_token_keys() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (clock, entropy) =
-        (api_machinery::clock::Clock::system(), api_machinery::entropy::Entropy::from_os());
+    let clock = api_machinery::clock::Clock::system();
+    let entropy = api_machinery::entropy::Entropy::from_os();
     let load =
         || pki::Pki::load_or_create(dir.path(), &pki::Names::default(), &clock, &entropy).expect("a PKI");
-    let (first, again) = (load(), load());
+    let first = load();
+    let again = load();
     let keys = [&first, &again].map(|pki| {
         let tokens =
             apiserver::tokens::Tokens::new(pki.service_account_key(), "https://issuer", entropy.clone());

@@ -69,8 +69,8 @@ async fn watchers_see_no_deletion_until_there_is_one() {
         let path = format!("{SECRETS}?watch=1&{selector}");
         let mut accepting = request("GET", &path, None);
         accepting.headers_mut().insert(api_machinery::unreadable::HEADER, "true".parse().expect("a value"));
-        let (mut ordinary, mut informer) =
-            (fixture.watch(&path).await, Events::new(fixture.call(accepting).await));
+        let mut ordinary = fixture.watch(&path).await;
+        let mut informer = Events::new(fixture.call(accepting).await);
         fixture.must("POST", SECRETS, Some(&named("bad"))).await;
         corrupt(&fixture, "secrets/default/bad").await;
         fixture.must("POST", SECRETS, Some(&named("later"))).await;

@@ -120,7 +120,8 @@ impl Policy {
     pub fn parse(bytes: &[u8]) -> Result<Policy, String> {
         let text = yaml::text(bytes).map_err(|error| error.to_string())?;
         let policy: Policy = yaml::from_str(&text).map_err(|error| error.to_string())?;
-        let (version, kind) = (policy.api_version.as_str(), policy.kind.as_str());
+        let version = policy.api_version.as_str();
+        let kind = policy.kind.as_str();
         if (version, kind) != (API_VERSION, "Policy") {
             return Err(format!(
                 "expected apiVersion {API_VERSION} and kind Policy, found {version:?} and {kind:?}"
@@ -129,7 +130,8 @@ impl Policy {
         if policy.rules.is_empty() {
             return Err("loaded illegal policy with 0 rules".to_owned());
         }
-        let (rules, mut errors) = (Path::new("rules"), Errors::new());
+        let rules = Path::new("rules");
+        let mut errors = Errors::new();
         for (index, rule) in policy.rules.iter().enumerate() {
             rule.validate(&rules.index(index), &mut errors);
         }
@@ -181,7 +183,8 @@ impl Rule {
         }
         let resources = path.child("resources");
         for (index, entry) in self.resources.iter().enumerate() {
-            let (path, problems) = (resources.index(index), is_dns1123_subdomain(&entry.group));
+            let path = resources.index(index);
+            let problems = is_dns1123_subdomain(&entry.group);
             if !["", "*"].contains(&entry.group.as_str()) && !problems.is_empty() {
                 errors.invalid(&path.child("group"), entry.group.as_str(), problems.join(","));
             }

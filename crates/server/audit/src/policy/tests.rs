@@ -25,8 +25,10 @@ fn select(policy: &Policy, request: &str) -> Selection {
 
 #[test]
 fn every_matcher_selects_what_upstreams_does() {
-    let (pod, log, node, scale) =
-        (",pods,,a,web", ",pods,log,a,web", ",nodes,,,n", "apps,deployments,scale,b,web");
+    let pod = ",pods,,a,web";
+    let log = ",pods,log,a,web";
+    let node = ",nodes,,,n";
+    let scale = "apps,deployments,scale,b,web";
     let all = [pod, log, node, scale, "/healthz", "/healthz/etcd"];
     let table: [(&str, &[&str]); 17] = [
         ("users: [ann], userGroups: [ops, dev], verbs: [get]", &all),

@@ -112,7 +112,8 @@ impl Issuers {
         let Some(jwt) = Jwt::parse(token) else { return Ok(None) };
         let found = self.issuers.iter().position(|issuer| issuer.provider.location().issuer == jwt.issuer());
         let Some(index) = found else { return Ok(None) };
-        let (issuer, started) = (&self.issuers[index], Instant::now());
+        let issuer = &self.issuers[index];
+        let started = Instant::now();
         let result = issuer.verify(jwt, &self.algorithms, now).await;
         let outcome = if result.is_ok() { "success" } else { "failure" };
         LATENCY.with([outcome, &issuer.hash]).observe_duration(started.elapsed());
@@ -130,13 +131,15 @@ fn compile(
     previous: Option<&Issuers>,
     errors: &mut Errors,
 ) -> Result<Vec<Issuer>, String> {
-    let (list, mut issuers) = (Path::new("jwt"), Vec::new());
+    let list = Path::new("jwt");
+    let mut issuers = Vec::new();
     if configs.len() > MAX_ISSUERS {
         errors.too_many(&list, configs.len(), MAX_ISSUERS);
         return Ok(issuers);
     }
     for (index, config) in configs.iter().enumerate() {
-        let (item, issuer) = (list.index(index), &config.issuer);
+        let item = list.index(index);
+        let issuer = &config.issuer;
         let at = item.child("issuer");
         validation::issuer(issuer, disallowed, &at, errors);
         let mapper = validation::mapper(config, &item, errors);
@@ -164,7 +167,8 @@ fn compile(
             None => Arc::new(Provider::new(location)?),
         };
         let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-        let (hash, mut audiences) = (format!("sha256:{hex}"), issuer.audiences.clone());
+        let hash = format!("sha256:{hex}");
+        let mut audiences = issuer.audiences.clone();
         audiences.stable_sort();
         issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });
     }

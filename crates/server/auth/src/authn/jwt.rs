@@ -123,7 +123,8 @@ impl Jwt<'_> {
     }
 
     fn verify(&self, key: &Material) -> bool {
-        let (message, signed) = (self.signed.as_bytes(), self.signature.as_slice());
+        let message = self.signed.as_bytes();
+        let signed = self.signature.as_slice();
         let ecdsa = |algorithm: &'static signature::EcdsaVerificationAlgorithm, point: &[u8]| {
             UnparsedPublicKey::new(algorithm, point).verify(message, signed).is_ok()
         };

@@ -102,7 +102,8 @@ impl Authentication {
             if token.len() > MAX_TOKEN_BYTES {
                 return Err(vec![format!("the token is longer than {MAX_TOKEN_BYTES} bytes")]);
             }
-            let (mut reasons, audiences) = (Vec::new(), intersection(wanted, own));
+            let mut reasons = Vec::new();
+            let audiences = intersection(wanted, own);
             if let Some(issuers) = self.issuers.as_ref().filter(|_| !audiences.is_empty()).map(Reloading::get)
             {
                 match issuers.verify(token, now).await {

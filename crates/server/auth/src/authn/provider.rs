@@ -102,7 +102,9 @@ impl Provider {
 
     fn verify_with_current_keys(&self, token: &Jwt<'_>) -> Result<u64, String> {
         let state = self.shared.state();
-        let (keys, generation, error) = (state.keys.clone(), state.generation, state.error.clone());
+        let keys = state.keys.clone();
+        let generation = state.generation;
+        let error = state.error.clone();
         drop(state);
         let why = match (keys, error) {
             (Some(keys), _) if token.is_signed_by(&keys) => return Ok(generation),
@@ -154,7 +156,8 @@ impl Shared {
         // After a failure the provider is discovered again.
         let known = self.state().jwks_uri.take();
         let result = self.fetch_keys(known).await;
-        let (mut state, issuer) = (self.state(), self.location.issuer.as_str());
+        let mut state = self.state();
+        let issuer = self.location.issuer.as_str();
         let last_error = state.error.take();
         match result {
             Ok((jwks_uri, keys)) => {

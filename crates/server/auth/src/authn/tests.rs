@@ -57,14 +57,16 @@ fn publish(server: &TestServer, keys: &[&SigningKey]) {
 }
 
 async fn provider() -> (TestServer, SigningKey) {
-    let (server, key) = (TestServer::start().await, SigningKey::new("one"));
+    let server = TestServer::start().await;
+    let key = SigningKey::new("one");
     publish(&server, &[&key]);
     (server, key)
 }
 
 /// The user's name, UID, groups and extras, or the reasons for a rejection.
 async fn user_at(sign_in: &SignIn, token: &str, seconds: i64) -> Result<String, String> {
-    let (own, now) = (["api".to_owned()], Timestamp::from_second(seconds).expect("a time"));
+    let own = ["api".to_owned()];
+    let now = Timestamp::from_second(seconds).expect("a time");
     let user = match sign_in.authentication.known_user(token, now) {
         Some(user) => user,
         None => {
@@ -133,7 +135,8 @@ async fn invalid_tokens_are_rejected() {
 
 #[tokio::test]
 async fn keys_rotate_and_fetches_are_limited() {
-    let ((server, old), new) = (provider().await, SigningKey::new("two"));
+    let (server, old) = provider().await;
+    let new = SigningKey::new("two");
     let sign_in = server.load(FLAGS).expect("valid");
     let [old_token, new_token] = [&old, &new].map(|key| key.token(&server, json!({})));
     user(&sign_in, &old_token).await.expect("the first key");
@@ -153,9 +156,10 @@ async fn keys_rotate_and_fetches_are_limited() {
 
 #[tokio::test]
 async fn a_failing_provider_adds_no_key_and_recovers() {
-    let (server, key) = (TestServer::start().await, SigningKey::new("one"));
-    let (sign_in, token) =
-        (server.load(FLAGS).expect("valid without the provider"), key.token(&server, json!({})));
+    let server = TestServer::start().await;
+    let key = SigningKey::new("one");
+    let sign_in = server.load(FLAGS).expect("valid without the provider");
+    let token = key.token(&server, json!({}));
     let keys = format!("{}/keys", server.url);
     for (status, body) in [
         (503, String::new()),
@@ -196,8 +200,8 @@ async fn expressions_map_and_validate_and_the_file_is_reloaded() {
         claims[name] = value;
         key.token(&server, claims)
     };
-    let (valid, expected) =
-        (token("a.b", json!("t")), r#"x:ann|ann|a,b,system:authenticated|{"example.com/team":["t"]}"#);
+    let valid = token("a.b", json!("t"));
+    let expected = r#"x:ann|ann|a,b,system:authenticated|{"example.com/team":["t"]}"#;
     assert_eq!(user(&sign_in, &valid).await.as_deref(), Ok(expected));
     assert_rejected(&sign_in, &token("hd", json!("other")), "Got = other, want = example.com").await;
     assert_rejected(&sign_in, &token("nbf", json!(1)), "failed: too long").await;

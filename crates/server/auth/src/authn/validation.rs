@@ -44,7 +44,8 @@ pub fn issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'_>, error
         url(&issuer.url, &at.child("url"), errors);
     }
     if !issuer.discovery_url.is_empty() {
-        let (at, discovery) = (at.child("discoveryURL"), issuer.discovery_url.as_str());
+        let at = at.child("discoveryURL");
+        let discovery = issuer.discovery_url.as_str();
         if issuer.url.trim_end_matches('/') == discovery.trim_end_matches('/') {
             errors.invalid(&at, discovery, "discoveryURL must be different from URL");
         }
@@ -81,7 +82,8 @@ fn url(text: &str, at: &Path<'_>, errors: &mut Errors) {
 }
 
 fn audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
-    let (list, audiences) = (at.child("audiences"), &issuer.audiences);
+    let list = at.child("audiences");
+    let audiences = &issuer.audiences;
     for (index, audience) in audiences.iter().enumerate() {
         if audience.is_empty() {
             errors.required(&list.index(index), "");
@@ -90,7 +92,8 @@ fn audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
             errors.duplicate(&list.index(index), audience.as_str());
         }
     }
-    let (at, policy) = (at.child("audienceMatchPolicy"), issuer.audience_match_policy.as_str());
+    let at = at.child("audienceMatchPolicy");
+    let policy = issuer.audience_match_policy.as_str();
     match (audiences.len(), policy) {
         (0, _) => errors.required(&list, format!("at least one {list} is required")),
         (_, "MatchAny") | (1, "") => {}
@@ -103,7 +106,8 @@ fn audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors) {
 
 /// Compiles the mappings and rules. The result is incomplete if errors were added.
 pub fn mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Errors) -> ClaimMapper {
-    let (mappings, path) = (&config.claim_mappings, at.child("claimMappings"));
+    let mappings = &config.claim_mappings;
+    let path = at.child("claimMappings");
     let mut mapper = ClaimMapper::default();
     claim_rules(&mut mapper, &config.claim_validation_rules, &at.child("claimValidationRules"), errors);
     let username = path.child("username");
@@ -127,7 +131,8 @@ pub fn mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Errors) -> 
 
 fn claim_rules(mapper: &mut ClaimMapper, rules: &[ClaimRule], list: &Path<'_>, errors: &mut Errors) {
     for (index, ClaimRule { claim, required_value, expression, message }) in rules.iter().enumerate() {
-        let (at, earlier) = (list.index(index), &rules[..index]);
+        let at = list.index(index);
+        let earlier = &rules[..index];
         match (claim.as_str(), expression.as_str()) {
             ("", "") => errors.required(&at, EITHER),
             (claim, "") => {
@@ -234,8 +239,8 @@ fn extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
 }
 
 fn user_rules(rules: &[UserRule], list: &Path<'_>, errors: &mut Errors) -> Vec<Rule> {
-    let (user, mut compiled) =
-        (Variable::with_user("user", "kubernetes.UserInfo", "username", json!({})), Vec::new());
+    let user = Variable::with_user("user", "kubernetes.UserInfo", "username", json!({}));
+    let mut compiled = Vec::new();
     for (index, UserRule { expression, message }) in rules.iter().enumerate() {
         let item = list.index(index);
         let at = item.child("expression");

@@ -71,7 +71,9 @@ pub fn parse(
 ) -> Result<Vec<Link>, String> {
     let config: AuthorizationConfiguration = yaml::from_str(text).map_err(|error| error.to_string())?;
     file::check_kind(&config.api_version, &config.kind, "AuthorizationConfiguration")?;
-    let (list, mut errors, mut webhooks) = (Path::new("authorizers"), Errors::new(), Vec::new());
+    let list = Path::new("authorizers");
+    let mut errors = Errors::new();
+    let mut webhooks = Vec::new();
     match config.authorizers.len() {
         0 => errors.required(&list, "at least one authorization mode must be defined"),
         count if count > MAX_AUTHORIZERS => errors.too_many(&list, count, MAX_AUTHORIZERS),
@@ -115,7 +117,9 @@ fn validate(
     at: &Path<'_>,
     errors: &mut Errors,
 ) -> Option<WebhookSettings> {
-    let (kind, name, path) = (authorizer.r#type.as_str(), authorizer.name.as_str(), at.child("name"));
+    let kind = authorizer.r#type.as_str();
+    let name = authorizer.name.as_str();
+    let path = at.child("name");
     if !choice(kind, &MODES, &at.child("type"), errors) {
         return None;
     }
@@ -123,7 +127,8 @@ fn validate(
         errors.duplicate(&at.child("type"), kind);
         return None;
     }
-    let (problems, expected) = (is_dns1123_subdomain(name), kind.to_lowercase());
+    let problems = is_dns1123_subdomain(name);
+    let expected = kind.to_lowercase();
     if name.is_empty() {
         errors.required(&path, "");
     } else if earlier.iter().any(|earlier| earlier.name == name) {
@@ -149,7 +154,8 @@ fn validate(
 }
 
 fn webhook(name: &str, config: &WebhookConfig, at: &Path<'_>, errors: &mut Errors) -> WebhookSettings {
-    let (path, range) = (at.child("timeout"), "must be > 0s and <= 30s");
+    let path = at.child("timeout");
+    let range = "must be > 0s and <= 30s";
     let timeout = duration(&config.timeout, range, &path, errors);
     match timeout {
         Some(Duration::ZERO) => errors.required(&path, ""),
@@ -219,7 +225,8 @@ fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
     if !choice(&info.r#type, &["InClusterConfig", "KubeConfigFile"], &at.child("type"), errors) {
         return;
     }
-    let (at, path) = (at.child("kubeConfigFile"), info.kube_config_file.as_str());
+    let at = at.child("kubeConfigFile");
+    let path = info.kube_config_file.as_str();
     match std::fs::metadata(path) {
         _ if path.is_empty() => errors.required(&at, ""),
         _ if !path.starts_with('/') => errors.invalid(&at, path, "must be an absolute path"),
@@ -230,7 +237,8 @@ fn connection(info: &ConnectionInfo, at: &Path<'_>, errors: &mut Errors) {
 }
 
 fn conditions(conditions: &[MatchCondition], list: &Path<'_>, errors: &mut Errors) -> Vec<Expression> {
-    let (request, mut compiled) = (request_variable(), Vec::new());
+    let request = request_variable();
+    let mut compiled = Vec::new();
     if conditions.len() > MAX_CONDITIONS {
         errors.too_many(list, conditions.len(), MAX_CONDITIONS);
         return compiled;

@@ -202,7 +202,8 @@ fn abac_policies() {
         line(r#"{"nonResourcePath": "*"}"#)
     ))
     .expect("valid");
-    let (pod, groups) = (get_pod("a"), ["system:authenticated".to_owned()]);
+    let pod = get_pod("a");
+    let groups = ["system:authenticated".to_owned()];
     for (request, allowed) in [
         (pod, true),
         (Attributes { verb: "delete", ..pod }, false),

@@ -156,9 +156,10 @@ impl WebhookAuthorizer {
         let result = self.client.review(key, &spec).await.and_then(|status| decision(&status));
         self.record(result.as_ref().err(), started.elapsed());
         let decision = result?;
-        let (cache, ttl) = match decision.allowed {
-            true => (&self.allowed, self.settings.authorized_ttl),
-            false => (&self.others, self.settings.unauthorized_ttl),
+        let (cache, ttl) = if decision.allowed {
+            (&self.allowed, self.settings.authorized_ttl)
+        } else {
+            (&self.others, self.settings.unauthorized_ttl)
         };
         cache.insert(key, decision.clone(), decision.reason.len(), ttl);
         Ok(decision)
@@ -179,7 +180,8 @@ impl WebhookAuthorizer {
 }
 
 fn decision(status: &Value) -> Result<WebhookDecision, ReviewError> {
-    let (allowed, denied): (bool, bool) = (field(status, "allowed")?, field(status, "denied")?);
+    let allowed: bool = field(status, "allowed")?;
+    let denied: bool = field(status, "denied")?;
     let both = "webhook subject access review returned both allow and deny response";
     let mut reason = shorten(field(status, "reason")?);
     reason.shrink_to_fit();

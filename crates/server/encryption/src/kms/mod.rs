@@ -142,7 +142,8 @@ impl Plugin {
         if encrypted.key_id != status.key_id {
             return Err("Encrypt returned another key ID than Status".to_owned());
         }
-        let (seed, mut state) = (Seed::from(seed), self.state());
+        let seed = Seed::from(seed);
+        let mut state = self.state();
         state.remember(encrypted.clone(), Ok(seed.clone()));
         state.writer = Some(WriteSeed { seed, encrypted, expires });
         Ok(())
@@ -274,7 +275,8 @@ fn derive(seed: &[u8], info: &[u8]) -> Option<[u8; SEED_BYTES]> {
     if seed.len() < SEED_BYTES {
         return None;
     }
-    let (mut key, seed) = ([0; SEED_BYTES], hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed));
+    let mut key = [0; SEED_BYTES];
+    let seed = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed);
     seed.expand(&[info], hkdf::HKDF_SHA256).ok()?.fill(&mut key).ok()?;
     Some(key)
 }

@@ -107,7 +107,8 @@ impl Session {
         if let Some((_, failure)) = rejection.as_ref().filter(|(at, _)| at.elapsed() < REJECTION_BACKOFF) {
             return Err(failure.clone());
         }
-        let (name, password) = (self.user.name.clone(), self.user.password().map_err(Failure::Final)?);
+        let name = self.user.name.clone();
+        let password = self.user.password().map_err(Failure::Final)?;
         let token = match send(AuthenticateRequest { name, password }).await {
             Ok(response) => {
                 let invalid = |_| Failure::Refused("etcd issued a token that is not ASCII".to_owned());

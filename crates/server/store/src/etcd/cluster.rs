@@ -158,7 +158,9 @@ impl Cluster {
         while probes.try_join_next().is_some() {}
         if probes.is_empty() {
             for member in &self.members {
-                let (member, request, down) = (member.clone(), self.probe.clone(), self.down.clone());
+                let member = member.clone();
+                let request = self.probe.clone();
+                let down = self.down.clone();
                 probes.spawn_boxed(async move {
                     let reading = member.unary::<_, RangeResponse>(RANGE, request);
                     if matches!(timeout(CALL_TIMEOUT, reading).await, Ok(Ok(_))) {
@@ -219,7 +221,8 @@ impl Cluster {
         A: prost::Message + HasHeader + Default + 'static,
     {
         let mut attempts = Attempts::new(self, limit);
-        let (mut pending, mut waited_for) = (FuturesUnordered::new(), Vec::new());
+        let mut pending = FuturesUnordered::new();
+        let mut waited_for = Vec::new();
         // At least once, also with no time left, so that the error names a member.
         while attempts.errors.is_empty() || !attempts.left().is_zero() {
             let member = self.preferred();
@@ -229,7 +232,8 @@ impl Cluster {
                 pending.push(async move { (member, self.call::<Q, A>(member, path, request).await) });
                 waited_for.push(&member.address);
             }
-            let (mut until, mut has_failed) = (attempts.overdue_at(large), false);
+            let mut until = attempts.overdue_at(large);
+            let mut has_failed = false;
             while let Ok(Some((from, response))) = timeout_at(until, pending.next()).await {
                 let Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) = response else {
                     if !attempts.errors.is_empty() {
@@ -270,7 +274,8 @@ pub(crate) struct Attempts<'a> {
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(cluster: &'a Cluster, limit: Duration) -> Attempts<'a> {
-        let (began, errors) = (Instant::now(), BTreeMap::new());
+        let began = Instant::now();
+        let errors = BTreeMap::new();
         Attempts { cluster, began, deadline: began + limit, failures: 0, backoff: RETRY_BACKOFF, errors }
     }
 

@@ -49,7 +49,8 @@ impl Inner {
     pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome, StoreError> {
         let mut id = [0; 16];
         (self.random)(&mut id).map_err(|error| StoreError::io("generating a transaction ID", error))?;
-        let (fence, id) = (format!("/skiff/fence/{}", id[0] % FENCES), Bytes::copy_from_slice(&id));
+        let fence = format!("/skiff/fence/{}", id[0] % FENCES);
+        let id = Bytes::copy_from_slice(&id);
         let mut attempts = Attempts::new(&self.cluster, CALL_TIMEOUT);
         while let Some(member) = attempts.next().await {
             let (mut request, key, value) = self.marked_request(txn, &id)?;
@@ -154,8 +155,8 @@ impl Inner {
         let request = self.keyspace.txn(TxnRequest { success, ..TxnRequest::default() });
         let response = self.cluster.read::<_, TxnResponse>(attempts.left(), TXN, request, false).await;
         let response = response.map_err(unknown)?;
-        let (fenced_at, last) =
-            (header_revision(response.header), txn::read(response).into_iter().next().flatten());
+        let fenced_at = header_revision(response.header);
+        let last = txn::read(response).into_iter().next().flatten();
         let found = self.find(mark, last, fenced_at, attempts).await.map_err(unknown)?;
         Ok(found.map_or(Attempt::Lost, Attempt::Committed))
     }

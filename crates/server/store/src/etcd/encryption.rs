@@ -57,9 +57,10 @@ impl Inner {
 
     /// Returns whether any value had an old key.
     async fn rewrite_stale(&self, prefix: &str) -> Result<bool, StoreError> {
-        let (cipher, range_end) = (&self.form.cipher, messages::prefix_end(prefix.as_bytes()));
-        let (mut request, mut found) =
-            (RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get(prefix) }, false);
+        let cipher = &self.form.cipher;
+        let range_end = messages::prefix_end(prefix.as_bytes());
+        let mut request = RangeRequest { range_end, limit: PAGE_KEYS, ..txn::get(prefix) };
+        let mut found = false;
         loop {
             let page = self.read_raw(request.clone()).await?;
             let Some(last) = page.last() else { return Ok(found) };

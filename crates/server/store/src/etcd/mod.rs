@@ -118,7 +118,8 @@ impl EtcdStore {
             "opened etcd at {}",
             options.endpoints.join(", ")
         );
-        let (inner, mut polling) = (Arc::new(inner), JoinSet::new());
+        let inner = Arc::new(inner);
+        let mut polling = JoinSet::new();
         polling.spawn_boxed(metrics::poll_status(Arc::downgrade(&inner)));
         inner.polling.get_or_init(|| polling);
         Ok(EtcdStore(inner))
@@ -256,7 +257,8 @@ impl Store for EtcdStore {
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         group::check(&txn)?;
-        let (began, (operation, key)) = (Instant::now(), metrics::operation(&txn));
+        let began = Instant::now();
+        let (operation, key) = metrics::operation(&txn);
         let encrypts = txn.ops.iter().any(|op| self.0.form.cipher.covers(op.key()));
         let _encrypting = if encrypts { Some(self.0.encrypting.read().await) } else { None };
         let outcome = self.0.commit(&txn).await;

@@ -138,7 +138,8 @@ impl Member {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let (mut grpc, codec) = (self.ready().await?, ProstCodec::<Q, A>::default());
+        let mut grpc = self.ready().await?;
+        let codec = ProstCodec::<Q, A>::default();
         let response =
             grpc.unary(self.with_headers(request, token), PathAndQuery::from_static(path), codec).await?;
         Ok(response.into_inner())

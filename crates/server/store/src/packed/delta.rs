@@ -26,7 +26,9 @@ pub(super) fn encode(base: &[u8], value: &[u8], limit: usize) -> Option<Box<[u8]
     // Most replicas differ only in place, and need no index.
     let words = LazyCell::new(|| Words::of(base));
     // `expected` is where the base continues if the current difference replaces as many bytes as it has.
-    let (mut at, mut literal, mut expected) = (0, 0, 0);
+    let mut at = 0;
+    let mut literal = 0;
+    let mut expected = 0;
     while let Some(word) = word_at(value, at) {
         if out.len() + at - literal > limit {
             return None;

@@ -97,7 +97,8 @@ impl Packed {
     pub fn append_except(&self, out: &mut impl BufMut, gaps: &[Range<usize>]) {
         let mut gaps = gaps.iter().cloned();
         let mut next_gap = || gaps.next().unwrap_or(usize::MAX..usize::MAX);
-        let (mut gap, mut offset) = (next_gap(), 0);
+        let mut gap = next_gap();
+        let mut offset = 0;
         for mut piece in self.pieces() {
             while !piece.is_empty() && offset + piece.len() > gap.start {
                 if gap.start > offset {
@@ -192,7 +193,8 @@ impl Packer {
         let family = key.rsplit_once('-').map_or(key, |(family, _)| family);
         let slot =
             (crc32fast::hash(family.as_bytes()) as usize).wrapping_add(value.len() / 512) % FAMILY_SLOTS;
-        let (relative, value_len) = (self.families[slot].upgrade().map(Packed), value.len());
+        let relative = self.families[slot].upgrade().map(Packed);
+        let value_len = value.len();
         // Objects in the same state have almost the same size.
         let others = std::iter::once_with(|| {
             let mut others: Vec<&Packed> = previous.into_iter().chain(recent.iter()).collect();
@@ -229,7 +231,9 @@ fn pack_by_content(value: Bytes, bases: &mut Vec<Weak<Form>>) -> Packed {
 
 /// Derived from the smallest and the largest hash of any eight bytes, which similar values most likely have in common.
 fn fingerprint_slots(value: &[u8]) -> [usize; 2] {
-    let (mut window, mut smallest, mut largest) = (0_u64, u64::MAX, 0);
+    let mut window = 0_u64;
+    let mut smallest = u64::MAX;
+    let mut largest = 0;
     for byte in value {
         window = (window << 8) | u64::from(*byte);
         let hash = (window ^ 0x5bd1_e995_c6a4_a793).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -281,7 +285,8 @@ pub(crate) mod tests {
 
     #[test]
     fn replicas_share_a_base_however_their_writes_interleave() {
-        let (mut packer, mut all) = (Packer::default(), Vec::new());
+        let mut packer = Packer::default();
+        let mut all = Vec::new();
         for (number, app) in (0..5).flat_map(|number| (0..20).map(move |app| (number, app))) {
             let value = replica(app, number);
             let packed = packer.pack(&format!("/registry/pods/a/app-{app}-{number}"), value.clone(), None);
@@ -294,7 +299,8 @@ pub(crate) mod tests {
 
     #[test]
     fn parts_of_a_delta_are_read_without_expanding_it() {
-        let (mut packer, value) = (Packer::default(), replica(1, 2));
+        let mut packer = Packer::default();
+        let value = replica(1, 2);
         let base = packer.pack("/registry/pods/a/b", replica(1, 1), None);
         let packed = packer.pack("/registry/pods/a/b", value.clone(), Some(&base));
         assert!(packed.as_whole().is_none());

@@ -125,7 +125,8 @@ mod check {
         put(store, "/a/1", "one").await.expect("put");
         put(store, "/b/1", "other").await.expect("put");
         store.commit(Txn::new().delete("/a/1").put("/a/2", "two")).await.expect("committed");
-        let (mut reported, mut seen) = (Vec::new(), begin);
+        let mut reported = Vec::new();
+        let mut seen = begin;
         while seen < begin + 3 {
             let batch = watch.next_batch().await.expect("a batch").expect("not compacted");
             assert!(batch.revision > seen, "progress goes forward");

@@ -64,7 +64,8 @@ async fn events(mut watch: Watch) -> Vec<store::Event> {
 #[test]
 fn a_flipped_bit_anywhere_is_named_or_harmless() {
     let (files, before) = stored();
-    let (mut named, mut harmless) = (0, 0);
+    let mut named = 0;
+    let mut harmless = 0;
     for (name, bytes) in &files {
         for position in 0..bytes.len() {
             let mut damaged = files.clone();

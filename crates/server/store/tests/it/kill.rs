@@ -110,7 +110,8 @@ fn a_hundred_kills_under_eight_writers() {
     let directory = directory.path().join("store");
     let mut ledger = Ledger::default();
     let mut chance = Chance::new(1);
-    let (mut responses, mut torn) = (0, 0);
+    let mut responses = 0;
+    let mut torn = 0;
     let kills = KILLS * soak();
     for seed in 0..kills {
         responses += listen_and_kill(start(&directory, seed), 1 + chance.below(300), &mut ledger);

@@ -102,7 +102,8 @@ fn only_the_resident_quota_counts_similar_values_less() {
     run(async {
         for (counting, expected) in [(Counting::Stored, 200..220), (Counting::Resident, 1200..1320)] {
             let opened = || open(&SimDisk::new(1), Options::simulated(1)).expect("opened");
-            let (embedded, shared) = (opened(), QuotaStore::new(Arc::new(opened()), is_terminating));
+            let embedded = opened();
+            let shared = QuotaStore::new(Arc::new(opened()), is_terminating);
             let available = Arc::new(|| None);
             let limits = Limits {
                 quota_bytes: MIB,
@@ -265,7 +266,8 @@ fn deletes_work_on_a_disk_that_other_files_have_filled() {
             put(&store, &key(number), vec![0; 10_000]).await.expect("put");
         }
         store.checkpoint().await.expect("nothing is preallocated");
-        let (full, disk) = (disk.used(), disk.kill());
+        let full = disk.used();
+        let disk = disk.kill();
         let store = limited(&disk, full, 64 * MIB).await;
         assert!(matches!(store.check().await, Err(StoreError::DiskFull(_))));
         assert!(matches!(put(&store, "/new", "x").await, Err(StoreError::DiskFull(_))));

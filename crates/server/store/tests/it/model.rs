@@ -87,7 +87,8 @@ impl Model {
                 return Outcome::Conflict { key: key.clone(), current };
             }
         }
-        let (mut next, revision) = (now.clone(), self.revision() + 1);
+        let mut next = now.clone();
+        let revision = self.revision() + 1;
         let mut effective = false;
         for op in &txn.ops {
             let before = now.get(&**op.key());

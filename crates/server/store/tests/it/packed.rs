@@ -19,7 +19,9 @@ fn value(number: u64, round: u64) -> Bytes {
 
 /// Reads all keys from `first` on in pages, and checks that nearly all share their memory.
 async fn assert_state(store: &EmbeddedStore, first: u64, round: u64) {
-    let (revision, mut next, mut after) = (store.current_revision(), first, None::<String>);
+    let revision = store.current_revision();
+    let mut next = first;
+    let mut after = None::<String>;
     while next < KEYS {
         let options = ListOptions { at: Some(revision), limit: 7, after: after.as_deref() };
         let page = store.list("/registry/", options).await.expect("listed");
@@ -38,7 +40,8 @@ async fn assert_state(store: &EmbeddedStore, first: u64, round: u64) {
 fn similar_values_outlive_their_base_a_restart_and_a_snapshot() {
     run(async {
         let retention = Retention { min_events: 1, ..Retention::default() };
-        let (disk, options) = (SimDisk::new(1), Options { retention, ..Options::simulated(1) });
+        let disk = SimDisk::new(1);
+        let options = Options { retention, ..Options::simulated(1) };
         let store = open(&disk, options.clone()).expect("opened");
         let mut watch = store.watch("/", store.current_revision()).await.expect("watched");
         let writes = || (0..3).flat_map(|round| (0..KEYS).map(move |number| (number, round)));

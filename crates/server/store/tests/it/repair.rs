@@ -61,7 +61,8 @@ fn differences(before: &Contents, after: &Contents) -> Vec<String> {
 #[test]
 fn a_repair_names_exactly_the_keys_that_a_flipped_byte_costs() {
     let (files, before) = stored();
-    let (mut lossless, mut lossy) = (0, 0);
+    let mut lossless = 0;
+    let mut lossy = 0;
     for (name, bytes) in &files {
         let frames = (0..bytes.len()).step_by(512).filter(|at| bytes[*at..].starts_with(b"SkFr"));
         let headers = frames.flat_map(|frame| [frame + 2, frame + 9]);
@@ -84,7 +85,8 @@ fn a_repair_names_exactly_the_keys_that_a_flipped_byte_costs() {
 fn a_repair_admits_what_it_cannot_name() {
     let (files, before) = stored();
     for name in files.keys() {
-        let (mut removed, mut cut) = (files.clone(), files.clone());
+        let mut removed = files.clone();
+        let mut cut = files.clone();
         removed.remove(name);
         cut.get_mut(name).expect("there").truncate(files[name].len() / 2);
         for (loss, after) in [removed, cut].into_iter().filter_map(repair) {
@@ -131,7 +133,8 @@ fn the_files_of_a_running_store_are_read_at_one_revision() {
     let store = store::EmbeddedStore::open(disk.clone(), small(1)).expect("opened");
     run(async {
         for round in 0..4 {
-            let (revision, expected) = (store.current_revision(), all(&store).await);
+            let revision = store.current_revision();
+            let expected = all(&store).await;
             let files = StoreFiles::open(&*disk, &Encryption::default()).expect("opened");
             // Enough writes to replace every file.
             for number in 0..45 {

@@ -143,7 +143,8 @@ impl Proxy {
     /// `None` if the URL is invalid. As in client-go, an HTTPS proxy is verified with the cluster's TLS configuration.
     pub(super) fn new(url: &str, tls: &ClientConfig) -> Option<Self> {
         let url: Uri = url.parse().ok()?;
-        let (scheme, host) = (url.scheme_str()?, url.host()?);
+        let scheme = url.scheme_str()?;
+        let host = url.host()?;
         let default_port = match scheme {
             "http" => 80,
             "https" => 443,

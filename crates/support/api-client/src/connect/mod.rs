@@ -93,9 +93,10 @@ pub fn for_component(
             sender(&Endpoint { failover: failover.clone(), component, ..endpoint.clone() }, credentials);
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
-    let sender = match path.is_file() {
-        true => Reloading::new(path.display().to_string(), read, build)?,
-        false => Reloading::fixed(build(&read()?)?),
+    let sender = if path.is_file() {
+        Reloading::new(path.display().to_string(), read, build)?
+    } else {
+        Reloading::fixed(build(&read()?)?)
     };
     Ok(client(move |request| sender.get()(request)))
 }
@@ -235,7 +236,8 @@ pub fn endpoint_with_identity(
     endpoint: &Endpoint,
     identity: Arc<Identity>,
 ) -> Result<kube::Client, ConnectError> {
-    let (endpoint, resolver) = (endpoint.clone(), identity.clone());
+    let endpoint = endpoint.clone();
+    let resolver = identity.clone();
     let connect = move || {
         let tls = verifying(resolver.authority().as_deref().unwrap_or(&endpoint.authority))?;
         ConnectionPool::new(&endpoint, tls.with_client_cert_resolver(resolver.clone()))
@@ -353,7 +355,8 @@ impl ConnectionPool {
             *request.uri_mut() = Uri::from_parts(parts)?;
             let host = authority.as_ref().map_or("", Authority::as_str);
             let attempt = |request: Request<Body>| {
-                let (method, started) = (request.method().clone(), Instant::now());
+                let method = request.method().clone();
+                let started = Instant::now();
                 http.request(request).inspect(move |response| {
                     let status = response.as_ref().ok().map(Response::status);
                     if let Some(component) = component {
@@ -380,7 +383,8 @@ impl ConnectionPool {
         F: Future<Output = kube::Result<HeaderValue>> + Send + 'static,
     {
         Arc::new(move |mut request| {
-            let (pool, header) = (self.clone(), authorization());
+            let pool = self.clone();
+            let header = authorization();
             Box::pin(async move {
                 let header = header.await?;
                 request.headers_mut().insert(AUTHORIZATION, header);

@@ -41,7 +41,9 @@ impl Fixture {
         let config = rustls::ServerConfig::builder().with_client_cert_verifier(clients.verifier());
         let config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        let ((address, listener), tls, mut tasks) = (listen().await, acceptor.clone(), JoinSet::new());
+        let (address, listener) = listen().await;
+        let tls = acceptor.clone();
+        let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let Ok(stream) = tls.accept(stream).await else { continue };
@@ -136,7 +138,9 @@ async fn proxy_url_is_used_with_its_credentials() {
     // Only the proxy's relay reaches the server, not this port.
     let cluster = |proxy: &str| json!({"server": "https://127.0.0.1:1", "tls-server-name": "api.test", "proxy-url": proxy});
     for (scheme, steps) in [("http", CONNECT), ("https", CONNECT), ("socks5", SOCKS)] {
-        let ((proxy, listener), server, tls) = (listen().await, fixture.address, fixture.acceptor.clone());
+        let (proxy, listener) = listen().await;
+        let server = fixture.address;
+        let tls = fixture.acceptor.clone();
         fixture.tasks.spawn(async move {
             let (stream, _) = listener.accept().await.expect("a connection");
             match scheme {

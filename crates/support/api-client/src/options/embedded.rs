@@ -102,7 +102,8 @@ impl Embedded {
         let leading = Arc::new(AtomicBool::new(false));
         self.listen(&context, name, &leading).await?;
         let component = move |context| {
-            let (running, leading) = (component(context), leading.clone());
+            let running = component(context);
+            let leading = leading.clone();
             async move {
                 leading.store(true, Ordering::Relaxed);
                 running.await;
@@ -131,7 +132,8 @@ impl Embedded {
             outcome => return outcome,
         };
         tracing::warn!(component = name, error, "health checks and metrics are not served; retrying");
-        let (own, leading) = (context.clone(), leading.clone());
+        let own = context.clone();
+        let leading = leading.clone();
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
             let mut backoff = LISTEN_BACKOFF;
             backoff.wait().await;

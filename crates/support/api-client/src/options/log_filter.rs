@@ -51,7 +51,8 @@ pub fn log_format() -> LogFormat {
 
 /// Selects the format of this process's log. The first selection counts, and a different later one is warned about.
 pub fn set_log_format(format: LogFormat) {
-    let (selected, ignored) = (FORMAT.get_or_init(|| format).as_str(), format.as_str());
+    let selected = FORMAT.get_or_init(|| format).as_str();
+    let ignored = format.as_str();
     if selected != ignored {
         tracing::warn!(
             "the logging format {ignored} has no effect: another setting of this process selects {selected}"

@@ -109,7 +109,9 @@ pub async fn serve(
     let ended = end.child_token();
     let _guard = ended.clone().drop_guard();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
-        let (targets, tasks, ended) = (targets.clone(), tasks.clone(), ended.clone());
+        let targets = targets.clone();
+        let tasks = tasks.clone();
+        let ended = ended.clone();
         async move { Ok::<_, Infallible>(reply(request, &targets, &tasks, ended).await) }
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())

@@ -74,7 +74,9 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
             Ok(upgraded) => {
                 tracing::info!(server, "opened a tunnel to the API server");
                 reported.clear();
-                let (targets, tasks, stop) = (config.targets.clone(), context.tasks.clone(), end.clone());
+                let targets = config.targets.clone();
+                let tasks = context.tasks.clone();
+                let stop = end.clone();
                 let mut serving =
                     Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
                 tokio::select! {

@@ -89,6 +89,7 @@ impl Api {
 /// A component context for tests.
 pub fn context(client: kube::Client, shutdown: CancellationToken) -> Context {
     let start = "2026-01-01T00:00:00Z".parse().expect("a time");
-    let (clock, entropy) = (Clock::simulated(start), Entropy::seeded(1));
+    let clock = Clock::simulated(start);
+    let entropy = Entropy::seeded(1);
     Context { client, clock, entropy, tasks: TaskTracker::new(), shutdown }
 }

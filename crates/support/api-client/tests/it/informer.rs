@@ -56,7 +56,8 @@ fn line(change: Change<'_, ConfigMap>) -> String {
     let version = |object: Option<&Arc<ConfigMap>>| {
         object.and_then(|object| object.metadata.resource_version.clone()).unwrap_or_default()
     };
-    let (old, new) = (version(change.old), version(change.new));
+    let old = version(change.old);
+    let new = version(change.new);
     let name = change.latest().metadata.name.clone().unwrap_or_default();
     match (change.old, change.new) {
         (None, _) => format!("+{name}{new}"),

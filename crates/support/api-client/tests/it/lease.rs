@@ -99,11 +99,14 @@ async fn one_leads_and_another_takes_over_when_it_no_longer_renews() {
 #[tokio::test(start_paused = true)]
 async fn a_successor_leads_as_soon_as_the_leader_has_drained() {
     let store = Store::default();
-    let (stop, others) = (CancellationToken::new(), CancellationToken::new());
-    let (began, ended) = (Instant::now(), Arc::new(Mutex::new(None)));
+    let stop = CancellationToken::new();
+    let others = CancellationToken::new();
+    let began = Instant::now();
+    let ended = Arc::new(Mutex::new(None));
     let note = ended.clone();
     let component = move |leader: Context| {
-        let (shutdown, note) = (leader.shutdown.clone(), note.clone());
+        let shutdown = leader.shutdown.clone();
+        let note = note.clone();
         leader.tasks.spawn(async move {
             shutdown.cancelled().await;
             tokio::time::sleep(Duration::from_secs(60)).await;
@@ -174,10 +177,13 @@ async fn a_leader_that_cannot_renew_stops_before_its_successor_starts() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_renewal_ends_leadership() {
     let store = Store::default();
-    let (stop, silent) = (CancellationToken::new(), CancellationToken::new());
-    let (silent_of_client, store_of_client) = (silent.clone(), store.clone());
+    let stop = CancellationToken::new();
+    let silent = CancellationToken::new();
+    let silent_of_client = silent.clone();
+    let store_of_client = store.clone();
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-        let (silent, store) = (silent_of_client.clone(), store_of_client.clone());
+        let silent = silent_of_client.clone();
+        let store = store_of_client.clone();
         async move {
             if silent.is_cancelled() {
                 std::future::pending::<()>().await;
@@ -206,7 +212,8 @@ async fn a_hanging_renewal_ends_leadership() {
 async fn a_released_lease_is_free_at_once_and_a_foreign_one_is_untouched() {
     let store = Store::default();
     let stop = CancellationToken::new();
-    let (mut first, mut second) = (store.candidate("first", &stop), store.candidate("second", &stop));
+    let mut first = store.candidate("first", &stop);
+    let mut second = store.candidate("second", &stop);
     assert_eq!(first.attempt().await, Attempt::Held);
     let until = Instant::now() + Timing::default().duration;
     assert_eq!(second.attempt().await, Attempt::Others(until));

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 /// Every field that is kept.
 fn kept() -> Value {
-    let (time, cpu) = ("2026-01-01T00:00:00Z", json!({"cpu": "1"}));
+    let time = "2026-01-01T00:00:00Z";
+    let cpu = json!({"cpu": "1"});
     let resources = json!({"requests": cpu});
     let ports = json!([{"containerPort": 1, "hostPort": 2}]);
     let containers = json!([{"name": "c", "image": "i", "resources": resources, "restartPolicy": "Always", "ports": ports}]);

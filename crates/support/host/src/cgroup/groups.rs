@@ -43,7 +43,8 @@ impl Driver {
         if self == Self::Cgroupfs {
             return group.to_owned();
         }
-        let (mut place, mut name) = (String::new(), String::new());
+        let mut place = String::new();
+        let mut name = String::new();
         for part in group.split('/').filter(|part| !part.is_empty()) {
             if !name.is_empty() {
                 name.push('-');

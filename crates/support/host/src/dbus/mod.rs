@@ -154,8 +154,9 @@ impl Bus {
         let message: Message = tokio::time::timeout(CALL_TIMEOUT, response).await??;
         if message.kind == Kind::Error {
             let detail = if let Some(Value::Text(detail)) = message.body.first() { detail } else { "" };
-            let (method, name, detail) =
-                (method.to_owned(), message.text(ERROR).to_owned(), detail.to_owned());
+            let method = method.to_owned();
+            let name = message.text(ERROR).to_owned();
+            let detail = detail.to_owned();
             return Err(io::Error::other(MethodError { method, name, detail }));
         }
         Ok(Reply { values: message.body, descriptors: message.descriptors })

@@ -89,7 +89,8 @@ impl IpvsSocket {
 
     fn change(&self, changes: &[Change]) -> Result<(), IpvsError> {
         for batch in changes.chunks(MAX_BATCH) {
-            let (mut bytes, mut last) = (Vec::new(), 0);
+            let mut bytes = Vec::new();
+            let mut last = 0;
             for (sequence, change) in (0..).zip(batch) {
                 wire::change(&mut bytes, self.family, sequence, change);
                 last = sequence;
@@ -132,7 +133,8 @@ fn stable_dump<K: Ord, V: PartialEq>(
 }
 
 fn addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
-    let (held, services) = (routes.index(LINK)?, routes.index(SERVICE_LINK)?);
+    let held = routes.index(LINK)?;
+    let services = routes.index(SERVICE_LINK)?;
     let mut found = Addresses::default();
     for (link, address) in
         routes.addresses(None)?.iter().filter_map(|one| Some((Some(one.link), one.ipv4()?)))

@@ -169,8 +169,12 @@ fn address_body(out: &mut Vec<u8>, address: Ipv4Addr) {
 
 /// Decodes a dumped service; `None` for IPv6 and fwmark services, which are not Skiff's.
 pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
-    let (mut protocol, mut address, mut port, mut flags) = (None, None, None, 0);
-    let (mut scheduler, mut timeout) = (String::new(), 0);
+    let mut protocol = None;
+    let mut address = None;
+    let mut port = None;
+    let mut flags = 0;
+    let mut scheduler = String::new();
+    let mut timeout = 0;
     for (kind, value) in inside(body, SERVICE)? {
         match kind {
             service::FAMILY if short(value)? != IPV4 => return None,
@@ -191,7 +195,9 @@ pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
 }
 
 pub(super) fn destination(body: &[u8]) -> Option<(Destination, Load)> {
-    let (mut address, mut port, mut load) = (None, None, Load::default());
+    let mut address = None;
+    let mut port = None;
+    let mut load = Load::default();
     for (kind, value) in inside(body, DESTINATION)? {
         match kind {
             destination::ADDRESS => address = Some(Ipv4Addr::from(*value.first_chunk::<4>()?)),

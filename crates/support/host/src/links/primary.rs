@@ -68,7 +68,8 @@ fn choose(all: &[Candidate], family: IpFamily, source: Option<IpAddr>) -> Option
 }
 
 fn candidates() -> Result<Vec<Candidate>, LinkError> {
-    let (socket, mut all) = (RouteSocket::open()?, Vec::new());
+    let socket = RouteSocket::open()?;
+    let mut all = Vec::new();
     // Link by link: a dump of all addresses may never be consistent while kube-proxy adds thousands for IPVS.
     for link in socket.links()?.iter().filter(|link| !has_prefix(&link.name, &CLUSTER_LINKS)) {
         for own in socket.addresses(Some(link.index))? {
@@ -100,7 +101,8 @@ mod tests {
     fn chosen(entries: &[&str], family: IpFamily, source: Option<&str>) -> Option<String> {
         let candidate = |entry: &&str| {
             let words: Vec<&str> = entry.split(' ').collect();
-            let (up, stable) = (!words.contains(&"down"), !words.contains(&"temporary"));
+            let up = !words.contains(&"down");
+            let stable = !words.contains(&"temporary");
             Candidate { link: words[0].to_owned(), address: words[1].parse().unwrap(), up, stable }
         };
         let all: Vec<_> = entries.iter().map(candidate).collect();

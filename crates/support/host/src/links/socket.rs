@@ -182,7 +182,8 @@ impl RouteSocket {
 }
 
 fn encode(message: &Message, flags: u16) -> Vec<u8> {
-    let (mut body, mut bytes) = (vec![0; message.buffer_len()], Vec::new());
+    let mut body = vec![0; message.buffer_len()];
+    let mut bytes = Vec::new();
     message.serialize(&mut body);
     netlink::message(&mut bytes, message.message_type(), REQUEST | flags, 0, |out| out.extend(body));
     bytes
@@ -215,7 +216,8 @@ fn link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
 }
 
 fn address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option<LinkAddress> {
-    let (mut local, mut other) = (None, None);
+    let mut local = None;
+    let mut other = None;
     for attribute in attributes {
         match attribute {
             AddressAttribute::Local(address) => local = Some(*address),
@@ -238,7 +240,9 @@ fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
         RouteAddress::Inet6(address) => Some(IpAddr::V6(address)),
         _ => None,
     };
-    let (mut destination, mut gateway, mut link) = (None, None, None);
+    let mut destination = None;
+    let mut gateway = None;
+    let mut link = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(address) => destination = ip(address),
@@ -253,7 +257,8 @@ fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
 }
 
 fn neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> {
-    let (mut mac, mut address) = (None, None);
+    let mut mac = None;
+    let mut address = None;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes[..].try_into().ok().map(MacAddress),

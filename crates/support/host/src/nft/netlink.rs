@@ -230,7 +230,8 @@ mod tests {
         let changes: Vec<_> = (0..800).map(change).collect();
         let (bytes, last) = batch(IpFamily::V4, "proxy", &changes);
         let kinds: Vec<u16> = messages(&bytes).map(|message| message.kind).collect();
-        let (new, delete) = (NEW_ELEMENTS, DELETE_ELEMENTS);
+        let new = NEW_ELEMENTS;
+        let delete = DELETE_ELEMENTS;
         assert_eq!(kinds, [BATCH_BEGIN, delete, new, new, new, new, BATCH_END]);
         assert_eq!(last, 5);
     }

@@ -180,7 +180,8 @@ impl Notes {
         let mut note: Value = serde_json::from_slice(request.body())?;
         let name = note["metadata"]["name"].as_str().context("a name")?.to_owned();
         let mut response = failure(409, "AlreadyExists", &format!("notes.{GROUP} {name:?} already exists"));
-        let (uid, now) = (Entropy::from_os().uuid(), Clock::system().now_rfc3339());
+        let uid = Entropy::from_os().uuid();
+        let now = Clock::system().now_rfc3339();
         self.log.send_if_modified(|log| {
             if found(log, place.namespace, Some(&name)).next().is_some() {
                 return false;

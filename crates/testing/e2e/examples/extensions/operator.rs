@@ -104,7 +104,8 @@ impl Printer {
     }
 
     async fn hang(&self, posters: &Api<DynamicObject>, poster: &DynamicObject) -> kube::Result<Action> {
-        let (name, namespace) = (poster.name_any(), poster.namespace().unwrap_or_default());
+        let name = poster.name_any();
+        let namespace = poster.namespace().unwrap_or_default();
         let words = |metadata: Value| {
             let data = json!({"index.html": text(poster)});
             Patch::Apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}))

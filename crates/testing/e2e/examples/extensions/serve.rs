@@ -100,7 +100,8 @@ where
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let peer = chain.first().map(|certificate| Peer(certificate.clone().into_owned()));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (reply, peer) = (reply.clone(), peer.clone());
+        let reply = reply.clone();
+        let peer = peer.clone();
         async move {
             let (mut parts, body) = request.into_parts();
             if let Some(peer) = peer {

@@ -178,9 +178,10 @@ pub fn protobuf(input: &[u8]) -> String {
 
 /// A request for a certificate (DER, or PEM as it is).
 pub fn certificate_requests(input: &[u8]) -> String {
-    let pem = match input.starts_with(b"-----BEGIN") {
-        true => input.to_vec(),
-        false => pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", input)).into_bytes(),
+    let pem = if input.starts_with(b"-----BEGIN") {
+        input.to_vec()
+    } else {
+        pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", input)).into_bytes()
     };
     let object = json!({"metadata": {"name": "a"}, "spec": {
         "request": STANDARD.encode(pem), "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"],

@@ -12,7 +12,8 @@ fn read<D>(mut frames: D, input: &[u8], size: usize, describe: fn(D::Item, &mut 
 where
     D: Decoder<Error: Display>,
 {
-    let (mut source, mut output) = (BytesMut::new(), Vec::new());
+    let mut source = BytesMut::new();
+    let mut output = Vec::new();
     for piece in input.chunks(size) {
         source.extend_from_slice(piece);
         loop {

@@ -72,7 +72,8 @@ pub fn objects(input: &[u8]) -> String {
         Ok(object) => object,
         Err(why) => return why,
     };
-    let (version, kind) = (meta::api_version(&object), meta::kind(&object));
+    let version = meta::api_version(&object);
+    let kind = meta::kind(&object);
     let found = catalog().iter().find(|resource| resource.kind == kind && resource.api_version() == version);
     let Some(resource) = found else { return "no such kind".to_owned() };
     let decoded = decode::json(input, Some(resource.schema.view())).expect("it is JSON");

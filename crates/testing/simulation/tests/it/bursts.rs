@@ -47,7 +47,8 @@ async fn a_burst_of_ready_pods_is_written_once() {
     add_nodes(&mut cluster).await;
     let mut watch = cluster.store().watch("", cluster.store().current_revision()).await.expect("a watch");
     deploy(&cluster).await;
-    let (deadline, mut writes) = (Instant::now() + Duration::from_secs(5), Vec::new());
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let mut writes = Vec::new();
     while let Ok(Some(event)) = timeout_at(deadline, watch.next()).await {
         writes.push(event.expect("an event"));
     }

@@ -170,7 +170,8 @@ fn default_objects_of_a_namespace_are_recreated() {
     simulated(async {
         let mut cluster = Cluster::start(4).await.expect("a cluster");
         pass(&mut cluster, 2).await;
-        let (account, ca) = ("serviceaccounts/default/default", "configmaps/default/kube-root-ca.crt");
+        let account = "serviceaccounts/default/default";
+        let ca = "configmaps/default/kube-root-ca.crt";
         let before = uid(&cluster, account);
         let right = stored(&cluster, ca).expect("it is published")["data"].clone();
         delete(&cluster, "/api/v1/namespaces/default/serviceaccounts/default").await;

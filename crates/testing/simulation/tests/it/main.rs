@@ -96,7 +96,8 @@ const SOAK: u64 = 2;
 
 fn all_seeds(test: &str) {
     let scenario = read(test);
-    let (first, last) = (*scenario.seeds.start(), *scenario.seeds.end());
+    let first = *scenario.seeds.start();
+    let last = *scenario.seeds.end();
     for seed in first..first + (last - first + 1) * factor() {
         // Identifies a run that hangs.
         println!("{test}: seed {seed}");

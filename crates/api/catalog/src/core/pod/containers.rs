@@ -29,8 +29,9 @@ const AFTER_MOUNTS: &Table = &[
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
 pub(crate) fn all(spec: &At, volumes: &volumes::Volumes, e: &mut Errors) {
-    let (main, init, ephemeral) =
-        (spec.get("containers"), spec.get("initContainers"), spec.get("ephemeralContainers"));
+    let main = spec.get("containers");
+    let init = spec.get("initContainers");
+    let ephemeral = spec.get("ephemeralContainers");
     if main.is_empty() {
         main.required(e, "");
     }
@@ -141,7 +142,8 @@ fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, e: &mut Errors)
 fn restart_policy(container: &At, e: &mut Errors) {
     const MAX_RULES: usize = 20;
     const MAX_CODES: usize = 255;
-    let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
+    let policy = container.get("restartPolicy");
+    let rules = container.get("restartPolicyRules");
     check::one_of(&policy, RESTART, e);
     if !policy.is_set() && !rules.is_empty() {
         policy.required(e, "must specify restartPolicy when restart rules are used");
@@ -168,7 +170,9 @@ fn restart_policy(container: &At, e: &mut Errors) {
 fn ports(ports: &At, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
-        let (name, number, host) = (port.get("name"), port.get("containerPort"), port.get("hostPort"));
+        let name = port.get("name");
+        let number = port.get("containerPort");
+        let host = port.get("hostPort");
         if !name.is_empty() {
             let messages = names::is_valid_port_name(name.text());
             if messages.is_empty() && !seen.insert(name.text()) {
@@ -288,7 +292,8 @@ const KNOWN_FIELDS: &[&str] = &[
 ];
 
 pub(crate) fn field_ref(at: &At, supported: &[&str], e: &mut Errors) {
-    let (version, path) = (at.get("apiVersion"), at.get("fieldPath"));
+    let version = at.get("apiVersion");
+    let path = at.get("fieldPath");
     if !version.must_be_set(e) || !path.must_be_set(e) {
         return;
     }
@@ -394,7 +399,8 @@ fn environment_from(sources: &At, e: &mut Errors) {
 fn resize_policy(policies: &At, restart_policy: &str, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
-        let (resource, restart) = (policy.get("resourceName").text(), policy.get("restartPolicy").text());
+        let resource = policy.get("resourceName").text();
+        let restart = policy.get("restartPolicy").text();
         if !seen.insert(resource) {
             policy.duplicate_as(e, resource);
         }

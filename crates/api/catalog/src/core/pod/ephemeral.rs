@@ -26,8 +26,10 @@ fn added(new: &Value, old: &Value, e: &mut Errors) {
         return root.forbidden(e, "static pods do not support ephemeral containers");
     }
     validate::pod(new, e);
-    let (spec, before) = (root.get("spec"), before.get("spec"));
-    let (list, known) = (spec.get("ephemeralContainers"), before.get("ephemeralContainers"));
+    let spec = root.get("spec");
+    let before = before.get("spec");
+    let list = spec.get("ephemeralContainers");
+    let known = before.get("ephemeralContainers");
     // Of several containers with one name, the last counts.
     let current: BTreeMap<&str, &Value> =
         list.array().iter().map(|new| (text(new, "name"), new)).collect_btree();
@@ -53,7 +55,8 @@ mod tests {
 
     #[test]
     fn a_second_container_of_one_name_counts_as_a_change() {
-        let (first, second) = (json!({"name": "d", "image": "a"}), json!({"name": "d", "image": "b"}));
+        let first = json!({"name": "d", "image": "a"});
+        let second = json!({"name": "d", "image": "b"});
         let old = json!({"spec": {"ephemeralContainers": [first]}});
         let mut errors = Errors::new();
         added(&json!({"spec": {"ephemeralContainers": [first, second]}}), &old, &mut errors);

@@ -36,7 +36,8 @@ pub(super) fn glusterfs(source: &At, e: &mut Errors) {
 
 pub(super) fn quobyte(source: &At, e: &mut Errors) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
-    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    let registry = source.get("registry");
+    let tenant = source.get("tenant");
     if registry.is_empty() {
         registry.required(e, PAIRS);
     } else if tenant.text().len() > 64 {
@@ -78,7 +79,8 @@ pub(super) fn azure_disk(source: &At, e: &mut Errors) {
     const MANAGED: &str =
         "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
     const BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
-    let (uri, kind) = (source.get("diskURI"), source.get("kind"));
+    let uri = source.get("diskURI");
+    let kind = source.get("kind");
     source.get("diskName").must_be_set(e);
     uri.must_be_set(e);
     check::one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], e);
@@ -91,7 +93,9 @@ pub(super) fn azure_disk(source: &At, e: &mut Errors) {
 }
 
 pub(super) fn fibre_channel(source: &At, e: &mut Errors) {
-    let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    let targets = source.get("targetWWNs");
+    let ids = source.get("wwids");
+    let lun = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => targets.required(e, "must specify either targetWWNs or wwids, but not both"),
         (false, false) => {
@@ -100,15 +104,17 @@ pub(super) fn fibre_channel(source: &At, e: &mut Errors) {
         _ => {}
     }
     if !targets.is_empty() {
-        match lun.is_set() {
-            true => check::between(&lun, 0, MAX_LUN, e),
-            false => lun.required(e, "lun is required if targetWWNs is specified"),
+        if lun.is_set() {
+            check::between(&lun, 0, MAX_LUN, e)
+        } else {
+            lun.required(e, "lun is required if targetWWNs is specified")
         }
     }
 }
 
 pub(super) fn flocker(source: &At, e: &mut Errors) {
-    let (name, id) = (source.get("datasetName"), source.get("datasetUUID"));
+    let name = source.get("datasetName");
+    let id = source.get("datasetUUID");
     match (name.is_empty(), id.is_empty()) {
         (true, true) => source.required(e, "one of datasetName and datasetUUID is required"),
         (false, false) => {

@@ -29,7 +29,8 @@ fn sum(mut total: Amounts, more: &Amounts) -> Amounts {
 
 /// The most that the containers request, or are limited to, at any one time.
 fn aggregate(spec: &Value, side: &str) -> Amounts {
-    let (mut sidecars, mut phases) = (Amounts::new(), Vec::new());
+    let mut sidecars = Amounts::new();
+    let mut phases = Vec::new();
     for container in items(spec, "initContainers") {
         let running = sum(amounts(container, side), &sidecars);
         if container["restartPolicy"] == "Always" {

@@ -44,7 +44,8 @@ fn names(containers: &Value) -> impl Iterator<Item = &str> {
 fn same_containers(spec: &At, before: &At, e: &mut Errors) -> bool {
     let errors = e.len();
     for list in LISTS {
-        let (new, old) = (spec.get(list), before.get(list));
+        let new = spec.get(list);
+        let old = before.get(list);
         if new.len() != old.len() {
             new.forbidden(e, &format!("{list} may not be added or removed on resize"));
             continue;
@@ -67,7 +68,8 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
         return root.forbidden(e, "windows pods cannot be resized");
     }
     validate::pod(new, e);
-    let (spec, before) = (root.get("spec"), before.get("spec"));
+    let spec = root.get("spec");
+    let before = before.get("spec");
     // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
     let class = status::qos_class(&old["spec"]);
     if status::qos_class(&new["spec"]) != class {
@@ -102,7 +104,8 @@ fn is_supported(pod: &Value) -> bool {
 /// CPU and memory may be changed or added, but not removed. Other resources are immutable.
 fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
     let same_policy = check::same(new.get("resizePolicy").value(), old.get("resizePolicy").value());
-    let (new, old) = (new.get("resources"), old.get("resources"));
+    let new = new.get("resources");
+    let old = old.get("resources");
     for (side, removed) in
         [("requests", "resource requests cannot be removed"), ("limits", "resource limits cannot be removed")]
     {

@@ -16,8 +16,10 @@ const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 pub(crate) fn tolerations(list: &At, e: &mut Errors) {
     for toleration in list.items() {
-        let (key, value) = (toleration.get("key"), toleration.get("value"));
-        let (operator, effect) = (toleration.get("operator"), toleration.get("effect"));
+        let key = toleration.get("key");
+        let value = toleration.get("value");
+        let operator = toleration.get("operator");
+        let effect = toleration.get("effect");
         check::name(&key, QUALIFIED, e);
         if key.is_empty() && operator.text() != "Exists" {
             operator.invalid_text(
@@ -91,8 +93,9 @@ fn weight(weight: &At, e: &mut Errors) {
 /// Upstream checks the values of required terms only.
 fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
-        let (key, operator, values) =
-            (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
+        let key = requirement.get("key");
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
         match operator.text() {
             "In" | "NotIn" => {
                 if values.is_empty() {
@@ -117,8 +120,9 @@ fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
         }
     }
     for requirement in term.get("matchFields").items() {
-        let (key, operator, values) =
-            (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
+        let key = requirement.get("key");
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
         match operator.text() {
             "In" | "NotIn" if values.len() != 1 => {
                 values.required(
@@ -158,8 +162,9 @@ fn pod_term(term: &At, e: &mut Errors) {
 
 /// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint.
 fn label_keys(term: &At, e: &mut Errors) {
-    let (selector, matching, mismatching) =
-        (term.get("labelSelector"), term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    let selector = term.get("labelSelector");
+    let matching = term.get("matchLabelKeys");
+    let mismatching = term.get("mismatchLabelKeys");
     for keys in [&matching, &mismatching] {
         if selector.is_set() {
             keys.items().for_each(|key| qualified(&key, e));
@@ -202,8 +207,10 @@ pub(crate) fn spread(constraints: &At, e: &mut Errors) {
         constraints.array().iter().map(|one| [text(one, "topologyKey"), text(one, "whenUnsatisfiable")]);
     let last: BTreeMap<[&str; 2], usize> = pairs.zip(0..).collect_btree();
     for (place, constraint) in constraints.items().enumerate() {
-        let (skew, least) = (constraint.get("maxSkew"), constraint.get("minDomains"));
-        let (key, when) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));
+        let skew = constraint.get("maxSkew");
+        let least = constraint.get("minDomains");
+        let key = constraint.get("topologyKey");
+        let when = constraint.get("whenUnsatisfiable");
         if skew.int().unwrap_or(0) <= 0 {
             skew.invalid_as(e, skew.int().unwrap_or(0), "must be greater than zero");
         }
@@ -255,8 +262,8 @@ mod tests {
     #[test]
     fn comparing_tolerations_need_an_integer() {
         for (value, is_valid) in [("950", true), ("-1", true), ("0950", false), ("1.5", false), ("", false)] {
-            let (list, mut errors) =
-                (json!([{"key": "sla", "operator": "Gt", "value": value}]), Errors::new());
+            let list = json!([{"key": "sla", "operator": "Gt", "value": value}]);
+            let mut errors = Errors::new();
             tolerations(&At::named("tolerations", &list), &mut errors);
             assert_eq!(errors.is_empty(), is_valid, "{value}");
         }

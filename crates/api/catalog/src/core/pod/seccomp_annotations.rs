@@ -50,7 +50,8 @@ pub(super) fn validate_against_fields(annotations: &At, spec: &At, e: &mut Error
 fn agree(annotation: &At, holder: &At, e: &mut Errors) {
     let context = holder.get("securityContext");
     let profile = context.get("seccompProfile");
-    let (kind, file) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let file = profile.get("localhostProfile");
     if !annotation.is_set() || !matches!(kind.text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
         return;
     }

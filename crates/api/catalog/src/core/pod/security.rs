@@ -69,7 +69,8 @@ pub(crate) fn container(context: &At, spec: &At, e: &mut Errors) {
 }
 
 fn seccomp(profile: &At, e: &mut Errors) {
-    let (kind, file) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let file = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required(e, "type is required when seccompProfile is set"),
         _ => crate::check::one_of(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], e),
@@ -142,7 +143,8 @@ fn windows_user_name(name: &str) -> Vec<String> {
 }
 
 fn app_armor(profile: &At, e: &mut Errors) {
-    let (kind, name) = (profile.get("type"), profile.get("localhostProfile"));
+    let kind = profile.get("type");
+    let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required(e, "type is required when appArmorProfile is set"),
         "Localhost" if !name.is_set() => name.required(e, "must be set when AppArmor type is Localhost"),

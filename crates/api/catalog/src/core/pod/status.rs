@@ -27,7 +27,8 @@ fn compute(list: &Value) -> impl Iterator<Item = (&str, Quantity)> {
 }
 
 fn class_of<'a>(all: impl Iterator<Item = &'a Value>) -> &'static str {
-    let (mut any, mut guaranteed) = (false, true);
+    let mut any = false;
+    let mut guaranteed = true;
     for resources in all {
         let requests: BTreeMap<&str, Quantity> = compute(&resources["requests"]).collect_btree();
         let limits: BTreeMap<&str, Quantity> = compute(&resources["limits"]).collect_btree();

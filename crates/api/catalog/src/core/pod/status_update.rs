@@ -59,7 +59,9 @@ pub(super) fn keep_observed_generations(new: &mut Value, old: &Value, _now: &str
 pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     let (root, old_root) = (At::root(new), At::root(old));
     super::update::annotations(&root, &old_root, e);
-    let (spec, status, before) = (root.get("spec"), root.get("status"), old_root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
+    let before = old_root.get("status");
     super::annotations::validate(&root.get("metadata").get("annotations"), &spec, e);
     for condition in status.get("conditions").items() {
         observed_generation(&condition, e);
@@ -129,7 +131,8 @@ fn addresses(list: &At, e: &mut Errors) {
 }
 
 fn claim_statuses(statuses: &At, claims: &At, e: &mut Errors) {
-    let (mut seen, declared) = (BTreeSet::new(), claims.positions_by_name());
+    let mut seen = BTreeSet::new();
+    let declared = claims.positions_by_name();
     for status in statuses.items() {
         let name = status.get("name");
         if !declared.contains_key(name.text()) {
@@ -153,7 +156,8 @@ fn extended_resource_claim(status: &At, spec: &Value, e: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
-        let (container, resource) = (mapping.get("containerName"), mapping.get("resourceName"));
+        let container = mapping.get("containerName");
+        let resource = mapping.get("resourceName");
         let mut containers = items(spec, "containers").chain(items(spec, "initContainers"));
         match containers.find(|one| one["name"] == container.text()) {
 None => container.invalid_text(e, "must match the name of an entry in spec.initContainers.name or spec.containers.name"),

@@ -16,9 +16,11 @@ const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other tha
 pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     let (root, old_root) = (At::root(new), At::root(old));
     annotations(&root, &old_root, e);
-    let (spec, before) = (root.get("spec"), old_root.get("spec"));
+    let spec = root.get("spec");
+    let before = old_root.get("spec");
     for list in ["containers", "initContainers"] {
-        let (now, then) = (spec.get(list), before.get(list));
+        let now = spec.get(list);
+        let then = before.get(list);
         if now.len() != then.len() {
             return now.forbidden(e, "pod updates may not add or remove containers");
         }
@@ -39,10 +41,13 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
 }
 
 pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
-    let (metadata, before) = (new.get("metadata"), old.get("metadata"));
-    let (annotations, before) = (metadata.get("annotations"), before.get("annotations"));
+    let metadata = new.get("metadata");
+    let before = old.get("metadata");
+    let annotations = metadata.get("annotations");
+    let before = before.get("annotations");
     super::app_armor::validate_update(&annotations, &before, &new.get("spec"), &old.get("spec"), e);
-    let (mirror, mirror_before) = (annotations.key(MIRROR), before.key(MIRROR));
+    let mirror = annotations.key(MIRROR);
+    let mirror_before = before.key(MIRROR);
     match (mirror.is_set(), mirror_before.is_set()) {
         (true, false) => mirror.forbidden(e, "may not add mirror pod annotation"),
         (_, true) if mirror.value() != mirror_before.value() => {
@@ -120,13 +125,16 @@ fn munged(new: &Value, old: &Value) -> Value {
 /// A gated pod's scheduling directives may only be narrowed.
 fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     let old = before.value().cloned().unwrap_or_default();
-    let (labels, labels_before) = (spec.get("nodeSelector"), before.get("nodeSelector"));
+    let labels = spec.get("nodeSelector");
+    let labels_before = before.get("nodeSelector");
     if !labels_before.entries().all(|(key, value)| labels.key(key).value() == value.value()) {
         labels.invalid(e, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
     }
     keep_old(unchanged, &old, "nodeSelector");
-    let (affinity, affinity_before) = (spec.get("affinity"), before.get("affinity"));
-    let (node, node_before) = (affinity.get("nodeAffinity"), affinity_before.get("nodeAffinity"));
+    let affinity = spec.get("affinity");
+    let affinity_before = before.get("affinity");
+    let node = affinity.get("nodeAffinity");
+    let node_before = affinity_before.get("nodeAffinity");
     if check::unchanged(node.value(), node_before.value()) {
         return;
     }
@@ -143,8 +151,10 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
 /// Terms are ORed, so none may be added. A term's requirements are ANDed, so they may.
 fn narrowed_affinity(new: &At, old: &At, e: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-    let (required, required_before) = (new.get(REQUIRED), old.get(REQUIRED));
-    let (terms, terms_before) = (required.get("nodeSelectorTerms"), required_before.get("nodeSelectorTerms"));
+    let required = new.get(REQUIRED);
+    let required_before = old.get(REQUIRED);
+    let terms = required.get("nodeSelectorTerms");
+    let terms_before = required_before.get("nodeSelectorTerms");
     if terms_before.is_empty() {
         return;
     }
@@ -155,7 +165,8 @@ fn narrowed_affinity(new: &At, old: &At, e: &mut Errors) {
         let lists = ["matchExpressions", "matchFields"];
         let was_empty = lists.iter().all(|list| before.get(list).is_empty());
         let added_only = lists.iter().all(|list| {
-            let (now, then) = (term.get(list), before.get(list));
+            let now = term.get(list);
+            let then = before.get(list);
             (now.is_empty() || !was_empty) && now.array().starts_with(then.array())
         });
         if !added_only {

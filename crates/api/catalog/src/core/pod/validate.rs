@@ -16,7 +16,8 @@ use crate::check::{self, resources};
 /// A whole pod; `metadata` is checked elsewhere.
 pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let annotations = metadata.get("annotations");
     super::annotations::validate(&annotations, &spec, e);
     pod_spec(&spec, Some(&root), e);
@@ -131,7 +132,8 @@ fn dns_config(spec: &At, e: &mut Errors) {
     const MAX_SEARCHES: usize = 32;
     const MAX_LENGTH: usize = 2048;
     let config = spec.get("dnsConfig");
-    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    let servers = config.get("nameservers");
+    let searches = config.get("searches");
     if spec.get("dnsPolicy").text() == "None" {
         if !config.is_set() {
             return config.required(e, "must provide `dnsConfig` when `dnsPolicy` is None");
@@ -230,7 +232,8 @@ fn resource_claims(claims: &At, e: &mut Errors) {
         } else {
             name.duplicate(e);
         }
-        let (claim_name, template) = (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
+        let claim_name = claim.get("resourceClaimName");
+        let template = claim.get("resourceClaimTemplateName");
         match (claim_name.is_set(), template.is_set()) {
             (true, true) => {
                 let detail =
@@ -274,7 +277,8 @@ fn host_ports(spec: &At, is_template: bool, e: &mut Errors) {
     }
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
-            let (inside, outside) = (port.get("containerPort"), port.get("hostPort"));
+            let inside = port.get("containerPort");
+            let outside = port.get("hostPort");
             let number = outside.int().unwrap_or(0);
             let left_out = is_template && number == 0;
             if !left_out && number != inside.int().unwrap_or(0) {
@@ -367,7 +371,8 @@ mod tests {
             }],
         }});
         super::super::defaults::pod(&mut object);
-        let (before, mut errors) = (READS.get(), Errors::new());
+        let before = READS.get();
+        let mut errors = Errors::new();
         pod(&object, &mut errors);
         super::super::update::validate(&object, &object, &mut errors);
         assert!(errors.is_empty(), "{:?}", errors.into_vec());

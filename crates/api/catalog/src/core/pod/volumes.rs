@@ -86,7 +86,8 @@ pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, e: &mut Err
     let ephemeral = list.array().iter().filter(|volume| volume["ephemeral"].is_object());
     let ephemeral: BTreeSet<&str> = ephemeral.filter_map(|volume| volume["name"].as_str()).collect_btree();
     for volume in list.items() {
-        let (before, name) = (e.len(), volume.get("name"));
+        let before = e.len();
+        let name = volume.get("name");
         sources(&volume, pod_name, e);
         check::required_name(&name, LABEL, e);
         if valid.contains_key(name.text()) {
@@ -163,7 +164,9 @@ fn downward_api(source: &At, e: &mut Errors) {
 /// Upstream names the source and not the item.
 fn downward_item(source: &At, item: &At, e: &mut Errors) {
     let named = |field| source.at(field, item.get(field).value());
-    let (path, field, resource) = (named("path"), named("fieldRef"), named("resourceFieldRef"));
+    let path = named("path");
+    let field = named("fieldRef");
+    let resource = named("resourceFieldRef");
     if path.must_be_set(e) {
         local_path(&path, e);
     }
@@ -203,7 +206,8 @@ const HOST_PATH_TYPES: &[&str] =
     &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
 
 fn host_path(source: &At, e: &mut Errors) {
-    let (path, kind) = (source.get("path"), source.get("type"));
+    let path = source.get("path");
+    let kind = source.get("type");
     if !path.must_be_set(e) {
         return;
     }
@@ -311,8 +315,10 @@ const CERTIFICATE_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certif
 
 /// One bundle by its name, or all of a signer.
 fn trust_bundle(source: &At, e: &mut Errors) {
-    let (name, signer) = (source.get("name"), source.get("signerName"));
-    let (selector, path) = (source.get("labelSelector"), source.get("path"));
+    let name = source.get("name");
+    let signer = source.get("signerName");
+    let selector = source.get("labelSelector");
+    let path = source.get("path");
     match (name.is_set(), signer.is_set()) {
         (true, true) => source.invalid(e, "only one of name and signerName may be used"),
         (true, false) => {
@@ -377,11 +383,13 @@ pub(crate) fn no_backsteps(path: &At, e: &mut Errors) {
 }
 
 pub(crate) fn mounts(container: &At, volumes: &Volumes, e: &mut Errors) {
-    let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
+    let mounts = container.get("volumeMounts");
+    let devices = container.get("volumeDevices");
     let (names, paths) = names_and_paths(&devices, "devicePath");
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
-        let (name, path) = (mount.get("name"), mount.get("mountPath"));
+        let name = mount.get("name");
+        let path = mount.get("mountPath");
         name.must_be_set(e);
         if !volumes.contains_key(name.text()) {
             name.not_found(e);
@@ -445,7 +453,8 @@ pub(crate) fn files_of_environments(spec: &At, e: &mut Errors) {
 
 /// Upstream names the list of mounts here and below, and not the mount.
 fn sub_paths(mounts: &At, mount: &At, e: &mut Errors) {
-    let (plain, expanded) = (mount.get("subPath"), mount.get("subPathExpr"));
+    let plain = mount.get("subPath");
+    let expanded = mount.get("subPathExpr");
     if !plain.is_empty() {
         descending(&mounts.at("subPath", plain.value()), e);
     }
@@ -478,9 +487,11 @@ fn propagation(mounts: &At, mount: &At, container: &At, e: &mut Errors) {
 
 fn devices_of(devices: &At, volumes: &Volumes, mounts: &At, e: &mut Errors) {
     let (mounted, mount_paths) = names_and_paths(mounts, "mountPath");
-    let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut paths = BTreeSet::new();
     for device in devices.items() {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         name.must_be_set(e);
         if !name.is_empty() && !names.insert(name.text()) {
             name.invalid(e, "must be unique");

@@ -16,7 +16,8 @@ pub(super) fn host_process(spec: &At, e: &mut Errors) {
             .and_then(Value::as_bool)
     };
     let of_pod = setting(spec);
-    let (mut containers, mut host_processes) = (0, 0);
+    let mut containers = 0;
+    let mut host_processes = 0;
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             let own = setting(&container);

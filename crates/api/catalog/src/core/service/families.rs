@@ -132,7 +132,8 @@ fn complete(spec: &mut Value, configured: &[&str], e: &mut Errors) {
 
 /// Cluster IPs, families and policy must be consistent.
 pub(super) fn validate(spec: &At, e: &mut Errors) {
-    let (ips, first) = (spec.get("clusterIPs"), spec.get("clusterIP"));
+    let ips = spec.get("clusterIPs");
+    let first = spec.get("clusterIP");
     match (first.text(), ips.texts().next()) {
         ("", Some(_)) => ips.invalid(e, "must be empty when `clusterIP` is not specified"),
         (address, None) if !address.is_empty() => ips.required(e, ""),
@@ -204,7 +205,8 @@ pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
 }
 
 fn validate_list(new: &At, old: &At, (list, one): (&str, &str), e: &mut Errors) {
-    let (now, before) = (new.get(list), old.get(list));
+    let now = new.get(list);
+    let before = old.get(list);
     let shown = || now.value().cloned().unwrap_or_else(|| json!([]));
     if now.len() == before.len() {
         for (index, _) in

@@ -270,7 +270,8 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
 
 fn topology_annotations(annotations: &At, e: &mut Errors) {
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-    let (mode, hints) = (annotations.key("service.kubernetes.io/topology-mode"), annotations.key(HINTS));
+    let mode = annotations.key("service.kubernetes.io/topology-mode");
+    let hints = annotations.key(HINTS);
     if mode.is_set() && hints.is_set() && mode.text() != hints.text() {
         mode.invalid(e, format!("must match annotations[{HINTS}] when both are specified"));
     }
@@ -304,9 +305,13 @@ fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
 }
 
 fn validate_ports(ports: &At, kind: &str, e: &mut Errors) {
-    let (mut names_seen, mut node_seen, mut seen) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut names_seen = BTreeSet::new();
+    let mut node_seen = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for port in ports.items() {
-        let (name, number, protocol) = (port.get("name"), port.get("port"), port.get("protocol"));
+        let name = port.get("name");
+        let number = port.get("port");
+        let protocol = port.get("protocol");
         if name.is_empty() && ports.len() > 1 {
             name.required(e, "");
         } else if !name.is_empty() {
@@ -388,10 +393,13 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     source_ranges::validate_update(new, old, e);
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let new = At::root(new);
+    let old = At::root(old);
+    let spec = new.get("spec");
+    let before = old.get("spec");
     families::validate_change(&spec, &before, e);
-    let (class, class_before) = (spec.get("loadBalancerClass"), before.get("loadBalancerClass"));
+    let class = spec.get("loadBalancerClass");
+    let class_before = before.get("loadBalancerClass");
     let stays = spec.get("type").text() == LOAD_BALANCER && before.get("type").text() == LOAD_BALANCER;
     if stays && !check::same(class.value(), class_before.value()) {
         class.invalid(e, "may not change once set");
@@ -409,7 +417,9 @@ pub(crate) fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
         return list.forbidden(e, "may only be used when `spec.type` is 'LoadBalancer'");
     }
     for ingress in list.items() {
-        let (ip, mode, hostname) = (ingress.get("ip"), ingress.get("ipMode"), ingress.get("hostname"));
+        let ip = ingress.get("ip");
+        let mode = ingress.get("ipMode");
+        let hostname = ingress.get("hostname");
         if !ip.is_empty() {
             check::ip(&ip, e);
             check::one_of(&mode, &["Proxy", "VIP"], e);

@@ -22,7 +22,8 @@ pub(super) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
 
 pub(crate) fn validate(service: &Value, e: &mut Errors) {
     let root = At::root(service);
-    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let spec = root.get("spec");
+    let metadata = root.get("metadata");
     let annotations = metadata.get("annotations");
     // Upstream's message spells the field with a capital letter.
     let field = spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());

@@ -190,7 +190,8 @@ fn an_update_keeps_a_node_port_that_two_protocols_share() {
         let ports = ["TCP", "UDP"].map(|name| json!({"name": name, "protocol": name, "nodePort": node_port}));
         json!({"spec": {"type": "NodePort", "ports": ports}})
     };
-    let (mut new, old) = (service(0), service(30_053));
+    let mut new = service(0);
+    let old = service(30_053);
     prepare_update(&mut new, &old);
     assert_eq!(new["spec"]["ports"], old["spec"]["ports"]);
 }

@@ -31,7 +31,8 @@ pub(crate) fn claim_spec(spec: &At, e: &mut Errors) {
     access_modes(&modes, e);
     let wanted = spec.get("resources");
     let requests = wanted.get("requests");
-    let (size, requested) = (wanted.key("storage"), requests.key("storage"));
+    let size = wanted.key("storage");
+    let requested = requests.key("storage");
     // Upstream's path leaves `requests` out.
     match resources::parse(&requested) {
         None if requested.is_set() => resources::quantity(&requested, "storage", e),
@@ -50,9 +51,11 @@ pub(crate) fn claim_spec(spec: &At, e: &mut Errors) {
 const POSITIVE: &str = "must be greater than zero";
 
 fn data_sources(spec: &At, e: &mut Errors) {
-    let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
+    let source = spec.get("dataSource");
+    let reference = spec.get("dataSourceRef");
     for source in [&source, &reference].into_iter().filter(|source| source.is_set()) {
-        let (kind, group) = (source.get("kind"), source.get("apiGroup"));
+        let kind = source.get("kind");
+        let group = source.get("apiGroup");
         source.get("name").must_be_set(e);
         kind.must_be_set(e);
         if group.is_empty() && kind.text() != "PersistentVolumeClaim" {
@@ -115,7 +118,8 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
         copy_field(&mut allowed, &before, "volumeAttributesClassName");
     }
     let (root, was) = (At::root(new), At::root(old));
-    let (spec, then) = (root.get("spec"), was.get("spec"));
+    let spec = root.get("spec");
+    let then = was.get("spec");
     let annotation = api_machinery::meta::annotation(new, CLASS_ANNOTATION);
     let moved_to_field = before["storageClassName"].is_null() && class == annotated && annotation.is_none();
     if annotation.unwrap_or("") != annotated.unwrap_or("") && !moved_to_field {
@@ -153,10 +157,11 @@ fn smaller_size(new: &Value, old: &Value, e: &mut Errors) {
     let amount = |object: &Value, way: &str| {
         object.pointer(way).and_then(api_machinery::quantity::Quantity::from_json)
     };
-    let (now, then) =
-        (amount(new, "/spec/resources/requests/storage"), amount(old, "/spec/resources/requests/storage"));
+    let now = amount(new, "/spec/resources/requests/storage");
+    let then = amount(old, "/spec/resources/requests/storage");
     let zero = api_machinery::quantity::Quantity::ZERO;
-    let (now, capacity) = (now.unwrap_or(zero), amount(old, "/status/capacity/storage").unwrap_or(zero));
+    let now = now.unwrap_or(zero);
+    let capacity = amount(old, "/status/capacity/storage").unwrap_or(zero);
     if Some(now) < then && now <= capacity {
         let path = "spec.resources.requests.storage";
         e.forbidden(&Path::new(path), "field can not be less than status.capacity");
@@ -227,9 +232,10 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
     let affinity = spec.get("nodeAffinity");
     if affinity.is_set() {
         let required = affinity.get("required");
-        match required.is_set() {
-            true => node_selector(&required, e),
-            false => required.required(e, "must specify required node constraints"),
+        if required.is_set() {
+            node_selector(&required, e)
+        } else {
+            required.required(e, "must specify required node constraints")
         }
     }
     source(&spec, api_machinery::meta::name(volume), spec.get("nodeAffinity").is_set(), e);
@@ -252,9 +258,10 @@ fn mount_options_annotation(annotations: &At, spec: &At, e: &mut Errors) {
 fn attributes_class(spec: &At, e: &mut Errors) {
     let class = spec.get("volumeAttributesClassName");
     if class.is_set() {
-        match class.is_empty() {
-            true => class.required(e, "an empty string is disallowed"),
-            false => class.all_invalid(e, names::is_dns1123_subdomain(class.text())),
+        if class.is_empty() {
+            class.required(e, "an empty string is disallowed")
+        } else {
+            class.all_invalid(e, names::is_dns1123_subdomain(class.text()))
         }
         if !spec.get("csi").is_set() {
             spec.get("csi").required(e, "has to be specified when using volumeAttributesClassName");
@@ -294,7 +301,8 @@ fn source(spec: &At, volume_name: &str, has_node_affinity: bool, e: &mut Errors)
             _ => volumes::surplus_source(spec, extra, e),
         }
     }
-    let (host, policy) = (spec.get("hostPath").get("path").text(), spec.get("persistentVolumeReclaimPolicy"));
+    let host = spec.get("hostPath").get("path").text();
+    let policy = spec.get("persistentVolumeReclaimPolicy");
     let root_of_host = host.starts_with('/') && host.split('/').all(|step| matches!(step, "" | "."));
     if root_of_host && policy.text() == "Recycle" {
         policy.forbidden(e, "may not be 'recycle' for a hostPath mount of '/'");
@@ -370,7 +378,8 @@ pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
 
 pub(crate) fn validate_volume_update(new: &Value, old: &Value, e: &mut Errors) {
     let (root, was) = (At::root(new), At::root(old));
-    let (spec, before) = (root.get("spec"), was.get("spec"));
+    let spec = root.get("spec");
+    let before = was.get("spec");
     // `controllerExpandSecretRef` may be added later.
     let mut allowed = new["spec"].clone();
     if before.get("csi").is_set()
@@ -440,7 +449,8 @@ pub(crate) fn validate_claim_status(new: &Value, _: &Value, e: &mut Errors) {
         }
     };
     status.get("capacity").entries().for_each(|(_, amount)| not_negative(&amount, e));
-    let (statuses, allocated) = (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+    let statuses = status.get("allocatedResourceStatuses");
+    let allocated = status.get("allocatedResources");
     for (name, value) in statuses.entries() {
         claim_resource(&statuses, name, e);
         if !RESIZE_STATUSES.contains(&value.text()) {

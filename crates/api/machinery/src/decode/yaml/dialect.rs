@@ -54,7 +54,8 @@ pub(super) fn for_error(text: &str, error: &ScanError) -> Option<Rewrite> {
 
 /// In `[error:, b]` the colon belongs to the plain scalar, and does not make it a key.
 pub(super) fn for_plain_scalar(text: &str, scalar: &str, span: Span) -> Option<Rewrite> {
-    let (start, end) = (span.start.byte_offset()?, span.end.byte_offset()?);
+    let start = span.start.byte_offset()?;
+    let end = span.end.byte_offset()?;
     let has_colon = text.get(end..)?.strip_prefix(':')?.starts_with([',', ']', '}']);
     (has_colon && text.get(start..end) == Some(scalar)).then(|| Rewrite {
         range: start..end + 1,

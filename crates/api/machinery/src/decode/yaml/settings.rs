@@ -72,7 +72,8 @@ fn setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeErro
 /// The line of a field such as `profiles[0].plugins`, if the document has it.
 pub fn line_of(text: &str, path: &str) -> Option<usize> {
     let find = |root: &Node<'_>| {
-        let (mut node, mut line) = (root, root.line);
+        let mut node = root;
+        let mut line = root.line;
         for step in path.split(['.', '[']) {
             node = match &node.content {
                 Content::Mapping(entries) => &entries.iter().find(|(key, _)| key == step)?.1,

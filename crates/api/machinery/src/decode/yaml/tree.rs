@@ -61,7 +61,8 @@ pub(super) fn with_document<T>(
         return Err(DecodeError::Malformed("yaml: control characters are not allowed".to_owned()));
     }
     let mut text = Cow::Borrowed(text);
-    let (mut tab_lines, mut reparsed) = (Vec::new(), 0);
+    let mut tab_lines = Vec::new();
+    let mut reparsed = 0;
     loop {
         let builder = Builder { tab_lines: tab_lines.clone(), ..Builder::default() };
         let failure = match builder.parse(&text) {

@@ -152,7 +152,8 @@ fn operation() -> impl Strategy<Value = Value> {
 
 /// Each operation in terms of simpler ones, as the RFC defines it.
 fn rewritten(operation: &Value, value: &Value) -> Option<Value> {
-    let (path, from) = (operation["path"].as_str()?, operation["from"].as_str());
+    let path = operation["path"].as_str()?;
+    let from = operation["from"].as_str();
     let found = || value.pointer(from?).cloned();
     let negative = path.contains("-1") || from.is_some_and(|from| from.contains("-1"));
     if negative {

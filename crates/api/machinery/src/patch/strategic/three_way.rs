@@ -94,7 +94,8 @@ fn diff_lists(
                 items.extend((half == Half::Delta).then(|| item.clone()));
                 continue;
             };
-            let (before, after) = (before.as_object().expect("an item"), item.as_object().expect("an item"));
+            let before = before.as_object().expect("an item");
+            let after = item.as_object().expect("an item");
             let mut below = diff(before, after, schema.and_then(View::items), retain, half);
             if !below.is_empty() {
                 below.insert(key.to_owned(), item[key].clone());
@@ -141,7 +142,9 @@ fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
                     }
                 }
             }
-            (_, value) => drop(patch.insert(key, value)),
+            (_, value) => {
+                patch.insert(key, value);
+            }
         }
     }
     // What is deleted comes last, the rest in the order that is asked for.
@@ -172,7 +175,8 @@ fn expected(last: &Value, wanted: &Value, stored: &Value, schema: Option<View<'_
             merged_fields(last, new, old, schema, alone)
         }
         (Value::Array(new), Value::Array(old)) if merges(schema) => {
-            let (key, items) = (merge_key(schema), schema.and_then(View::items));
+            let key = merge_key(schema);
+            let items = schema.and_then(View::items);
             let find = |list: &[Value], item: &Value| {
                 list.iter().find(|other| identity(other, key) == identity(item, key)).cloned()
             };

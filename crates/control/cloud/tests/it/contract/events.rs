@@ -18,7 +18,8 @@ const CAUSES: [(Refusal, &str, &str); 3] = [
 ];
 
 pub(super) async fn refusals_become_events(cloud: &dyn TestCloud, node: &NodeRef) {
-    let (before, faults) = (cloud.resources().await, cloud.faults());
+    let before = cloud.resources().await;
+    let faults = cloud.faults();
     let provider = cloud.provider(CLUSTER).await;
     let class = json!({"metadata": {"name": "disk"}, "provisioner": provider.volumes().expect("volumes").provisioner()});
     let cluster = Cluster::start(provider).await;

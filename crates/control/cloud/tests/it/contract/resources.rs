@@ -96,13 +96,15 @@ async fn delete(cloud: &dyn TestCloud, cluster: &str, spec: &LoadBalancerSpec) {
 }
 
 pub(super) async fn load_balancers_survive_crashes(cloud: &dyn TestCloud, node: &NodeRef) {
-    let (before, faults) = (cloud.resources().await, cloud.faults());
+    let before = cloud.resources().await;
+    let faults = cloud.faults();
     let (name, value) = cloud.internal_annotation();
     let annotations = BTreeMap::from([(name.to_owned(), value.to_owned())]);
     let internal = LoadBalancerSpec { annotations, source_ranges: Vec::new(), ..balancer(node) };
     for spec in [balancer(node), internal] {
         ensure(cloud, CLUSTER, &spec).await;
-        let (parts, writes) = (cloud.resources().await.len(), faults.writes());
+        let parts = cloud.resources().await.len();
+        let writes = faults.writes();
         assert!(parts > before.len());
         ensure(cloud, CLUSTER, &spec).await;
         assert_eq!(faults.writes(), writes, "an unchanged load balancer is not written");
@@ -159,7 +161,8 @@ async fn use_volume(cloud: &dyn TestCloud, node: &NodeRef, number: usize) -> Str
 }
 
 pub(super) async fn volumes_survive_crashes(cloud: &dyn TestCloud, node: &NodeRef) {
-    let (before, faults) = (cloud.resources().await, cloud.faults());
+    let before = cloud.resources().await;
+    let faults = cloud.faults();
     let provider = cloud.provider(CLUSTER).await;
     let volumes = provider.volumes().expect("volumes");
     // The PVC is deleted before its volume is recorded.
@@ -182,12 +185,15 @@ pub(super) async fn volumes_survive_crashes(cloud: &dyn TestCloud, node: &NodeRe
 }
 
 pub(super) async fn routes_survive_crashes(cloud: &dyn TestCloud, node: &NodeRef) {
-    let (before, faults) = (cloud.resources().await, cloud.faults());
+    let before = cloud.resources().await;
+    let faults = cloud.faults();
     let provider_id = node.provider_id.clone().expect("a provider ID");
     let route = Route { provider_id, cidr: "10.42.7.0/24".to_owned(), blackhole: false };
     for step in 1.. {
-        let (old, new) = (cloud.provider(CLUSTER).await, cloud.provider(CLUSTER).await);
-        let (old, new) = (old.routes().expect("routes"), new.routes().expect("routes"));
+        let old = cloud.provider(CLUSTER).await;
+        let new = cloud.provider(CLUSTER).await;
+        let old = old.routes().expect("routes");
+        let new = new.routes().expect("routes");
         let crashed = faults.crash_after(step, complete(|| old.create(&route))).await;
         complete(|| new.create(&route)).await;
         let mut listed = new.list().await.expect("routes");
@@ -204,7 +210,8 @@ pub(super) async fn routes_survive_crashes(cloud: &dyn TestCloud, node: &NodeRef
 
 /// A user's volume, and another cluster's resources for objects with the same names and UIDs.
 pub(super) async fn foreign_resources_are_kept(cloud: &dyn TestCloud, node: &NodeRef) {
-    let (provider, other) = (cloud.provider(CLUSTER).await, cloud.provider("other").await);
+    let provider = cloud.provider(CLUSTER).await;
+    let other = cloud.provider("other").await;
     let volumes = provider.volumes().expect("volumes");
     let handles = [cloud.add_foreign_volume().await, provision(&*other, node, volume(99)).await.handle];
     ensure(cloud, "other", &balancer(node)).await;

@@ -69,8 +69,8 @@ fn an_interrupted_plan_is_resumed() {
         cluster.change(version("2"));
         for round in 0..60 {
             let mut plan = cluster.plan(now());
-            let (status, annotations) =
-                (cluster.deployment.status.clone(), cluster.deployment.metadata.annotations.clone());
+            let status = cluster.deployment.status.clone();
+            let annotations = cluster.deployment.metadata.annotations.clone();
             if round % 2 == 0 {
                 if cut < 1 {
                     plan.updates.clear();

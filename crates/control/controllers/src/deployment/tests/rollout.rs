@@ -80,14 +80,16 @@ impl Game {
     }
 
     fn manage(&mut self, which: usize) {
-        let (pods, wanted) = (&mut self.pods[which], size(&self.cluster.sets[which]));
+        let pods = &mut self.pods[which];
+        let wanted = size(&self.cluster.sets[which]);
         while pods.all() > wanted {
             pods.delete();
         }
         let missing = wanted - pods.all();
-        match which == 0 || self.good {
-            true => pods.starting += missing,
-            false => pods.broken += missing,
+        if which == 0 || self.good {
+            pods.starting += missing;
+        } else {
+            pods.broken += missing;
         }
     }
 

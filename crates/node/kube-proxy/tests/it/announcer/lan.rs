@@ -90,7 +90,8 @@ pub fn isolated(scenario: impl AsyncFnOnce(Lan)) {
 impl Lan {
     async fn start_server() -> Lan {
         let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
-        let (clock, entropy) = (Clock::system(), Entropy::seeded(3));
+        let clock = Clock::system();
+        let entropy = Entropy::seeded(3);
         let dependencies = Dependencies {
             store: Arc::new(store),
             catalog: apiserver::catalog::Catalog::built_in(),
@@ -153,8 +154,10 @@ impl Lan {
             tasks: TaskTracker::new(),
             shutdown: CancellationToken::new(),
         };
-        let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
-        let (config, link) = (Config { node_name: node.to_owned() }, node.to_owned());
+        let tasks = context.tasks.clone();
+        let shutdown = context.shutdown.clone();
+        let config = Config { node_name: node.to_owned() };
+        let link = node.to_owned();
         let open = move || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn ArpSocket>);
         let task = self.owner.spawn(kube_proxy::announcer::run(context, config, open));
         self.running.insert(node.to_owned(), Running { task, tasks, shutdown });
@@ -182,7 +185,8 @@ impl Lan {
     fn cut(&self, client: kube::Client) -> kube::Client {
         let away = self.away.clone();
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            let (client, away) = (client.clone(), away.clone());
+            let client = client.clone();
+            let away = away.clone();
             async move {
                 if away.is_cancelled() {
                     return Err::<http::Response<kube::client::Body>, tower::BoxError>(

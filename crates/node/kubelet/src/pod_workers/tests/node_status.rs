@@ -11,8 +11,9 @@ const LEASE: &str = "namespaces/kube-node-lease/leases/node-1";
 impl Node {
     fn start_status_manager(&self) {
         let config = Config::new("node-1", self._data.path());
-        let (health, devices, volumes) =
-            (watch::Sender::new(RuntimeHealth::Up), watch::Sender::default(), watch::Sender::default());
+        let health = watch::Sender::new(RuntimeHealth::Up);
+        let devices = watch::Sender::default();
+        let volumes = watch::Sender::default();
         let manager = NodeStatusManager {
             context: self.context.clone(),
             config,

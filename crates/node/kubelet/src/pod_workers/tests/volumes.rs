@@ -36,8 +36,8 @@ async fn trust_anchors_follow_their_bundles() {
     let path =
         node.pod(mounting(&["ca"]), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
     node.status(&path, "ready", is_ready).await;
-    let (signer, named) =
-        (node.volume_file("projected", "ca/signer.pem"), node.volume_file("projected", "ca/named.pem"));
+    let signer = node.volume_file("projected", "ca/signer.pem");
+    let named = node.volume_file("projected", "ca/named.pem");
     until_reads(&signer, &anchor('g')).await;
     until_reads(&named, "").await;
     put("later", Value::Null, anchor('Q'));
@@ -109,8 +109,8 @@ async fn pod_certificates_are_issued_and_renewed() {
     );
     assert_eq!(request["metadata"]["ownerReferences"][0]["uid"], "u");
     node.status(&path, "ready", is_ready).await;
-    let (both, chain) =
-        (node.volume_file("projected", "own/both.pem"), node.volume_file("projected", "own/chain.pem"));
+    let both = node.volume_file("projected", "own/both.pem");
+    let chain = node.volume_file("projected", "own/chain.pem");
     until_reads(&chain, &block('g')).await;
     let first = std::fs::read_to_string(&both).expect("a file");
     assert!(first.starts_with("-----BEGIN PRIVATE KEY-----") && first.ends_with(&block('g')), "{first}");

@@ -124,7 +124,8 @@ fn host_ports(pod: &Value, _: u32) -> Option<Violation> {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(ports).map(|port| port.to_string()).collect_btree();
-    let (uses, word) = (plural(bad.len(), "uses", "use"), plural(all.len(), "hostPort", "hostPorts"));
+    let uses = plural(bad.len(), "uses", "use");
+    let word = plural(all.len(), "hostPort", "hostPorts");
     let list = all.into_iter().collect::<Vec<_>>().join(", ");
     Some(Violation::new("hostPort", format!("{} {uses} {word} {list}", named(&bad))))
 }
@@ -144,7 +145,8 @@ fn probes(pod: &Value, _: u32) -> Option<Violation> {
         return None;
     }
     let all: BTreeSet<String> = containers(pod).flat_map(hosts).collect_btree();
-    let (uses, reason) = (plural(bad.len(), "uses", "use"), "probe or lifecycle host");
+    let uses = plural(bad.len(), "uses", "use");
+    let reason = "probe or lifecycle host";
     let word = plural(all.len(), reason, "probe or lifecycle hosts");
     let who = named(&bad.into_iter().collect::<Vec<_>>());
     Some(Violation::new(reason, format!("{who} {uses} {word} {}", quoted(all.iter().map(String::as_str)))))
@@ -162,7 +164,8 @@ fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
 
 /// The `procMount` check, without the exception for user namespaces.
 pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
-    let (field, allowed) = ("/procMount", ["Default"]);
+    let field = "/procMount";
+    let allowed = ["Default"];
     let bad = which(pod, |container| is_other(container, field, &allowed));
     let detail = || {
         let values = quoted(values(pod, field, &allowed));
@@ -175,7 +178,9 @@ fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     const TYPES: [&str; 5] = ["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
     let types = if minor >= 31 { &TYPES[..] } else { &TYPES[..4] };
     let sets = |holder: &Value, field: &str| is_other(holder, field, &[""]);
-    let (kind, user, role) = ("/seLinuxOptions/type", "/seLinuxOptions/user", "/seLinuxOptions/role");
+    let kind = "/seLinuxOptions/type";
+    let user = "/seLinuxOptions/user";
+    let role = "/seLinuxOptions/role";
     let who =
         setters(pod, |holder| is_other(holder, kind, types) || sets(holder, user) || sets(holder, role))?;
     let bad = values(pod, kind, types);

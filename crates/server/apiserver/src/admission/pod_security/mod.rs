@@ -108,7 +108,8 @@ fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<V
     if telemetry::wants_annotations() {
         telemetry::annotate("pod-security.kubernetes.io/enforce-policy", &policy.enforce.to_string());
     }
-    let (violations, warnings) = (violations(&policy.enforce, pod), warn_and_audit(policy, pod));
+    let violations = violations(&policy.enforce, pod);
+    let warnings = warn_and_audit(policy, pod);
     if violations.is_empty() {
         return Ok(warnings);
     }
@@ -158,8 +159,8 @@ fn matters(new: &Value, old: &Value) -> bool {
             || annotation(&format!("{}{name}", violation::SECCOMP_CONTAINER))
     };
     let lists = ["containers", "initContainers"].iter().any(|list| {
-        let (new, old): (Vec<&Value>, Vec<&Value>) =
-            (items(spec(new), list).collect(), items(spec(old), list).collect());
+        let new: Vec<&Value> = items(spec(new), list).collect();
+        let old: Vec<&Value> = items(spec(old), list).collect();
         new.len() != old.len()
             || new.iter().zip(old).any(|(container, before)| changed(container, Some(before)))
     });

@@ -82,7 +82,8 @@ fn volumes(pod: &Value, _: u32) -> Option<Violation> {
         return None;
     }
     let kinds: BTreeSet<String> = bad.iter().map(|volume| kind(volume)).collect_btree();
-    let (word, uses) = (plural(bad.len(), "volume", "volumes"), plural(bad.len(), "uses", "use"));
+    let word = plural(bad.len(), "volume", "volumes");
+    let uses = plural(bad.len(), "uses", "use");
     let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
     let names = quoted(bad.iter().map(|volume| text(volume, "/name")));
     let kinds = quoted(kinds.iter().map(String::as_str));
@@ -93,7 +94,8 @@ fn non_root(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= 35 && has_own_users(pod) {
         return None;
     }
-    let (field, reason) = ("/runAsNonRoot", "runAsNonRoot != true");
+    let field = "/runAsNonRoot";
+    let reason = "runAsNonRoot != true";
     if let Some(who) = setters(pod, |holder| security(holder, field) == FALSE) {
         return Some(Violation::new(
             reason,

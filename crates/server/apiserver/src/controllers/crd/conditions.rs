@@ -39,7 +39,8 @@ pub struct CrdStatus {
 impl CrdSummary {
     pub fn of(definition: &Value) -> CrdSummary {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (spec, status) = (&definition["spec"], &definition["status"]);
+        let spec = &definition["spec"];
+        let status = &definition["status"];
         let group = text(&spec["group"]);
         let annotation = definition["metadata"]["annotations"][APPROVAL].as_str().map(str::to_owned);
         let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|owner| {
@@ -121,7 +122,8 @@ fn names<'a>(
     let kinds_of = |names: &'a Value| texts(names, &["kind", "listKind"]);
     let requested: BTreeSet<&str> =
         texts(&summary.wanted, &["plural", "singular", "shortNames", "kind", "listKind"]).collect_btree();
-    let (mut resources, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+    let mut resources = BTreeSet::new();
+    let mut kinds = BTreeSet::new();
     for taken in others.map(|other| &other.accepted) {
         resources.extend(resources_of(taken).filter(|name| requested.contains(name)));
         kinds.extend(kinds_of(taken).filter(|name| requested.contains(name)));

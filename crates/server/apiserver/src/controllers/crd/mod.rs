@@ -100,7 +100,8 @@ impl Controller {
                 self.clear(one);
             }
         }
-        let (mut written, mut failed) = (false, None);
+        let mut written = false;
+        let mut failed = None;
         for name in self.crds.open() {
             let verdict = self.crds.desired_status(&name, &now);
             let definition = by_name.get(name.as_str()).and_then(|one| one.value());

@@ -108,7 +108,9 @@ impl Cost {
                 .map(|name| format!("{name}={}", from.get(name).copied().unwrap_or(Quantity::ZERO)));
             shown.collect::<Vec<_>>().join(",")
         };
-        let (requested, before, limited) = (of(&wanted), of(&quota.used), of(&quota.hard));
+        let requested = of(&wanted);
+        let before = of(&quota.used);
+        let limited = of(&quota.hard);
         let name = &quota.name;
         Err(format!("exceeded quota: {name}, requested: {requested}, used: {before}, limited: {limited}"))
     }

@@ -49,7 +49,8 @@ struct ChargedQuota {
 
 /// Whether a write is of a kind that quotas look at.
 fn kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
-    let (call, operation) = (admission.call, admission.operation);
+    let call = admission.call;
+    let operation = admission.operation;
     if call.namespace.is_empty() {
         return None;
     }

@@ -78,11 +78,14 @@ impl Toys {
         let address = listener.local_addr().expect("an address");
         let toys =
             Toys { stored: Arc::default(), events: broadcast::Sender::new(16), requested: Arc::default() };
-        let (own, tasks, shutdown) = (toys.clone(), machine.tasks.clone(), machine.shutdown.clone());
+        let own = toys.clone();
+        let tasks = machine.tasks.clone();
+        let shutdown = machine.shutdown.clone();
         let accepting = async move {
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
-                let (toys, tls) = (own.clone(), tls.clone());
+                let toys = own.clone();
+                let tls = tls.clone();
                 let serving = async move {
                     // Only front proxies are served.
                     let Ok(stream) = tls.accept(stream).await else { return };

@@ -18,7 +18,8 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// A cluster whose audit policy has these rules.
 async fn start(directory: &Path, rules: &str, flags: &[&str]) -> Cluster {
-    let (policy, log) = (directory.join("policy.yaml"), directory.join("audit.log"));
+    let policy = directory.join("policy.yaml");
+    let log = directory.join("audit.log");
     std::fs::write(&policy, format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{rules}]"))
         .expect("written");
     let files =

@@ -17,7 +17,8 @@ async fn start(args: &str) -> (Cluster, tokio::net::TcpSocket) {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let server = format!("http://{}", socket.local_addr().expect("an address"));
-    let (directory, mut args) = (tempfile::tempdir().expect("a directory"), args.to_owned());
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut args = args.to_owned();
     let kubeconfig = json!({"clusters": [{"name": "down", "cluster": {"server": server}}]}).to_string();
     for (name, text) in [("$DOWN", kubeconfig.as_str()), ("$POLICY", POLICY)] {
         let path = directory.path().join(&name[1..]);

@@ -168,7 +168,8 @@ async fn a_flood_fills_its_own_queues_and_another_user_overtakes_it() {
 async fn stalled_uploads_hold_no_seat_and_complete_later() {
     let cluster = Cluster::new().await;
     let token = cluster.token_of_editor().await;
-    let (mut senders, mut uploads) = (Vec::new(), JoinSet::new());
+    let mut senders = Vec::new();
+    let mut uploads = JoinSet::new();
     // More than the seats and the queues of one flow hold at a time.
     for _ in 0..500 {
         sleep(Duration::from_millis(1)).await;

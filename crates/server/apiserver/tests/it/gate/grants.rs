@@ -299,7 +299,8 @@ async fn secrets_that_an_account_does_not_list_stay_out_of_its_pods() {
 #[tokio::test]
 async fn policies_take_only_parameters_that_their_author_may_read() {
     const API: &str = "/apis/admissionregistration.k8s.io/v1";
-    let (cluster, ann) = (Cluster::new().await, user("ann"));
+    let cluster = Cluster::new().await;
+    let ann = user("ann");
     let mut author = object("ClusterRole", "author");
     author["rules"] = json!([
         {"verbs": ["*"], "apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"]},

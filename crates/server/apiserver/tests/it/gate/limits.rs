@@ -14,7 +14,8 @@ const NAMESPACE: &str = "/api/v1/namespaces/default";
 
 #[tokio::test(start_paused = true)]
 async fn a_namespace_with_limits() {
-    let (cluster, admin) = (Cluster::new().await, admin());
+    let cluster = Cluster::new().await;
+    let admin = admin();
     cluster.account("default").await;
     let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [
         {"type": "Container", "default": {"cpu": "200m"}, "defaultRequest": {"cpu": "100m"}, "max": {"cpu": "1"}}]}});

@@ -115,7 +115,8 @@ async fn a_node_reads_what_its_pods_refer_to() {
             "volumes": [{"name": "v", "secret": {"secretName": secret}}, {"name": "w", "configMap": {"name": "m"}},
                 {"name": "x", "projected": {"sources": [{"serviceAccountToken": {"audience": "vault", "path": "t"}}]}}]})
     };
-    let (a, ns) = (node("a"), "/api/v1/namespaces/default");
+    let a = node("a");
+    let ns = "/api/v1/namespaces/default";
     let message = cluster.refused(&a, 403, "GET", &format!("{ns}/secrets/s"), None).await;
     assert!(message.ends_with("no relationship found between node 'a' and this object"), "{message}");
     cluster.pod("p", "a", uses("s")).await;

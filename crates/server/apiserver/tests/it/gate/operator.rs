@@ -163,7 +163,8 @@ async fn refused(api: &Api<DynamicObject>, name: &str, patch: Value) -> String {
 /// Runs the operator until it is stopped, and returns its errors.
 fn operate(machine: &Machine, stop: CancellationToken) -> impl Future<Output = Vec<String>> + use<> {
     let own = client(machine, "astronomer", "operators");
-    let (moons, charts) = (Api::all_with(own.clone(), &resource("v2")), Api::namespaced(own, "default"));
+    let moons = Api::all_with(own.clone(), &resource("v2"));
+    let charts = Api::namespaced(own, "default");
     let context = Arc::new(Astronomer { moons: moons.clone(), charts: charts.clone() });
     let controller = Controller::new_with(moons, watcher::Config::default(), resource("v2"))
         .owns(charts, watcher::Config::default())
@@ -174,13 +175,15 @@ fn operate(machine: &Machine, stop: CancellationToken) -> impl Future<Output = V
 
 #[tokio::test]
 async fn an_operator_on_kube_rs_converges() {
-    let (machine, receiver) = (Machine::start(local()).await, Receiver::start().await);
+    let machine = Machine::start(local()).await;
+    let receiver = Receiver::start().await;
     install(&machine, &receiver).await;
     let stop = CancellationToken::new();
     let running = machine.tasks.spawn(operate(&machine, stop.clone()));
     let user = client(&machine, "user", "system:masters");
     let of = |version: &str| Api::<DynamicObject>::all_with(user.clone(), &resource(version));
-    let (v1, v2) = (of("v1"), of("v2"));
+    let v1 = of("v1");
+    let v2 = of("v2");
     let moon = |version: &str, name: &str, field: &str, size: i64| {
         let mut moon = DynamicObject::new(name, &resource(version));
         moon.data = json!({field: size, "note": "first"});

@@ -52,19 +52,24 @@ impl Backend {
         let requested: Arc<Mutex<Vec<String>>> = Arc::default();
         let (lines, receiver) = mpsc::channel(1);
         let receiver = Arc::new(Mutex::new(Some(receiver)));
-        let (notes, tasks, shutdown) = (requested.clone(), machine.tasks.clone(), machine.shutdown.clone());
+        let notes = requested.clone();
+        let tasks = machine.tasks.clone();
+        let shutdown = machine.shutdown.clone();
         let tls = secured.then(acceptor);
         let accepting = async move {
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
-                let (notes, receiver, tls) = (notes.clone(), receiver.clone(), tls.clone());
+                let notes = notes.clone();
+                let receiver = receiver.clone();
+                let tls = tls.clone();
                 let serving = async move {
                     let stream: Box<dyn Both> = match tls {
                         Some(tls) => Box::new(tls.accept(stream).await.expect("TLS")),
                         None => Box::new(stream),
                     };
                     let service = service_fn(move |request| {
-                        let (notes, receiver) = (notes.clone(), receiver.clone());
+                        let notes = notes.clone();
+                        let receiver = receiver.clone();
                         async move { Ok::<_, Infallible>(reply(request, &notes, &receiver).await) }
                     });
                     let connection = hyper::server::conn::http1::Builder::new();
@@ -175,12 +180,15 @@ impl NodeEnd {
         let response = sender.send_request(request).await.expect("a response");
         assert_eq!(response.status(), 101);
         let upgraded = hyper::upgrade::on(response).await.expect("a tunnel");
-        let (notes, tasks, shutdown) = (dialed.clone(), machine.tasks.clone(), machine.shutdown.clone());
+        let notes = dialed.clone();
+        let tasks = machine.tasks.clone();
+        let shutdown = machine.shutdown.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             let target = request.uri().authority().expect("a target").to_string();
             let way = ways.get(&target).copied();
             notes.lock().expect("notes").push(target);
-            let (tasks, shutdown) = (tasks.clone(), shutdown.clone());
+            let tasks = tasks.clone();
+            let shutdown = shutdown.clone();
             async move {
                 let upgrade = request.extensions_mut().remove::<OnUpgrade>().expect("a stream");
                 let stream = match way {
@@ -494,7 +502,8 @@ async fn a_response_is_streamed_until_the_client_leaves() {
 #[tokio::test]
 async fn services_are_proxied_only_to_their_ready_pods() {
     let machine = Machine::start(local()).await;
-    let (backend, secured) = (Backend::start(&machine, false).await, Backend::start(&machine, true).await);
+    let backend = Backend::start(&machine, false).await;
+    let secured = Backend::start(&machine, true).await;
     let ways = [("10.42.7.7:8080", backend.address), ("10.42.7.7:8443", secured.address)];
     let node = NodeEnd::open(&machine, &ways).await;
     pod(&machine, "web", POD).await;

@@ -60,7 +60,8 @@ impl Machine {
             .await;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let shutdown = CancellationToken::new();
         let tls = apiserver::tls::Tls::from_pki(&cluster.pki).expect("TLS");
         tasks.spawn(serve::listen(cluster.server.clone(), listener, tls, shutdown.clone()));
         let machine = Machine { cluster, kubelet, url, tasks, shutdown };

@@ -28,7 +28,8 @@ async fn requests_get_upstreams_warnings() {
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .peekable();
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut count = 0;
     while let Some(line) = lines.next() {
         let words: Vec<&str> = line.splitn(3, ' ').collect();
         let expected: Vec<&str> =

@@ -42,7 +42,8 @@ fn nested(key: &str, depth: usize) -> Value {
 async fn custom_objects_are_refused_or_deletable() {
     let fixture = Fixture::new().await;
     define_things(&fixture).await;
-    let (path, mut codes) = (format!("{THINGS}/a"), Vec::new());
+    let path = format!("{THINGS}/a");
+    let mut codes = Vec::new();
     for spec in
         [json!({"finalizers": ["data"]})].into_iter().chain((118..130).map(|depth| nested("a", depth)))
     {
@@ -59,7 +60,8 @@ async fn custom_objects_are_refused_or_deletable() {
 async fn an_object_that_an_older_version_stored_too_deep_is_deleted_with_its_finalizers() {
     let fixture = Fixture::new().await;
     define_things(&fixture).await;
-    let (path, mut object) = (format!("{THINGS}/a"), thing(nested("a", 125)));
+    let path = format!("{THINGS}/a");
+    let mut object = thing(nested("a", 125));
     object["metadata"]["finalizers"] = json!(["example.com/keep"]);
     object["metadata"]["managedFields"] = json!([{"manager": "m", "operation": "Update", "apiVersion": "example.com/v1",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": nested("f:a", 125)}}]);
@@ -134,7 +136,8 @@ async fn nested_schemas_of_a_crd_are_type_checked() {
 async fn a_crd_whose_status_contradicts_its_spec_can_be_deleted() {
     let fixture = Fixture::new().await;
     define_things(&fixture).await;
-    let (path, patch) = (format!("{CRDS}/things.example.com"), json!({"status": {"storedVersions": ["v9"]}}));
+    let path = format!("{CRDS}/things.example.com");
+    let patch = json!({"status": {"storedVersions": ["v9"]}});
     assert_eq!(fixture.send_as("PATCH", &format!("{path}/status"), MERGE, patch.to_string()).await.0, 200);
     let mut events = fixture.watch(&format!("{CRDS}?watch=1")).await;
     fixture.must("DELETE", &path, None).await;

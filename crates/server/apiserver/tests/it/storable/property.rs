@@ -116,7 +116,8 @@ impl Subject<'_> {
     }
 
     fn mutated(&self, mut object: Value, subresource: &str) -> Value {
-        let (generator, schema) = (self.generator, self.resource.schema.view());
+        let generator = self.generator;
+        let schema = self.resource.schema.view();
         meta::metadata_mut(&mut object).remove("managedFields");
         let field = if matches!(subresource, "status" | "approval") {
             "status"
@@ -167,7 +168,8 @@ impl Subject<'_> {
 
     /// Deletes the object, and removes its finalizers as their controllers would.
     async fn delete(&self) {
-        let (fixture, path) = (self.fixture, self.path());
+        let fixture = self.fixture;
+        let path = self.path();
         fixture.must("DELETE", &format!("{path}?gracePeriodSeconds=0"), None).await;
         let (_, response) = fixture
             .send_as("PATCH", &path, MERGE, json!({"metadata": {"finalizers": null}}).to_string())
@@ -191,7 +193,8 @@ impl Subject<'_> {
         for subresource in [""].into_iter().chain(self.subresources()) {
             self.fixture.must("POST", &self.collection(), Some(self.example)).await;
             let path = format!("{}/{subresource}", self.path());
-            let (mut sent, mut accepted) = (0, false);
+            let mut sent = 0;
+            let mut accepted = false;
             while sent < WRITES_PER_ENDPOINT || !accepted {
                 assert!(sent < 1000, "{path} accepts no write");
                 let mut body = self.fixture.must("GET", &self.path(), None).await;
@@ -214,7 +217,8 @@ async fn whatever_is_stored_decodes_and_can_be_deleted() {
     let examples = examples();
     for seed in 0..seeds {
         println!("seed {seed}");
-        let (fixture, generator) = (&Fixture::new().await, &Generator(Entropy::seeded(seed)));
+        let fixture = &Fixture::new().await;
+        let generator = &Generator(Entropy::seeded(seed));
         define_things(fixture).await;
         let catalog = fixture.server.catalog();
         for resource in catalog.all().filter(|resource| resource.storage == Storage::Stored) {

@@ -31,7 +31,8 @@ fn moon(name: &str, diameter: i64) -> Value {
 }
 
 async fn place() -> (Fixture, Receiver) {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     fixture.must("POST", DEFINITIONS, Some(&moons(&receiver, "convert"))).await;
     fixture.must("POST", V2, Some(&moon("io", 40))).await;
     (fixture, receiver)
@@ -273,7 +274,8 @@ async fn admission_sees_the_version_that_it_matches() {
 
 #[tokio::test]
 async fn field_selectors_apply_to_the_requested_version() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let mut definition = moons(&receiver, "convert");
     definition["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": ".radius"}]);
     definition["spec"]["versions"][1]["selectableFields"] = json!([{"jsonPath": ".diameter"}]);
@@ -323,7 +325,8 @@ async fn the_params_of_a_policy_are_in_the_version_of_its_param_kind() {
 
 #[tokio::test]
 async fn a_failed_conversion_denies_only_for_admission_that_applies() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     fixture.must("POST", DEFINITIONS, Some(&moons(&receiver, "refuse"))).await;
     let rules = json!([{"operations": ["CREATE"], "apiGroups": ["example.org"], "apiVersions": ["v2"], "resources": ["moons"]}]);
     let spec = json!({"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "true"}]});

@@ -8,7 +8,8 @@ use crate::fixture::{Fixture, read};
 
 #[tokio::test]
 async fn rules_selectors_and_conditions() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let namespace = json!({"metadata": {"name": "red", "labels": {"color": "red"}}});
     fixture.must("POST", "/api/v1/namespaces", Some(&namespace)).await;
     let mut hooks = Vec::new();
@@ -66,7 +67,8 @@ async fn rules_selectors_and_conditions() {
 
 #[tokio::test]
 async fn failure_policy_applies_to_match_conditions() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let failing = |policy: &str| {
         let mut hook = receiver.hook("failing", "failing", creation("configmaps"));
         hook["matchConditions"] = json!([{"name": "c", "expression": "object.spec.x == 1"}]);
@@ -92,7 +94,8 @@ fn with_scope(scope: &str) -> Value {
 
 #[tokio::test]
 async fn subresources_are_shown_as_what_they_are() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"replicas": 1, "selector": {"matchLabels": {"a": "b"}},
         "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}}}});
     let path = "/apis/apps/v1/namespaces/default/deployments";
@@ -136,7 +139,8 @@ async fn subresources_are_shown_as_what_they_are() {
 
 #[tokio::test]
 async fn object_selectors_find_no_labels_on_a_scale_and_never_select_a_connection() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let controllers = "/api/v1/namespaces/default/replicationcontrollers";
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("p")["spec"]});
     let controller = json!({"metadata": {"name": "r", "labels": {"a": "b"}}, "spec": {"template": template}});
@@ -162,7 +166,8 @@ async fn object_selectors_find_no_labels_on_a_scale_and_never_select_a_connectio
 
 #[tokio::test]
 async fn a_token_request_is_admitted_with_its_defaults() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = fixture.must("POST", accounts, Some(&json!({"metadata": {"name": "a"}}))).await;
     configure(
@@ -183,7 +188,8 @@ async fn a_token_request_is_admitted_with_its_defaults() {
 
 #[tokio::test]
 async fn other_forms_of_the_same_object() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let old = json!([{"operations": ["CREATE"], "apiGroups": ["autoscaling"], "apiVersions": ["v1"],
         "resources": ["horizontalpodautoscalers"]}]);
     let mut exact = receiver.hook("exact", "exact", old.clone());
@@ -210,7 +216,8 @@ async fn other_forms_of_the_same_object() {
 
 #[tokio::test]
 async fn webhook_configurations_are_exempt() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let hook = receiver.hook("deny", "deny", rule(&["*"], "*/*"));
     configure(&fixture, "Validating", "v", std::slice::from_ref(&hook)).await;
     configure(&fixture, "Mutating", "m", &[hook]).await;
@@ -225,7 +232,8 @@ async fn webhook_configurations_are_exempt() {
 
 #[tokio::test]
 async fn a_namespace_is_selected_by_its_own_labels() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let mut hook = receiver.hook("allow", "allow", rule(&["*"], "namespaces"));
     hook["namespaceSelector"] = json!({"matchLabels": {"color": "red"}});
     configure(&fixture, "Validating", "v", &[hook]).await;

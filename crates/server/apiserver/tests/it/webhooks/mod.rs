@@ -55,7 +55,8 @@ async fn send(fixture: &Fixture, method: &str, path: &str, body: &Value) -> (u16
 
 #[tokio::test]
 async fn webhooks_mutate_objects_but_not_system_fields() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     configure(&fixture, "Mutating", "b", &[receiver.hook("label", "label", creation("pods"))]).await;
     configure(&fixture, "Mutating", "a", &[receiver.hook("sidecar", "sidecar", creation("pods"))]).await;
     let mut generated = pod("");
@@ -86,7 +87,8 @@ async fn webhooks_mutate_objects_but_not_system_fields() {
 
 #[tokio::test]
 async fn updates_patches_and_deletions_include_the_old_object() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     fixture.must("POST", MAPS, Some(&map("m"))).await;
     let all = rule(&["*"], "configmaps");
     configure(&fixture, "Mutating", "m", &[receiver.hook("count", "count", all.clone())]).await;
@@ -133,7 +135,8 @@ fn patch(path: &str, body: &'static str) -> http::Request<bytes::Bytes> {
 
 #[tokio::test]
 async fn refusals_and_warnings_reach_the_client() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let hooks = [
         receiver.hook("warn", "warn", creation("*")),
         receiver.hook("annotate", "annotate", creation("*")),
@@ -238,7 +241,8 @@ async fn a_validating_webhook_that_does_not_respond_fails_the_request() {
 
 #[tokio::test]
 async fn failure_policy_ignore_admits_the_request() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let closed = closed_port().await;
     let hooks: Vec<Value> = FAILURES
         .iter()
@@ -285,7 +289,8 @@ async fn invalid_patches_fail_the_request_under_any_failure_policy() {
 
 #[tokio::test]
 async fn the_failure_policy_applies_to_a_patch_that_is_no_list() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let mut hook = receiver.hook("w", "no-patch", creation("configmaps"));
     hook["failurePolicy"] = "Ignore".into();
     configure(&fixture, "Mutating", "ignored", std::slice::from_ref(&hook)).await;
@@ -300,7 +305,8 @@ async fn the_failure_policy_applies_to_a_patch_that_is_no_list() {
 
 #[tokio::test]
 async fn webhooks_are_reinvoked_if_needed() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let again = |name: &str, path: &str| {
         let mut hook = receiver.hook(name, path, creation("configmaps"));
         hook["reinvocationPolicy"] = "IfNeeded".into();
@@ -321,7 +327,8 @@ async fn webhooks_are_reinvoked_if_needed() {
 
 #[tokio::test]
 async fn webhooks_see_dry_run() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let mut hook = receiver.hook("label", "label", creation("configmaps"));
     hook["sideEffects"] = "NoneOnDryRun".into();
     configure(&fixture, "Mutating", "m", &[hook]).await;
@@ -337,7 +344,8 @@ async fn webhooks_see_dry_run() {
 
 #[tokio::test]
 async fn a_webhook_of_a_service_without_endpoints() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let mut hook = receiver.hook("s", "", creation("configmaps"));
     hook["clientConfig"] = json!({"service": {"namespace": "default", "name": "hooks", "path": "/p"}});
     configure(&fixture, "Validating", "v", &[hook]).await;

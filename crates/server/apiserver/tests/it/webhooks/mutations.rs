@@ -184,7 +184,8 @@ async fn parameters_are_found_one_by_one() {
 
 #[tokio::test]
 async fn policies_run_before_webhooks_and_are_reinvoked() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     configure(&fixture, "Mutating", "m", &[receiver.hook("count", "count", creation("configmaps"))]).await;
     let count = |key: &str| {
         let value = format!("(has(object.data.{key}) ? object.data.{key} : '') + 'x'");

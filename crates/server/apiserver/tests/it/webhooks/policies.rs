@@ -10,7 +10,8 @@ use crate::fixture::{Fixture, read};
 /// Stores an object of the group, and waits until it takes effect.
 pub(super) async fn store(fixture: &Fixture, plural: &str, object: &Value) {
     let made = fixture.must("POST", &format!("{GROUP}/{plural}"), Some(object)).await;
-    let (name, revision) = (&made["metadata"]["name"], &made["metadata"]["resourceVersion"]);
+    let name = &made["metadata"]["name"];
+    let revision = &made["metadata"]["resourceVersion"];
     let text = |value: &Value| value.as_str().expect("text").to_owned();
     let path = format!("{GROUP}/{plural}/{}?resourceVersion={}", text(name), text(revision));
     fixture.must("GET", &path, None).await;
@@ -223,7 +224,8 @@ async fn policies_protect_webhook_configurations() {
 
 #[tokio::test]
 async fn policies_do_not_apply_to_reviews() {
-    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let fixture = Fixture::new().await;
+    let receiver = Receiver::start().await;
     let never = json!({"validations": [{"expression": "false"}], "matchConstraints": {"resourceRules": rule(&["*"], "*/*")}});
     configure(&fixture, "Validating", "v", &[receiver.hook("see", "allow", rule(&["*"], "*/*"))]).await;
     policy(&fixture, "never", never, json!({})).await;

@@ -53,7 +53,8 @@ impl Receiver {
             let mut connections = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
-                let (acceptor, notes) = (acceptor.clone(), notes.clone());
+                let acceptor = acceptor.clone();
+                let notes = notes.clone();
                 connections.spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     let service = service_fn(|request| reply(request, notes.clone()));

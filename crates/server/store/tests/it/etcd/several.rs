@@ -11,8 +11,10 @@ use crate::support::put;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_writes_another_reads_and_watches() {
     let etcd = Etcd::start(1).await;
-    let (a, b) = (EtcdStore::open(etcd.options("ours")), EtcdStore::open(etcd.options("ours")));
-    let (a, b) = (a.await.expect("opened"), b.await.expect("opened"));
+    let a = EtcdStore::open(etcd.options("ours"));
+    let b = EtcdStore::open(etcd.options("ours"));
+    let a = a.await.expect("opened");
+    let b = b.await.expect("opened");
     let mut watch = b.watch("/w/", b.current_revision()).await.expect("watched");
     for number in 0..20 {
         let revision = put(&a, "/w/key", format!("{number}")).await.expect("put");

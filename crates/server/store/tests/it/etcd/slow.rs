@@ -24,8 +24,10 @@ impl Relay {
     async fn to(endpoint: &str) -> Relay {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let own = format!("https://{}", listener.local_addr().expect("an address"));
-        let (member, delay) = (endpoint.replace("https://", ""), Arc::new(AtomicU64::new(0)));
-        let (delay_millis, mut accepting) = (delay.clone(), JoinSet::new());
+        let member = endpoint.replace("https://", "");
+        let delay = Arc::new(AtomicU64::new(0));
+        let delay_millis = delay.clone();
+        let mut accepting = JoinSet::new();
         accepting.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
@@ -42,8 +44,8 @@ impl Relay {
 }
 
 async fn forward(mut client: TcpStream, mut server: TcpStream, delay: Arc<AtomicU64>) {
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-        (client.split(), server.split());
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
     let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
     let receiving = async {
         let mut buffer = vec![0; 64 << 10];

@@ -26,7 +26,8 @@ async fn are_separate(one: &EtcdStore, two: &EtcdStore) {
     assert_eq!(keys(one, "").await, [KEY, "/skiff/cluster", "/skiff/encryption", "/skiff/outcome"]);
     let newest = one.newest_revision().await.expect("read");
     assert!(newest > revision);
-    let (mut reached, mut events) = (0, Vec::new());
+    let mut reached = 0;
+    let mut events = Vec::new();
     while reached < newest {
         let batch = watch.next_batch().await.expect("open").expect("not compacted");
         events.extend(batch.events.into_iter().map(|event| (event.key.to_string(), event.revision)));
@@ -43,7 +44,8 @@ async fn prefixes_and_users_separate_clusters() {
     let etcd = Etcd::start_with(1, &["--bcrypt-cost=4"]).await;
     let anonymous = |name: &str| EtcdOptions { prefix: format!("/{name}"), ..etcd.options(name) };
     let open = async |options: EtcdOptions| EtcdStore::open(options).await.expect("opened");
-    let (one, two) = (open(anonymous("one")).await, open(anonymous("two")).await);
+    let one = open(anonymous("one")).await;
+    let two = open(anonymous("two")).await;
     are_separate(&one, &two).await;
     put(&one, "/registry/minions/n", "node").await.expect("put");
     assert_eq!(etcd.etcdctl("get /one/minions/n --print-value-only"), "node\n");
@@ -64,7 +66,8 @@ async fn prefixes_and_users_separate_clusters() {
     }
     etcd.etcdctl("user add root:root");
     etcd.etcdctl("auth enable");
-    let (one, two) = (open(options("one")).await, open(options("two")).await);
+    let one = open(options("one")).await;
+    let two = open(options("two")).await;
     are_separate(&one, &two).await;
 
     // A new password invalidates the token, as its expiry does.

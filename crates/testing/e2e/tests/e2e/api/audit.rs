@@ -47,7 +47,8 @@ fn events_equal_those_of_the_stock_server_and_spans_reach_a_collector() {
     }
     let Some(cluster) = Cluster::machine("audit", Form::Components) else { return };
     cluster.prepare();
-    let (kubeconfig, state) = (cluster.kubeconfig(), cluster.state().display());
+    let kubeconfig = cluster.kubeconfig();
+    let state = cluster.state().display();
     let certificates = kubeconfig.parent().expect("a directory").display();
     let webhook = WEBHOOK.replace("CA_FILE", &format!("{certificates}/ca.crt"));
     for (name, text) in [("policy.yaml", POLICY), ("webhook.yaml", &webhook), ("tracing.yaml", TRACING)] {

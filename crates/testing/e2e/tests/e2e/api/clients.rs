@@ -23,7 +23,8 @@ pub fn official_clients_do_their_work(cluster: &Cluster) {
 fn helm(cluster: &Cluster) {
     let home = cluster.state().join("helm");
     let try_helm = |arguments: &str| {
-        let (home, kubeconfig) = (home.display(), cluster.kubeconfig());
+        let home = home.display();
+        let kubeconfig = cluster.kubeconfig();
         let environment = format!("HELM_CACHE_HOME={home} HELM_CONFIG_HOME={home} HELM_DATA_HOME={home}");
         cluster.try_inside(&format!(
             "{environment} out/bin/helm --kubeconfig {} {arguments}",

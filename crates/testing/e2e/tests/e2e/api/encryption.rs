@@ -42,8 +42,8 @@ fn start_plugin(socket: &Path) -> tokio::runtime::Runtime {
     let service = grpc::Service::default()
         .unary(STATUS, move |(): ()| std::future::ready(Ok(status.clone())))
         .unary(ENCRYPT, move |request: EncryptRequest| {
-            let (ciphertext, annotations) =
-                (masked(&request.plaintext, 0x5a), [(ANNOTATION.into(), vec![0x5a])].into());
+            let ciphertext = masked(&request.plaintext, 0x5a);
+            let annotations = [(ANNOTATION.into(), vec![0x5a])].into();
             std::future::ready(Ok(EncryptResponse { ciphertext, key_id: "first".into(), annotations }))
         })
         .unary(DECRYPT, move |request: DecryptRequest| {
@@ -74,7 +74,8 @@ fn configure(cluster: &Cluster, rules: &[(&str, String)]) -> String {
     let rule = |(resources, providers): &(&str, String)| {
         format!("- {{resources: ['{resources}'], providers: [{providers}]}}\n")
     };
-    let (path, text) = (cluster.state().join("encryption.yaml"), rules.iter().map(rule).collect::<String>());
+    let path = cluster.state().join("encryption.yaml");
+    let text = rules.iter().map(rule).collect::<String>();
     host::files::write_atomic(&path, format!("{HEADER}{text}").as_bytes(), 0o600).expect("written");
     format!("encryption-provider-config={}", path.display())
 }
@@ -143,7 +144,8 @@ fn an_encrypted_stock_etcd_is_shared_and_outlasts_its_plugin_and_ca() {
 
     // A start without the plugin, and with a second CA in front of the cluster's.
     drop(plugin);
-    let (ca, state) = (cluster.authority().display().to_string(), cluster.state().display());
+    let ca = cluster.authority().display().to_string();
+    let state = cluster.state().display();
     cluster.inside(&format!(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=second -keyout {state}/second.key \
          -out {state}/second.crt 2>/dev/null && cat {state}/second.crt {ca} >{state}/both.crt && mv {state}/both.crt {ca}"
@@ -188,7 +190,8 @@ fn both_read_what_the_other_writes(cluster: &Cluster) {
 #[test]
 fn the_embedded_store_changes_its_own_key_and_gains_providers() {
     let Some(cluster) = Cluster::machine("own-key", Form::Server) else { return };
-    let (skiff, data) = (binary().display().to_string(), cluster.data().display().to_string());
+    let skiff = binary().display().to_string();
+    let data = cluster.data().display().to_string();
     let arguments = format!("{} --disable-agent", cluster.server_arguments());
     let start = |more: &str| {
         cluster.start_skiff("server.log", &format!("{arguments} {more}"));

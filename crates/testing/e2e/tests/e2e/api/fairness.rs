@@ -65,8 +65,8 @@ fn the_defaults_seats_and_reports_are_those_of_stock() {
         kubectl(&cluster, kubeconfig, "get --raw /version --as ann");
     }
     assert_eq!(objects(&cluster, &ours), objects(&cluster, &stock));
-    let ([families, limits], [stock_families, stock_limits]) =
-        (metrics(&cluster, &ours), metrics(&cluster, &stock));
+    let [families, limits] = metrics(&cluster, &ours);
+    let [stock_families, stock_limits] = metrics(&cluster, &stock);
     assert_eq!(stock_families.difference(&families).collect::<Vec<_>>(), [""; 0]);
     assert_eq!((limits.len(), &limits), (24, &stock_limits));
     for table in ["dump_priority_levels", "dump_queues", "dump_requests?includeRequestDetails=1"] {

@@ -20,7 +20,8 @@ fn start(cluster: &Cluster) {
 }
 
 fn history(cluster: &Cluster, arguments: &str) -> Result<String, String> {
-    let (program, kubeconfig) = (binary(), cluster.kubeconfig());
+    let program = binary();
+    let kubeconfig = cluster.kubeconfig();
     cluster.try_inside(&format!(
         "KUBECONFIG={} {} history -n shop {arguments}",
         kubeconfig.display(),

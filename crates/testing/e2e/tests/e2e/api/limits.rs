@@ -69,7 +69,8 @@ fn create(cluster: &Cluster, object: &Value) -> Result<String, String> {
 #[test]
 fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
     let Some(cluster) = Cluster::start("limits", Form::Server) else { return };
-    let (namespace, name) = (long(63, 0), long(253, 0));
+    let namespace = long(63, 0);
+    let name = long(253, 0);
     cluster.kubectl(&format!("create namespace {namespace}"));
     for (field, value, why) in [
         ("/metadata/name", json!(long(254, 0)), "must be no more than 253 bytes"),

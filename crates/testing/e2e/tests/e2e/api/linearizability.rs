@@ -122,7 +122,8 @@ impl Recorder {
             #[allow(clippy::zombie_processes, reason = "violation() waits for it")]
             let mut child =
                 command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python3 starts");
-            let (output, operations) = (child.stdout.take().expect("a pipe"), recorder.operations.clone());
+            let output = child.stdout.take().expect("a pipe");
+            let operations = recorder.operations.clone();
             let reading = std::thread::spawn(move || {
                 for line in BufReader::new(output).lines() {
                     let operation = serde_json::from_str(&line.expect("text")).expect("an operation");
@@ -176,8 +177,8 @@ impl Recorder {
 }
 
 fn record(cluster: &Cluster, planted: &str) -> Recorder {
-    let (program, certificate) =
-        ("crates/testing/e2e/tests/e2e/api/linearizability.py", cluster.data().join("server/tls/admin.pem"));
+    let program = "crates/testing/e2e/tests/e2e/api/linearizability.py";
+    let certificate = cluster.data().join("server/tls/admin.pem");
     Recorder::start([
         cluster.command(&format!("exec python3 {program} {} 8 1 {planted}", certificate.display()))
     ])
@@ -206,9 +207,10 @@ fn the_embedded_store_is_linearizable_and_planted_bugs_are_caught() {
     clear();
 
     // The store returns to an earlier state.
-    let (recorder, data) = (record(&cluster, ""), cluster.data());
-    let (store, copy) =
-        (data.join("server/db").display().to_string(), data.join("copy").display().to_string());
+    let recorder = record(&cluster, "");
+    let data = cluster.data();
+    let store = data.join("server/db").display().to_string();
+    let copy = data.join("copy").display().to_string();
     restart(&cluster, &format!("cp -a {store} {copy}"));
     recorder.wait_for(9, |operation| operation.key.starts_with("once-") && operation.result == Outcome::Ok);
     restart(&cluster, &format!("rm -r {store} && mv {copy} {store}"));

@@ -9,7 +9,8 @@ fn install(cluster: &Cluster, what: &str, rules: &[&str]) {
     let test_binary = std::env::current_exe().expect("the path of this test");
     let program = test_binary.with_file_name("../examples/extensions");
     assert!(program.exists(), "{} is not there (cargo build --examples)", program.display());
-    let (program, rules) = (program.display(), rules.join(", "));
+    let program = program.display();
+    let rules = rules.join(", ");
     cluster.apply(&format!(
         r#"
 {{apiVersion: v1, kind: Namespace, metadata: {{name: {what}}}}}
@@ -230,7 +231,8 @@ fn knows_the_caller(cluster: &Cluster) {
 
 fn reports_what_happens(cluster: &Cluster) {
     let seen = cluster.state().join("notes.txt");
-    let (seen, kubeconfig) = (seen.display(), cluster.kubeconfig());
+    let seen = seen.display();
+    let kubeconfig = cluster.kubeconfig();
     cluster.inside(&format!(
         "setsid out/bin/kubectl --kubeconfig {} get notes --watch --output-watch-events --no-headers </dev/null >{seen} 2>&1 &",
         kubeconfig.display()

@@ -31,7 +31,8 @@ const PROTOCOLS: [&str; 2] =
 
 /// Runs kubectl with its outputs in files, and returns them with its exit code.
 fn run(cluster: &Cluster, way: &str, before: &str, arguments: &str) -> (String, String, String) {
-    let (kubeconfig, directory) = (cluster.kubeconfig(), cluster.state().to_owned());
+    let kubeconfig = cluster.kubeconfig();
+    let directory = cluster.state().to_owned();
     let directory = directory.display();
     let line = format!(
         "{before} {way} timeout 60 out/bin/kubectl --kubeconfig {} {arguments} >{directory}/said 2>{directory}/complained; echo $?",
@@ -147,7 +148,8 @@ fn many(cluster: &Cluster) {
     let count = |line: &str| cluster.inside(line).trim().parse::<i64>().expect("a number");
     let files = || count("for process in $(pgrep 'skiff|containerd'); do ls /proc/$process/fd; done | wc -l");
     let processes = || count("ls -d /proc/[0-9]* | wc -l");
-    let (files_before, processes_before) = (files(), processes());
+    let files_before = files();
+    let processes_before = processes();
     let kubectl = format!("out/bin/kubectl --kubeconfig {}", cluster.kubeconfig().display());
     let many = times(MANY, SOAK);
     let stdout = cluster.inside(&format!(

@@ -156,7 +156,8 @@ fn certificates_are_renewed_while_the_node_runs() {
     until(60, "there are three certificates, and the kubelet serves with one", || {
         read().iter().all(|text| !text.is_empty()) && served().is_ok()
     });
-    let (first, first_served) = (read(), served());
+    let first = read();
+    let first_served = served();
     let kept = cluster.state().join("first.pem");
     std::fs::write(&kept, &first[0]).expect("written");
     until(90, "each is another", || read().iter().zip(&first).all(|(new, old)| new != old));

@@ -20,7 +20,8 @@ pub struct Moto<'a> {
 
 /// The texts of all elements of a name.
 pub fn values(response: &str, element: &str) -> Vec<String> {
-    let (open, close) = (format!("<{element}>"), format!("</{element}>"));
+    let open = format!("<{element}>");
+    let close = format!("</{element}>");
     let parts = response.split(&open).skip(1);
     parts.filter_map(|part| part.split(&close).next()).map(str::to_owned).collect()
 }

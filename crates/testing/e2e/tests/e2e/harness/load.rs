@@ -78,7 +78,8 @@ impl<'a> Load<'a> {
     pub fn end(self) {
         let seconds = self.began.elapsed().as_secs();
         (self.interrupt)("exec pkill --signal INT --exact wrk");
-        let (mut succeeded, mut reported) = (0, String::new());
+        let mut succeeded = 0;
+        let mut reported = String::new();
         for process in self.processes {
             let output = cluster::text(process.wait_with_output().expect("it ends")).expect("wrk");
             let line = output.lines().find_map(|line| line.strip_prefix("requests: "));

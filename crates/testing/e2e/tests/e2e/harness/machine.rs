@@ -297,8 +297,8 @@ impl Cluster {
     }
 
     fn certify(&self, what: &str) {
-        let (script, directory) =
-            ("crates/testing/e2e/tests/e2e/harness/certificates.sh", self.certificates());
+        let script = "crates/testing/e2e/tests/e2e/harness/certificates.sh";
+        let directory = self.certificates();
         self.inside(&format!("sh {script} {} {what}", directory.display()));
     }
 

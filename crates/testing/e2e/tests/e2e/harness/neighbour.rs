@@ -63,7 +63,8 @@ impl<'a> Neighbour<'a> {
 
     /// Boots it and runs this shell line, which must have no quotes and must not end in a foreground command.
     pub fn switch_on(&self, script: &str) {
-        let (name, log) = (self.name, self.data().join("log"));
+        let name = self.name;
+        let log = self.data().join("log");
         let log = log.display();
         // (`ip netns exec` would hide the cgroups.)
         self.cluster.inside(&format!(

@@ -50,7 +50,8 @@ fn fetch(place: &str) -> String {
 
 /// The `skiff cluster` command prefix for one cluster.
 fn skiff(laptop: &Cluster, cluster: &str) -> String {
-    let (root, name) = (laptop.state().join("clusters"), format!("{}-{cluster}", laptop.name()));
+    let root = laptop.state().join("clusters");
+    let name = format!("{}-{cluster}", laptop.name());
     format!("SKIFF_CLUSTERS={} {} cluster --name {name}", root.display(), binary().display())
 }
 

@@ -64,7 +64,9 @@ fn policies_are_enforced_explained_and_can_be_disabled() {
     assert!(!cluster.inside("nft list tables").contains(TABLE));
     let second = Neighbour::connect(&cluster, "second", "172.30.0.3");
     let join = skiff(&cluster, "token create --description '\u{1b}[2J'").expect("a token");
-    let (join, data, cgroup) = (join.trim_start_matches("skiff "), second.data(), second.cgroup());
+    let join = join.trim_start_matches("skiff ");
+    let data = second.data();
+    let cgroup = second.cgroup();
     let flags = format!("--data-dir {} --node-ip {} --cgroup-root {cgroup}", data.display(), second.address);
     second.start(&[("agent.log", format!("{join} {flags}"))]);
     cluster.kubectl("wait --for=create node/second --timeout=120s");

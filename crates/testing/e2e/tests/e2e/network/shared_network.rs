@@ -92,7 +92,8 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
     cluster
         .apply(&[SERVICE, &pod("web", "{containerPort: 80, hostPort: 8080}"), &pod("client", "")].concat());
     cluster.kubectl("wait --for=condition=Ready pod --all --timeout=120s");
-    let (client, near) = (in_pod(&cluster, "client"), "ip netns exec near");
+    let client = in_pod(&cluster, "client");
+    let near = "ip netns exec near";
     let web = addresses(&cluster, "pod web", ".status.podIPs[*].ip");
     let service = addresses(&cluster, "service web", ".spec.clusterIPs[*]");
     assert!(web[1].starts_with("fd00:42:") && service[1].starts_with("fd00:43:"), "{web:?} {service:?}");
@@ -127,7 +128,9 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
         until(60, "the client is denied", || !reaches(&cluster, &client, address, 80));
     }
 
-    let (skiff, data, name) = (binary(), cluster.data(), cluster.name());
+    let skiff = binary();
+    let data = cluster.data();
+    let name = cluster.name();
     cluster.inside(&format!(
         "{} uninstall --data-dir {} --cgroup-root /skiff-{name}",
         skiff.display(),

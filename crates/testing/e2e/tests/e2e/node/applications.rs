@@ -21,8 +21,10 @@ fn deploy(application: &str) -> Option<Cluster> {
 #[test]
 fn traefik_serves_an_ingress() {
     let Some(cluster) = deploy("traefik") else { return };
-    let (key, certificate) = (cluster.state().join("shop.key"), cluster.state().join("shop.crt"));
-    let (key, certificate) = (key.display(), certificate.display());
+    let key = cluster.state().join("shop.key");
+    let certificate = cluster.state().join("shop.crt");
+    let key = key.display();
+    let certificate = certificate.display();
     cluster.inside(&format!(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop.example \
          -addext subjectAltName=DNS:shop.example -keyout {key} -out {certificate}"

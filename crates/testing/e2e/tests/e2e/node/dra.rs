@@ -63,7 +63,8 @@ fn driver(calls: &Arc<Mutex<Vec<String>>>) -> Service {
             uid
         }
     };
-    let (prepare, unprepare) = (record("prepare"), record("unprepare"));
+    let prepare = record("prepare");
+    let unprepare = record("unprepare");
     Service::default()
         .unary("/pluginregistration.Registration/GetInfo", move |Empty {}| ready(Ok(info.clone())))
         .unary("/pluginregistration.Registration/NotifyRegistrationStatus", |status: RegistrationStatus| {
@@ -102,7 +103,8 @@ fn two_pods_take_turns_on_one_device() {
     ));
     cluster.begin();
 
-    let (runtime, calls) = (Runtime::new().expect("a runtime"), Arc::default());
+    let runtime = Runtime::new().expect("a runtime");
+    let calls = Arc::default();
     let socket = cluster.data().join("agent/plugins_registry/g.sock");
     let listener = runtime.block_on(async { UnixListener::bind(&socket) }).expect("a socket");
     runtime.spawn(grpc::serve(listener, driver(&calls)));

@@ -37,7 +37,8 @@ fn kubelet_and_kube_proxy_args_take_effect() {
         let error = cluster.try_inside(&line).expect_err(arg);
         assert!(error.contains(expected), "{arg}: {error}");
     }
-    let (drop_ins, manifests) = (cluster.state().join("kubelet.d"), cluster.state().join("static"));
+    let drop_ins = cluster.state().join("kubelet.d");
+    let manifests = cluster.state().join("static");
     for (directory, name, text) in
         [(&drop_ins, "10.conf", DROP_IN), (&manifests, "p.yaml", INVALID_STATIC_POD)]
     {

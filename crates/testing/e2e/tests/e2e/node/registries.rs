@@ -94,7 +94,8 @@ fn scenario(cluster: &Cluster) {
     );
     std::fs::write(&file, &plain).expect("a file");
     let images = cluster.data().join("agent/images");
-    let (images, state) = (images.display(), cluster.state().display());
+    let images = images.display();
+    let state = cluster.state().display();
     cluster.inside(&format!(
         "mkdir -p {images} && gzip -1 <out/images/busybox.tar >{images}/busybox.tar.gz && \
          zstd -q -1 <out/images/nginx.tar >{state}/nginx.zst && head -c 300000 {state}/nginx.zst >{images}/a.tar.zst"
@@ -107,7 +108,8 @@ fn scenario(cluster: &Cluster) {
     cluster.start_skiff("server.log", &server);
     cluster.wait_for_server();
     cluster.kubectl("wait --for=create serviceaccount/default --timeout=60s");
-    let (direct, secure) = (format!("{NODE}:5000/team/app:1"), format!("{NODE}:5443/team/app:1"));
+    let direct = format!("{NODE}:5000/team/app:1");
+    let secure = format!("{NODE}:5443/team/app:1");
     pod(cluster, "first", "", &["skiff.local/busybox:1.35", &direct, "prefixed.example/app:1"]);
     pod(cluster, "secure", "", &[&secure]);
     pod(cluster, "late", "", &["skiff.local/nginx:1.22"]);

@@ -92,7 +92,8 @@ fn members_of_the_etcd_die_and_come_back() {
     let soak: usize = std::env::var("SKIFF_SOAK").ok().and_then(|times| times.parse().ok()).unwrap_or(1);
     // The last cycle runs all checks.
     for cycle in 1..5 * soak.clamp(1, 10) {
-        let (first, second) = (NODES[cycle % 3], NODES[(cycle + 1) % 3]);
+        let first = NODES[cycle % 3];
+        let second = NODES[(cycle + 1) % 3];
         writer.write(&api, "before");
         kill_member(&cluster, first);
         writer.write(&api, &format!("after the death of {first}'s member"));

@@ -183,7 +183,9 @@ fn random_kills_converge_and_leak_nothing() {
     cluster.apply(APPLICATION);
     let duration = times(DURATION.0, DURATION.1);
     let end = Instant::now() + Duration::from_secs(duration.try_into().expect("seconds"));
-    let (mut kills, mut done, mut refused) = (0, 0, 0);
+    let mut kills = 0;
+    let mut done = 0;
+    let mut refused = 0;
     while Instant::now() < end {
         for _ in 0..=entropy.below(3) {
             match disturb(&cluster, &entropy) {

@@ -11,7 +11,8 @@ const FIRST: &str = "--service-cidr 10.77.0.0/16";
 
 /// The arguments of a server or an agent on a neighbour.
 fn arguments(role: &str, machine: &Neighbour<'_>, more: &str) -> String {
-    let (data, cgroup) = (machine.data(), machine.cgroup());
+    let data = machine.data();
+    let cgroup = machine.cgroup();
     format!(
         "{role} --data-dir {} --node-ip {} --cgroup-root {cgroup} {more}",
         data.display(),
@@ -21,7 +22,8 @@ fn arguments(role: &str, machine: &Neighbour<'_>, more: &str) -> String {
 
 /// Runs kubectl against the server with this data directory and address.
 fn kubectl(cluster: &Cluster, machine: &Neighbour<'_>, line: &str) -> Result<String, String> {
-    let (config, address) = (machine.data().join("server/cred/admin.kubeconfig"), machine.address);
+    let config = machine.data().join("server/cred/admin.kubeconfig");
+    let address = machine.address;
     let server = format!("--kubeconfig {} --server https://{address}:6443", config.display());
     cluster.try_inside(&format!("out/bin/kubectl {server} --request-timeout 20s {line}"))
 }
@@ -142,7 +144,8 @@ fn converts_without_loss(cluster: &Cluster) {
     start_server(cluster, FIRST);
     cluster.kubectl("create secret generic kept --from-literal key=value");
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
-    let (before, newest) = (cluster.get("secret kept"), revision(&cluster.get("node skiff-node")));
+    let before = cluster.get("secret kept");
+    let newest = revision(&cluster.get("node skiff-node"));
     kill_server(cluster);
     start_server(cluster, &format!("{FIRST} --cluster-init --token {TOKEN}"));
     let after = cluster.get("secret kept");
@@ -264,7 +267,8 @@ fn tools_work_without_a_quorum(cluster: &Cluster) {
 fn a_member_recovers_from_interruptions_and_lost_servers() {
     let Some(cluster) = Cluster::machine("managed-etcd-recovery", Form::Server) else { return };
     cluster.prepare();
-    let (data, alone) = (cluster.data(), format!("{} --disable-agent", cluster.server_arguments()));
+    let data = cluster.data();
+    let alone = format!("{} --disable-agent", cluster.server_arguments());
     start_server(&cluster, "--disable-agent");
     kill_server(&cluster);
 
@@ -303,7 +307,8 @@ fn a_member_recovers_from_interruptions_and_lost_servers() {
 
     // Without its member, a server neither uses the old store nor starts an empty one.
     for lost in ["server/etcd", "server/etcd/data"] {
-        let (path, aside) = (data.join(lost), cluster.state().join("aside"));
+        let path = data.join(lost);
+        let aside = cluster.state().join("aside");
         std::fs::rename(&path, &aside).expect("moved");
         for flag in ["", "--cluster-init"] {
             let error = refused(&cluster, "", &format!("{alone} {flag}"));

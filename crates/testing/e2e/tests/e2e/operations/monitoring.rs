@@ -143,7 +143,8 @@ fn prometheus_discovers_all_components_and_sees_what_happened() {
 
 /// Starts Prometheus with the files and variables of a pod, in a mount namespace of its own.
 fn start_prometheus(cluster: &Cluster) {
-    let (state, data) = (cluster.state().display(), cluster.data());
+    let state = cluster.state().display();
+    let data = cluster.data();
     cluster.kubectl("apply -f examples/prometheus-rbac.yaml");
     cluster.kubectl(&format!("create token prometheus --namespace monitoring >{state}/token"));
     let example =

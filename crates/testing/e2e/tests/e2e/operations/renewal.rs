@@ -44,7 +44,8 @@ spec:
 fn three_certificate_lifetimes_pass_without_an_outage() {
     let Some(cluster) = Cluster::machine("lifetimes", Form::Server) else { return };
     cluster.prepare();
-    let (state, data) = (cluster.state().display(), cluster.data().display().to_string());
+    let state = cluster.state().display();
+    let data = cluster.data().display().to_string();
     let lifetimes =
         format!("--certificate-lifetime {LIFETIME_SECONDS}s --cluster-signing-duration {LIFETIME_SECONDS}s");
     cluster.start_skiff(
@@ -80,7 +81,8 @@ fn three_certificate_lifetimes_pass_without_an_outage() {
         until(90, probe, || cluster.try_kubectl(probe).is_ok());
     }
     let agents = || cluster.inside("exec pgrep --oldest --full 'skiff agent --data-dir'");
-    let (before, clock) = (agents(), api_machinery::clock::Clock::system());
+    let before = agents();
+    let clock = api_machinery::clock::Clock::system();
     cluster.inside(&format!("cp {state}/copy {state}/expired"));
     let end = clock.now() + jiff::SignedDuration::from_secs(3 * LIFETIME_SECONDS);
     while clock.now() < end {
@@ -110,7 +112,8 @@ fn tls_directory(cluster: &Cluster) -> String {
 }
 
 fn start_etcd(cluster: &Cluster, directory: &str) {
-    let (tls, state) = (tls_directory(cluster), cluster.state().display());
+    let tls = tls_directory(cluster);
+    let state = cluster.state().display();
     let line = format!(
         "echo $$ >{state}/etcd.pid; exec etcd --data-dir {state}/{directory} --listen-client-urls https://127.0.0.1:2379 \
          --advertise-client-urls https://127.0.0.1:2379 --cert-file {tls}/server.pem --key-file {tls}/server.pem \
@@ -127,7 +130,8 @@ fn restart_etcd(cluster: &Cluster, directory: &str) {
 }
 
 fn start_standalone(cluster: &Cluster) {
-    let (tls, state) = (tls_directory(cluster), cluster.state().display());
+    let tls = tls_directory(cluster);
+    let state = cluster.state().display();
     cluster.inside(&format!("openssl x509 -in {tls}/ca.pem -out {state}/ca.crt"));
     start_etcd(cluster, "etcd");
     let serving = format!(
@@ -152,7 +156,8 @@ fn start_standalone(cluster: &Cluster) {
 }
 
 fn incomplete_or_second_starts_are_refused(cluster: &Cluster) {
-    let (tls, state) = (tls_directory(cluster), cluster.state().display());
+    let tls = tls_directory(cluster);
+    let state = cluster.state().display();
     let refused = |arguments: String, expected: &str| {
         let error = cluster
             .try_inside(&format!("timeout 60 {} {arguments}", binary().display()))

@@ -21,7 +21,8 @@ fn skiff(cluster: &Cluster, line: &str) -> Result<String, String> {
 
 /// Requests a path with a token, and trusts only the CA in the file `ca` of the state directory.
 fn request(cluster: &Cluster, ca: &str, token: &str, server: &str, path: &str) -> Result<String, String> {
-    let (state, header) = (cluster.state().display(), format!("'Authorization: Bearer {token}'"));
+    let state = cluster.state().display();
+    let header = format!("'Authorization: Bearer {token}'");
     cluster
         .try_inside(&format!("curl -sS --fail --cacert {state}/{ca} -H {header} https://{server}:6443{path}"))
 }
@@ -39,15 +40,18 @@ impl Drop for StopOnDrop<'_> {
 fn everything_is_rotated_without_a_failed_request() {
     let Some(cluster) = Cluster::machine("rotation", Form::Server) else { return };
     cluster.prepare();
-    let (state, data) = (cluster.state().display(), cluster.data().display().to_string());
+    let state = cluster.state().display();
+    let data = cluster.data().display().to_string();
     let arguments =
         format!("{} --cluster-init {TOKEN} --write-kubeconfig {state}/copy", cluster.server_arguments());
     cluster.start_skiff("server.log", &arguments);
     cluster.wait_for_server();
-    let (second, joined) =
-        (Neighbour::connect(&cluster, "second", SECOND), Neighbour::connect(&cluster, "joined", JOINED));
+    let second = Neighbour::connect(&cluster, "second", SECOND);
+    let joined = Neighbour::connect(&cluster, "joined", JOINED);
     let join = |machine: &Neighbour<'_>, role: &str| {
-        let (data, cgroup, address) = (machine.data(), machine.cgroup(), machine.address);
+        let data = machine.data();
+        let cgroup = machine.cgroup();
+        let address = machine.address;
         let flags = format!("--data-dir {} --node-ip {address} --cgroup-root {cgroup}", data.display());
         machine.start(&[("skiff.log", format!("{role} --server https://{NODE}:6443 {TOKEN} {flags}"))]);
     };
@@ -126,7 +130,8 @@ spec:
 
 fn the_old_ca_is_gone(cluster: &Cluster, second: &Neighbour<'_>, joined: &Neighbour<'_>) {
     let read = |path: std::path::PathBuf| std::fs::read_to_string(path).expect("the file exists");
-    let (state, new) = (cluster.state().display(), read(cluster.data().join("agent/client-ca.crt")));
+    let state = cluster.state().display();
+    let new = read(cluster.data().join("agent/client-ca.crt"));
     assert_eq!(new.matches("BEGIN CERTIFICATE").count(), 1);
     assert_ne!(new, read(cluster.state().join("old-ca")));
     std::fs::write(cluster.state().join("new-ca"), &new).expect("written");

@@ -33,8 +33,10 @@ impl Api<'_> {
     pub fn curl(&self, seconds: u64, words: &[&str], path: &str) -> Command {
         let tls = self.cluster.directory().join("nodes/node-1/var-lib/skiff/server/tls");
         let limit = seconds.to_string();
-        let (ca, own) = (tls.join("ca.pem"), tls.join("admin.pem"));
-        let (ca, own) = (ca.to_string_lossy(), own.to_string_lossy());
+        let ca = tls.join("ca.pem");
+        let own = tls.join("admin.pem");
+        let ca = ca.to_string_lossy();
+        let own = own.to_string_lossy();
         let mut all = vec!["-s", "--no-buffer", "--max-time", &limit, "--cacert", &ca, "--cert", &own];
         all.extend(words);
         let Some(node) = self.node else {
@@ -228,7 +230,8 @@ fn a_server_dies_under_load(cluster: &Cluster, all: &Api) {
         died
     });
     eprintln!("20 writes after the death took {:?}", died.elapsed());
-    let (goes_on, was_its) = ("\"meanwhile-19\"", "IP Address:172.30.0.3");
+    let goes_on = "\"meanwhile-19\"";
+    let was_its = "IP Address:172.30.0.3";
     for (watch, reported) in direct.iter().zip([goes_on, was_its, goes_on]) {
         assert!(watch.reports(30, reported), "that of the dead server ends, and no other");
     }
@@ -239,7 +242,9 @@ fn a_server_dies_under_load(cluster: &Cluster, all: &Api) {
 
 /// Several clients send sequential requests throughout. Only those in flight when the server died may fail.
 fn under_load(all: &Api, kill: impl FnOnce() -> Instant) -> Instant {
-    let (stop, failed, requested) = (AtomicBool::new(false), Mutex::new(Vec::new()), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let failed = Mutex::new(Vec::new());
+    let requested = AtomicUsize::new(0);
     let died = std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -258,7 +263,8 @@ fn under_load(all: &Api, kill: impl FnOnce() -> Instant) -> Instant {
         stop.store(true, Ordering::Relaxed);
         died
     });
-    let (failed, requested) = (failed.into_inner().expect("no panic"), requested.into_inner());
+    let failed = failed.into_inner().expect("no panic");
+    let requested = requested.into_inner();
     eprintln!("{} of {requested} requests failed", failed.len());
     assert!(
         failed.len() <= 4 && failed.iter().all(|began| *began < died),

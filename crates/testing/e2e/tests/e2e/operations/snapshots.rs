@@ -42,7 +42,8 @@ fn on_data(cluster: &Cluster, arguments: &str) -> Result<String, String> {
 
 /// Lists the snapshots in S3 without keys, with credentials from moto's STS.
 fn list_with_web_identity(cluster: &Cluster) -> Result<String, String> {
-    let (state, data) = (cluster.state().display(), cluster.data());
+    let state = cluster.state().display();
+    let data = cluster.data();
     let (flags, _) = S3.split_once("--s3-access-key").expect("keys");
     cluster.try_inside(&format!(
         "echo token > {state}/token; env -i AWS_EC2_METADATA_DISABLED=true AWS_ENDPOINT_URL_STS=http://127.0.0.1:5000 \
@@ -114,8 +115,10 @@ fn assert_all_found(cluster: &Cluster, before: &BTreeMap<String, [Value; 3]>) {
 fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
     let Some(cluster) = Cluster::machine("restore", Form::Server) else { return };
     cluster.prepare();
-    let (file, kubeconfig) = (cluster.state().join("the-one-file"), cluster.kubeconfig());
-    let (file, kubeconfig) = (file.display(), kubeconfig.display());
+    let file = cluster.state().join("the-one-file");
+    let kubeconfig = cluster.kubeconfig();
+    let file = file.display();
+    let kubeconfig = kubeconfig.display();
     let serve = |machine: &Neighbour<'_>| {
         let flags = format!("--disable-agent --node-ip {SERVER} --data-dir {}", machine.data().display());
         machine.start(&[("server.log", format!("server {flags}"))]);
@@ -134,7 +137,8 @@ fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
     cluster.kubectl("create deployment app --image=skiff.local/busybox:1.35 -- sleep 1000");
     cluster.kubectl("rollout status deployment/app --timeout=90s");
     let pod = cluster.kubectl("get pods -o jsonpath='{.items[0].metadata.name}'");
-    let (process, before) = (cluster.container_process(&pod), objects(&cluster));
+    let process = cluster.container_process(&pod);
+    let before = objects(&cluster);
     let account = cluster.kubectl("create token default");
 
     assert_prints(skiff(&cluster, &format!("snapshot save {file} -d {data}")), true, "not encrypted");
@@ -180,7 +184,8 @@ fn a_snapshot_moves_through_s3_and_every_store() {
     if !installed(&["out/moto/bin/moto_server"]) {
         return;
     }
-    let (state, data) = (cluster.state().display(), cluster.data().display().to_string());
+    let state = cluster.state().display();
+    let data = cluster.data().display().to_string();
     cluster.start_program("moto.log", "exec out/moto/bin/moto_server -H 127.0.0.1 -p 5000");
     cluster.start_program(
         "etcd.log",

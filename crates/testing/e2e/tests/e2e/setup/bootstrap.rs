@@ -23,8 +23,8 @@ stringData:
 fn kubelet(cluster: &Cluster, machine: &Neighbour<'_>) -> String {
     let pki = cluster.kubeconfig();
     let authority = pki.with_file_name("ca.crt").display().to_string();
-    let (bootstrap, config) =
-        (cluster.state().join("bootstrap.kubeconfig"), cluster.state().join("kubelet.yaml"));
+    let bootstrap = cluster.state().join("bootstrap.kubeconfig");
+    let config = cluster.state().join("kubelet.yaml");
     let text = format!(
         "apiVersion: v1\nkind: Config\n\
          clusters: [{{name: kubernetes, cluster: {{server: 'https://{NODE}:6443', certificate-authority: {authority}}}}}]\n\

@@ -214,9 +214,10 @@ pub struct Pod {
 
 pub fn text(output: Output) -> Result<String, String> {
     let out = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-    match output.status.success() {
-        true => Ok(out),
-        false => Err(format!("{}: {out}{}", output.status, String::from_utf8_lossy(&output.stderr))),
+    if output.status.success() {
+        Ok(out)
+    } else {
+        Err(format!("{}: {out}{}", output.status, String::from_utf8_lossy(&output.stderr)))
     }
 }
 

@@ -349,7 +349,8 @@ fn pods_of_separate_components_reach_each_other_across_nodes() {
     );
     cluster.kubectl("wait --for=condition=Ready pod/here pod/there --timeout=60s");
     let address = |pod: &str| cluster.kubectl(&format!("get pod {pod} -o jsonpath='{{.status.podIP}}'"));
-    let (here, there) = (address("here"), address("there"));
+    let here = address("here");
+    let there = address("there");
     // In the network namespace of a pod's process: the images have no shell for `kubectl exec`.
     let send_request = |pod: &str, what: &str| {
         let process = cluster.container_process(pod);

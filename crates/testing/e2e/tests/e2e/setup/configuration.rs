@@ -125,7 +125,8 @@ fn the_agent_adopts_settings(cluster: &Cluster, second: &Neighbour<'_>) {
 }
 
 fn a_restart_applies_changes(cluster: &Cluster) {
-    let (agent, container) = (cluster.process(AGENT).expect("an agent"), cluster.container_process("web"));
+    let agent = cluster.process(AGENT).expect("an agent");
+    let container = cluster.container_process("web");
     stop(cluster);
     let changed = server(cluster, "timeout 60", "--service-cidr 10.62.0.0/16");
     let error = cluster.try_inside(&changed).expect_err("another Service CIDR");

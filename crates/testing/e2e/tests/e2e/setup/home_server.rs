@@ -103,7 +103,8 @@ fn prepare_disk(network: &Cluster) {
 
 fn boot<'a>(network: &'a Cluster, address: &'a str) -> Neighbour<'a> {
     let host = Neighbour::connect(network, "home", address);
-    let (state, booted) = (network.state().display(), network.state().join(format!("booted-{address}")));
+    let state = network.state().display();
+    let booted = network.state().join(format!("booted-{address}"));
     network.inside(&format!("rm {}/agent/images/*.tar", host.data().display()));
     host.switch_on(&format!("sh {state}/boot >>{state}/server.log 2>&1 && touch {};", booted.display()));
     until(60, "the host has booted", || booted.exists());

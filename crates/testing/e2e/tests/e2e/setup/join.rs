@@ -146,7 +146,8 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
         [(7443, "1 hour", " s behind the server;"), (7444, "-1 hour", " s ahead of the server;")]
     {
         let directory = cluster.state().join(format!("clock-{port}"));
-        let (directory, path) = (directory.display(), "api/v1/namespaces/kube-public/configmaps");
+        let directory = directory.display();
+        let path = "api/v1/namespaces/kube-public/configmaps";
         cluster.inside(&format!(
             "mkdir -p {directory}/{path} && cd {directory} && \
              openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=other -keyout key -out certificate 2>/dev/null && \

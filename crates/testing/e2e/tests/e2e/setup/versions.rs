@@ -19,9 +19,11 @@ pub fn version(minors: i32) -> String {
 pub fn other_binary(cluster: &Cluster, to: &Path, minors: i32) -> String {
     let other = version(minors);
     assert_eq!(other.len(), VERSION.len(), "nothing in the file may move");
-    let (from, to) = (binary().display().to_string(), to.display());
+    let from = binary().display().to_string();
+    let to = to.display();
     // Only the first eight bytes: an optimiser splits the string into constants of that size.
-    let (old_prefix, new_prefix) = (&VERSION[..8], &other[..8]);
+    let old_prefix = &VERSION[..8];
+    let new_prefix = &other[..8];
     cluster.inside(&format!(
         "LC_ALL=C sed 's/{}/{new_prefix}/g' {from} >{to} && chmod 755 {to} && [ \"$({to} --version)\" = 'skiff {other}' ] && \
          [ $(stat -c %s {from}) = $(stat -c %s {to}) ]",

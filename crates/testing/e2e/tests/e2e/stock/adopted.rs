@@ -58,7 +58,8 @@ fn a_stock_api_servers_etcd_is_adopted() {
     let mut seen = 0;
     // Computed on request by each server.
     for kind in kinds.lines().filter(|kind| *kind != "componentstatuses") {
-        let (was, is) = (list(&cluster, &stock, kind), list(&cluster, &ours, kind));
+        let was = list(&cluster, &stock, kind);
+        let is = list(&cluster, &ours, kind);
         assert_eq!(was, is, "{kind}");
         seen += was.len();
     }

@@ -58,10 +58,12 @@ fn configuration(cluster: &Cluster, name: &str, text: &str, reported: &[(&str, S
 #[test]
 fn kubeadm_makes_a_cluster_of_skiff() {
     let Some(cluster) = empty_machine("kubeadm") else { return };
-    let (state, program) = (cluster.state().display(), binary());
+    let state = cluster.state().display();
+    let program = binary();
     let program = program.display();
     cluster.prepare();
-    let (first, second) = (format!("{state}/first"), format!("{state}/second"));
+    let first = format!("{state}/first");
+    let second = format!("{state}/second");
     cluster.inside(&format!("mkdir {state}/images && sh {SCRIPT} images {program} {state}/images"));
     let archives = format!("{state}/images/images.tar out/images/busybox.tar");
     cluster.inside(&format!("sh {SCRIPT} machine {first} {program} 10.42.0.0/24 {archives}"));

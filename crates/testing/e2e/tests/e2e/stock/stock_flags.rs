@@ -62,7 +62,8 @@ fn every_stock_flag_and_gate_is_classed() {
     for (program, command) in
         programs().into_iter().filter(|(program, _)| program.name != cloud::options::NAME)
     {
-        let (name, path) = (program.name, format!("out/upstream/bin/{}", program.name));
+        let name = program.name;
+        let path = format!("out/upstream/bin/{}", program.name);
         if !installed(&[&path]) {
             return;
         }

@@ -56,7 +56,9 @@ pub fn start_stock(cluster: &Cluster) {
 
 /// Like [`start_stock`], with further flags.
 pub fn start_stock_with(cluster: &Cluster, more_flags: &str) {
-    let (pki, state, flags) = (cluster.kubeconfig(), cluster.state().display(), flags(cluster));
+    let pki = cluster.kubeconfig();
+    let state = cluster.state().display();
+    let flags = flags(cluster);
     let pki = pki.parent().map(Path::display).expect("a folder");
     cluster.inside(&format!(
         "openssl pkey -in {pki}/sa.key -pubout -out {pki}/sa.pub
@@ -70,7 +72,8 @@ pub fn start_stock_with(cluster: &Cluster, more_flags: &str) {
 
 /// Ours, beside it; gives its kubeconfig.
 pub fn start_ours(cluster: &Cluster, storage: &str) -> PathBuf {
-    let (stock, flags) = (cluster.kubeconfig(), flags(cluster));
+    let stock = cluster.kubeconfig();
+    let flags = flags(cluster);
     let ours = stock.with_file_name("ours.kubeconfig");
     cluster.inside(&format!("sed s/6443/{PORT}/ {} >{}", stock.display(), ours.display()));
     cluster
@@ -114,7 +117,8 @@ pub fn setting(variable: &str, default: u64) -> u64 {
 #[test]
 fn generated_requests_show_only_known_differences() {
     let Some((cluster, ours)) = start_both("differential", FEATURE_GATES) else { return };
-    let (seed, sequences) = (setting("SKIFF_SEED", 0), setting("SKIFF_SEQUENCES", times(180, 100_000)));
+    let seed = setting("SKIFF_SEED", 0);
+    let sequences = setting("SKIFF_SEQUENCES", times(180, 100_000));
     let report = cluster.inside(&format!(
         "PYTHONPATH={GENERATORS} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
          --seed {seed} --sequences {sequences} --workers {}",

@@ -37,6 +37,7 @@ pub mod timestamp;
 pub mod tunnel;
 pub mod unmarshal;
 pub mod unreadable;
+pub mod value_ext;
 mod zero_value;
 
 /// The Kubernetes version that Skiff serves, as `/version` and nodes report it.

@@ -118,7 +118,11 @@ impl Datastore {
             providers::require_no_encrypted_secrets(&*self.store()).await?;
         }
         let prefix = store::etcd_key(flags.prefix(), apiserver::storage_keys::REGISTRY)?;
-        Ok(providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await)
+        let decrypting = providers::wrap(self.store(), config.encryption.clone(), prefix, has_data_dir).await;
+        if self.is_shared() && config.encryption.is_some() {
+            providers::require_the_keys_of_other_servers(&*self.store(), &*decrypting).await?;
+        }
+        Ok(decrypting)
     }
 
     /// Records in etcd the CAs that are added to the file of `bundle`, so that a later start recognizes it. Never returns.

@@ -1,6 +1,7 @@
 //! Puts the providers of an EncryptionConfiguration between the API server and its store.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use apiserver::Foreign;
@@ -13,6 +14,10 @@ use store::{EmbeddedStore, KEYS_PREFIX, ListOptions, PROVIDER_PREFIX, Store};
 const SECRETS: &str = "/registry/secrets/";
 /// Reading all Secrets would delay the start.
 const CHECKED_SECRETS: usize = 100;
+const KMS_PREFIX: &[u8] = b"k8s:enc:kms:";
+const API_SERVER_LEASES: &str = "/registry/leases/kube-system/apiserver-";
+/// Skiff's API servers renew their Leases every five seconds, and stock ones every ten.
+const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(12);
 const ADVICE: &str = "pass --encryption-provider-config (to `skiff server` as --kube-apiserver-arg=encryption-provider-config=FILE)";
 
 /// The prefixes that the data directory's own key encrypts.
@@ -69,4 +74,42 @@ pub async fn require_no_encrypted_secrets(store: &dyn Store) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Refuses an EncryptionConfiguration that decrypts none of the Secrets while another server runs: each server would write
+/// Secrets that the other cannot read. A server that is alone starts, so that the Secrets of a lost key can be deleted.
+pub async fn require_the_keys_of_other_servers(raw: &dyn Store, decrypting: &dyn Store) -> Result<()> {
+    let secrets = raw.list(SECRETS, ListOptions { at: None, limit: CHECKED_SECRETS, after: None }).await?;
+    let mut unreadable_key = None;
+    for secret in &secrets.items {
+        // A KMS plugin may only be down, which the readiness check `kms-providers` reports.
+        if !secret.value.starts_with(PROVIDER_PREFIX) || secret.value.starts_with(KMS_PREFIX) {
+            continue;
+        }
+        let Some(decrypted) = decrypting.get(&secret.key).await? else { continue };
+        if store::unreadable::reason(&decrypted.value).is_none() {
+            return Ok(());
+        }
+        unreadable_key = Some(&secret.key);
+    }
+    if let Some(key) = unreadable_key
+        && is_another_server_running(raw).await?
+    {
+        bail!(
+            "this server's EncryptionConfiguration cannot decrypt the Secrets in etcd, such as {key:?}; give every server \
+             the same keys. If the key is lost, stop the other servers, start this one and delete those Secrets"
+        );
+    }
+    Ok(())
+}
+
+/// Waits for a renewal, because a server that crashed leaves its Lease behind.
+async fn is_another_server_running(store: &dyn Store) -> Result<bool> {
+    let list_leases = || store.list(API_SERVER_LEASES, ListOptions::default());
+    let before = list_leases().await?.items;
+    if before.is_empty() {
+        return Ok(false);
+    }
+    tokio::time::sleep(LEASE_RENEWAL_TIMEOUT).await;
+    Ok(list_leases().await?.items.iter().any(|lease| !before.contains(lease)))
 }

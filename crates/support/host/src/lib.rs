@@ -29,6 +29,7 @@ pub mod nss;
 pub mod paths;
 pub mod pause;
 pub mod process;
+pub mod process_usage;
 pub mod remove;
 pub mod resolv_conf;
 pub mod system;

@@ -132,7 +132,7 @@ fn memory(field: &str) -> io::Result<u64> {
     meminfo(&text, field).ok_or_else(|| io::Error::other(format!("no {field} in /proc/meminfo")))
 }
 
-fn meminfo(text: &str, field: &str) -> Option<u64> {
+pub(crate) fn meminfo(text: &str, field: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     let kibibytes: u64 = rest.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kibibytes * 1024)

@@ -4,6 +4,7 @@
 //! requests reuse the previous sample. `summary` and `prometheus` format them, and are pure.
 
 mod block_io;
+mod daemons;
 mod disks;
 mod external;
 mod sample;
@@ -26,6 +27,7 @@ use tokio::sync::Mutex;
 use self::disks::layers;
 use self::external::ExternalVolumes;
 use crate::config::Config;
+use crate::containerd::Layout;
 use crate::csi::CsiManager;
 use crate::pod::uid;
 use crate::podspec::PodGroups;
@@ -70,6 +72,7 @@ pub(crate) struct Stats {
     pods: Informer<Pod>,
     workers: WorkerRegistry,
     runtime: Arc<dyn Runtime>,
+    runtime_socket: PathBuf,
     csi: Arc<CsiManager>,
     external: ExternalVolumes,
     samples: Mutex<Option<SamplePair>>,
@@ -97,6 +100,10 @@ impl Stats {
             pods,
             workers,
             runtime,
+            runtime_socket: config
+                .runtime_endpoint
+                .clone()
+                .unwrap_or_else(|| Layout::under(&config.configured_data_dir).socket),
             csi,
             external: ExternalVolumes::default(),
             samples: Mutex::default(),

@@ -9,6 +9,7 @@ use host::system::MemoryUse;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
+use super::daemons::{DaemonSample, sample_daemons};
 use super::{Stats, StatsError};
 use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{full_name, name, namespace, uid};
@@ -28,6 +29,7 @@ pub(crate) struct Sample {
     pub processes: (u64, u64),
     /// All pods together.
     pub all_pods: Usage,
+    pub daemons: Vec<DaemonSample>,
     pub pods: Vec<PodSample>,
 }
 
@@ -67,8 +69,9 @@ impl Stats {
         let hierarchy = self.hierarchy.clone();
         let groups = self.groups.clone();
         let work = move || sample(&hierarchy, &groups, subjects, at);
-        let (mut sample, lost) = small_code::spawn_blocking(work).await??;
-        if lost {
+        let (mut sample, is_cgroup_missing) = small_code::spawn_blocking(work).await??;
+        sample.daemons = sample_daemons(&self.runtime_socket, sample.began).await;
+        if is_cgroup_missing {
             self.fill_from_runtime(&mut sample).await;
         }
         Ok(sample)
@@ -129,10 +132,10 @@ fn sample(
     subjects: Vec<Subject>,
     at: Timestamp,
 ) -> io::Result<(Sample, bool)> {
-    let mut lost = false;
+    let mut is_cgroup_missing = false;
     let mut pods = Vec::with_capacity(subjects.len());
     for subject in subjects {
-        match pod_usage(hierarchy, groups, &subject, &mut lost) {
+        match pod_usage(hierarchy, groups, &subject, &mut is_cgroup_missing) {
             Ok(usage) => pods.extend(usage),
             Err(error) => {
                 tracing::warn!(%error, pod = full_name(&subject.pod), "failed to read pod statistics")
@@ -149,9 +152,10 @@ fn sample(
         network: host::network::traffic(None)?,
         processes: host::system::processes()?,
         all_pods: hierarchy.usage(&groups.all())?.unwrap_or_default(),
+        daemons: Vec::new(),
         pods,
     };
-    Ok((sample, lost))
+    Ok((sample, is_cgroup_missing))
 }
 
 /// `None` for a pod that terminated meanwhile.
@@ -159,7 +163,7 @@ fn pod_usage(
     hierarchy: &Hierarchy,
     groups: &PodGroups,
     subject: &Subject,
-    lost: &mut bool,
+    is_cgroup_missing: &mut bool,
 ) -> io::Result<Option<PodSample>> {
     let Some(usage) = hierarchy.usage(&subject.group)? else { return Ok(None) };
     Ok(Some(PodSample {
@@ -170,7 +174,7 @@ fn pod_usage(
         started: subject.seen.sandboxes.last().map(|first| first.created_at),
         usage,
         network: network(hierarchy, groups, subject)?,
-        containers: containers(hierarchy, groups, subject, lost)?,
+        containers: containers(hierarchy, groups, subject, is_cgroup_missing)?,
     }))
 }
 
@@ -178,13 +182,13 @@ fn containers(
     hierarchy: &Hierarchy,
     groups: &PodGroups,
     subject: &Subject,
-    lost: &mut bool,
+    is_cgroup_missing: &mut bool,
 ) -> io::Result<Vec<ContainerSample>> {
     let mut found = Vec::new();
     for container in subject.seen.containers.iter().filter(|container| container.state == State::Running) {
         let group = groups.container(&subject.group, &container.id);
         let usage = hierarchy.usage(&group)?;
-        *lost |= usage.is_none();
+        *is_cgroup_missing |= usage.is_none();
         found.push(ContainerSample {
             name: container.name.clone(),
             id: container.id.clone(),

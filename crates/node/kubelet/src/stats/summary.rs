@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
+use super::daemons::DaemonSample;
 use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair};
 
 /// Name prefixes of virtual interfaces, which are not reported.
@@ -244,10 +245,12 @@ fn node_stats(name: &str, span: &Span<'_>, disks: Option<&Disks>) -> NodeStats {
         logs: None,
         swap: span.swap(now.all_pods.memory.swap, None),
     };
+    let mut system_containers = vec![pods];
+    system_containers.extend(now.daemons.iter().map(|daemon| daemon_stats(span, daemon)));
     let (swap, free) = now.memory.swap;
     NodeStats {
         node_name: name.to_owned(),
-        system_containers: vec![pods],
+        system_containers,
         start_time: Time(now.began),
         cpu: span.cpu(Some(&span.before.machine), &now.machine, None),
         memory: of_machine(&now.memory, time()),
@@ -260,6 +263,20 @@ fn node_stats(name: &str, span: &Span<'_>, disks: Option<&Disks>) -> NodeStats {
         }),
         rlimit: RlimitStats { time: time(), maxpid: now.processes.1, curproc: now.processes.0 },
         swap: span.swap(swap.saturating_sub(free), Some(free)),
+    }
+}
+
+fn daemon_stats(span: &Span<'_>, daemon: &DaemonSample) -> ContainerStats {
+    // By PID, because a restarted runtime counts from zero.
+    let earlier = span.before.daemons.iter().find(|earlier| earlier.pid == daemon.pid);
+    ContainerStats {
+        name: daemon.name.to_owned(),
+        start_time: Some(Time(daemon.started)),
+        cpu: span.cpu(earlier.map(|earlier| &earlier.usage), &daemon.usage, Some(daemon.started)),
+        memory: span.memory(&daemon.usage.memory),
+        rootfs: None,
+        logs: None,
+        swap: span.swap(daemon.usage.memory.swap, None),
     }
 }
 

@@ -67,6 +67,7 @@ fn sample(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u6
         network: vec![traffic("lo", 1), traffic("cni0", 2), traffic("ens3", 3)],
         processes: (50, 100),
         all_pods: usage(0),
+        daemons: Vec::new(),
         pods: vec![pod],
     }
 }

@@ -14,12 +14,26 @@ const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("skiff::join", &["join"]),
 ];
 
+/// Crates of earlier releases, and the paths that their modules have now.
+const RENAMED_CRATES: &[(&str, &str)] = &[
+    ("announcer", "kube_proxy::announcer"),
+    ("component", "api_client"),
+    ("component_args", "skiff::component_args"),
+    ("logging", "skiff::logging"),
+    ("sign_in", "auth"),
+    ("traces", "apiserver::traces"),
+];
+
 /// Extends a filter so that a directive such as `skiff=debug` still covers that code. The user's own directives come last,
 /// so they override an added one for the same target.
 pub(crate) fn extend(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',') {
         let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
+        let (crate_name, modules) = target.split_at(target.find("::").unwrap_or(target.len()));
+        if let Some((_, new)) = RENAMED_CRATES.iter().find(|(old, _)| *old == crate_name) {
+            directives.push(format!("{new}{modules}={level}"));
+        }
         for (old, new) in MOVED_TARGETS {
             if target.starts_with("skiff") && old.starts_with(target) {
                 directives.extend(new.iter().map(|new| format!("{new}={level}")));
@@ -33,6 +47,12 @@ pub(crate) fn extend(filter: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::extend;
+
+    #[test]
+    fn filters_follow_renamed_crates() {
+        assert_eq!(extend("sign_in=debug"), "auth=debug,sign_in=debug");
+        assert_eq!(extend("component::lease"), "api_client::lease=trace,component::lease");
+    }
 
     #[test]
     fn filters_for_skiff_cover_the_code_that_left_it() {

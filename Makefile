@@ -57,7 +57,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/soak.md)
 	cargo xtask images --applications
-	SKIFF_SOAK=20 SKIFF_REQUIRE_CONTAINERD=1 cargo nextest run --workspace --profile soak --cargo-profile soak
+	SKIFF_SOAK=20 cargo nextest run --workspace --profile soak --cargo-profile soak
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
 
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz

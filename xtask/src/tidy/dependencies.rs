@@ -140,6 +140,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("audit", &["api-machinery", "http-client"]),
     ("skiff", &["*"]),
     ("e2e", &[]),
+    ("test-support", &["host"]),
     ("fuzz", &["*"]),
     ("instrumentation", &[]),
     ("small-code", &[]),

@@ -19,7 +19,7 @@ pub fn build(
     workspace: bool,
     cargo_flags: &[String],
 ) -> Result<BTreeMap<String, PathBuf>> {
-    let mut arguments = vec!["test", "--no-run", "--quiet", "--message-format=json"];
+    let mut arguments = vec!["build", "--bins", "--tests", "--quiet", "--message-format=json"];
     arguments.extend(cargo_flags.iter().map(String::as_str));
     if workspace {
         arguments.push("--workspace");

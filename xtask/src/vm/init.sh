@@ -13,7 +13,7 @@ cd /mnt
 mount --move . /
 exec /usr/bin/busybox chroot . /usr/bin/busybox sh -c '
 set -eu
-export PATH=/usr/sbin:/usr/bin:/applets HOME=/root SKIFF_REQUIRE_CONTAINERD=1 SKIFF_REQUIRE_IPVS=1 report=/dev/ttyS1
+export PATH=/usr/sbin:/usr/bin:/applets HOME=/root report=/dev/ttyS1
 /usr/bin/busybox mkdir -p /applets
 /usr/bin/busybox --install -s /applets
 for folder in /tmp /run; do mount -t tmpfs -o mode=1777 tmpfs $folder; done
@@ -38,11 +38,8 @@ fi
 for binary in /tests/*; do
   [ -x "$binary" ] || continue
   package=${binary##*/}
-  $binary --list --format terse --ignored >/run/ignored
   $binary --list --format terse $skipped $filters >/run/all
-  # A line that no test has, since an empty list of patterns would match all.
-  echo "#" >>/run/ignored
-  grep -vxFf /run/ignored /run/all | sed -n "s/: test\$//p" | sed "s/^/$package /"
+  sed -n "s/: test\$//p" /run/all | sed "s/^/$package /"
 done >/run/tests
 xargs -r -n 2 -P $jobs /run-test </run/tests || true
 exec /finish

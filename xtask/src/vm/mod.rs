@@ -22,8 +22,8 @@ use root::Root;
 /// Packages whose kernel tests run when none is named.
 const PACKAGES: [&str; 3] = ["host", "kube-proxy", "network-policy"];
 
-/// Tests that are too large for emulation. A filter that names one still does not run it.
-const SKIPPED: [&str; 1] = ["scale::"];
+/// Tests that are too large or too sensitive to timing for emulation. A filter that names one still does not run it.
+const SKIPPED: [&str; 2] = ["announcer::", "scale::"];
 
 /// Programs that the tests run.
 const PROGRAMS: &[&str] = &[
@@ -95,7 +95,7 @@ pub struct Options {
     /// Seconds after which a machine is stopped
     #[arg(long, default_value_t = 1500)]
     seconds: u32,
-    /// Further flags for `cargo test`, such as a profile
+    /// Further flags for `cargo build`, such as a profile
     #[arg(last = true)]
     cargo_flags: Vec<String>,
 }

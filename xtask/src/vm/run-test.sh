@@ -7,7 +7,7 @@ if [ "$1" = pod ]; then
   timeout -k 5 "$pod_bound" /pod "$2" >"$output" 2>&1
   code=$?
 else
-  timeout -k 5 "$bound" "/tests/$1" --exact "$2" >"$output" 2>&1
+  timeout -k 5 "$bound" "/tests/$1" --include-ignored --exact "$2" >"$output" 2>&1
   code=$?
   grep -q '^test result: ok. 1 passed' "$output" || [ $code -ne 0 ] || code=unknown
 fi

@@ -324,19 +324,12 @@ mod tests {
     }
 
     impl Real {
-        fn new(name: &str, limits: &Limits) -> Option<Self> {
+        fn new(name: &str, limits: &Limits) -> Self {
             let top = format!("/skiff-test-{name}-{}", std::process::id());
             let group = format!("{top}/inner");
             let hierarchy = Hierarchy::detect().expect("a hierarchy");
-            if let Err(error) = hierarchy.apply(&group, limits) {
-                assert!(
-                    std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
-                    "cannot make {group}: {error}"
-                );
-                eprintln!("SKIPPED: cannot make {group} ({error}); run as root to test control groups");
-                return None;
-            }
-            Some(Self { hierarchy, top, group })
+            hierarchy.apply(&group, limits).expect("this test needs root, to create a cgroup");
+            Self { hierarchy, top, group }
         }
 
         fn file(&self, controller: &str, file: &str) -> PathBuf {
@@ -384,7 +377,7 @@ mod tests {
             memory: Some(32 << 20),
             pids: None,
         };
-        let Some(real) = Real::new("limits", &limits) else { return };
+        let real = Real::new("limits", &limits);
         let weight = ["cpu.shares", "cpu.weight"];
         let quota = ["cpu.cfs_quota_us", "cpu.max"];
         let memory = ["memory.limit_in_bytes", "memory.max"];
@@ -407,7 +400,7 @@ mod tests {
         use std::os::unix::process::ExitStatusExt;
 
         let limits = Limits { cpu_quota: Some(5_000), memory: Some(32 << 20), ..Limits::default() };
-        let Some(real) = Real::new("processes", &limits) else { return };
+        let real = Real::new("processes", &limits);
         // The process runs until it is throttled, or has used a hundred times its quota.
         let statistics = real.file("cpu", "cpu.stat");
         let work = format!(

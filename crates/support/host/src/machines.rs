@@ -144,14 +144,7 @@ mod tests {
     async fn a_later_network_namespace_is_not_taken_for_an_earlier_one() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let log = directory.path().join("log");
-        let Some(first) = isolated(&log).await else {
-            assert!(
-                std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
-                "cannot create a network namespace"
-            );
-            eprintln!("SKIPPED: cannot create a network namespace; run as root");
-            return;
-        };
+        let first = isolated(&log).await.expect("this test needs root, to create a network namespace");
         let open = || Networks::of(&[first]).expect("the namespace opens");
         assert_eq!(open().into_processes().expect("/proc is readable"), [first]);
         let networks = open();

@@ -57,7 +57,7 @@ async fn assert_described(moto: &Moto, expected: &[&str]) {
 
 #[tokio::test]
 async fn annotations_are_applied_undone_and_validated() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     moto.tag_subnets().await;
     let aws = moto.provider().await;
     aws.ensure(&web(&[])).await.expect("a plain load balancer");

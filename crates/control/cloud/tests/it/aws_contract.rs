@@ -77,7 +77,7 @@ impl TestCloud for SimulatedAws {
 
 #[tokio::test]
 async fn aws_keeps_the_provider_contract() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let subnet = moto.value("DescribeSubnets", Parameters::default(), "subnetId").await;
     let table = moto.value("DescribeRouteTables", Parameters::default(), "routeTableId").await;
     let config =

@@ -35,7 +35,7 @@ fn security_rules(fake: &Fake) -> Vec<String> {
 
 #[tokio::test]
 async fn azure_json_is_read_strictly() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let usual = r#""cloud": "AzurePublicCloud", "aadClientId": "msi", "aadClientSecret": "msi", "SubscriptionID": "sub",
         "resourceGroup": "Shop", "location": "West Europe", "vmType": "standard", "loadBalancerSku": "Standard",
         "vnetResourceGroup": "", "cloudProviderBackoff": true, "cloudProviderRateLimitQPS": 3, "aadClientCertPath": "",
@@ -66,7 +66,7 @@ async fn azure_json_is_read_strictly() {
 
 #[tokio::test]
 async fn every_identity_gets_a_token() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("token");
     let federated = [
@@ -101,7 +101,7 @@ async fn every_identity_gets_a_token() {
 
 #[tokio::test]
 async fn machines_are_described_and_routed_to() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let single = fake.node(&*provider, json!([""])).await;
     let member = fake.node(&*provider, json!(["3", true])).await;
@@ -136,7 +136,7 @@ async fn machines_are_described_and_routed_to() {
 
 #[tokio::test]
 async fn services_share_a_load_balancer_with_each_other_and_with_the_user() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let nodes = [fake.node(&*provider, json!([])).await, fake.node(&*provider, json!(["2", true])).await];
     let mut web = service("web", &nodes);
@@ -194,7 +194,7 @@ async fn services_share_a_load_balancer_with_each_other_and_with_the_user() {
 
 #[tokio::test]
 async fn security_rules_admit_only_the_services_clients() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let mut spec = service("web", &[]);
     let address = ensure(&*provider, &spec).await.expect("created");
@@ -235,7 +235,7 @@ async fn security_rules_admit_only_the_services_clients() {
 
 #[tokio::test]
 async fn a_port_without_a_rule_is_not_published() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let mut spec = service("web", &[]);
     spec.ports = ports(&[("TCP", 80), ("UDP", 53)]);
@@ -250,7 +250,7 @@ async fn a_port_without_a_rule_is_not_published() {
 
 #[tokio::test]
 async fn requested_addresses_are_used_and_only_own_ones_deleted() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let users = format!("{NETWORK}/publicIPAddresses/users").replace("Shop", "Addresses");
     fake.call("store", json!([users, {"properties": {"ipAddress": "203.0.113.250"}}]));
@@ -291,7 +291,7 @@ async fn requested_addresses_are_used_and_only_own_ones_deleted() {
 
 #[tokio::test]
 async fn disks_take_their_parameters() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
     let invalid = [
@@ -334,7 +334,7 @@ async fn disks_take_their_parameters() {
 
 #[tokio::test]
 async fn attaching_keeps_the_other_disks_of_a_machine() {
-    let Some(fake) = Fake::start("azure").await else { return };
+    let fake = Fake::start("azure").await;
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
     let single = fake.node(&*provider, json!([])).await;

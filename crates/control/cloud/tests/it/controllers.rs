@@ -117,7 +117,7 @@ async fn machine(moto: &Moto, cluster: &Cluster) -> (String, String) {
 
 #[tokio::test]
 async fn on_aws_services_get_load_balancers_and_leave_nothing() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     moto.tag_subnets().await;
     let cluster = Cluster::start(Arc::new(moto.provider().await)).await;
     let (one, _) = machine(&moto, &cluster).await;
@@ -163,7 +163,7 @@ async fn silence(cluster: &Cluster, name: &str) {
 
 #[tokio::test]
 async fn on_aws_nodes_follow_their_machines() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let cluster = Cluster::start(Arc::new(moto.provider().await)).await;
     let (off, off_name) = machine(&moto, &cluster).await;
     let (gone, gone_name) = machine(&moto, &cluster).await;
@@ -199,7 +199,7 @@ fn claim(name: &str) -> Value {
 
 #[tokio::test]
 async fn on_aws_claims_get_volumes_and_leave_nothing() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let cluster = Cluster::start(Arc::new(moto.provider().await)).await;
     let (_, name) = machine(&moto, &cluster).await;
     let client = || cluster.client.clone();

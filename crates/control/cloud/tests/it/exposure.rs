@@ -58,7 +58,7 @@ fn denied() -> [Fault; 1] {
 
 #[tokio::test]
 async fn annotations_select_the_scheme_and_unsupported_ones_give_events() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let aws = provider_with_subnet(&moto).await;
     for (annotations, scheme, warnings) in [
         (&[][..], "internet-facing", 0),
@@ -107,7 +107,7 @@ async fn annotations_select_the_scheme_and_unsupported_ones_give_events() {
 
 #[tokio::test]
 async fn source_ranges_are_enforced_and_fail_closed() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let aws = provider_with_subnet(&moto).await;
     let restricted = web(&[], &["10.1.2.3/16"]);
     aws.ensure(&web(&[], &[])).await.expect("an open load balancer");

@@ -97,26 +97,13 @@ pub struct Fake {
     stray_requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// Reports a missing prerequisite, which is a failure in CI.
-fn report_missing(what: &str) {
-    let required = std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_some_and(|value| value == "1");
-    assert!(!required, "SKIFF_REQUIRE_CONTAINERD=1, but {what}");
-    eprintln!("SKIPPED: {what}");
-}
-
 impl Fake {
-    /// `None`, with a notice, without root or the descriptions. The test's runtime must have one thread.
-    pub async fn start(vendor: &'static str) -> Option<Self> {
+    /// The test's runtime must have one thread.
+    pub async fn start(vendor: &'static str) -> Self {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let description = root.join(format!("../../../out/cloud-apis/{vendor}.json"));
-        if !description.exists() {
-            report_missing(&format!("{} is not there (scripts/setup --tests)", description.display()));
-            return None;
-        }
-        if let Err(error) = host::network::isolate() {
-            report_missing(&format!("a network namespace cannot be created: {error}"));
-            return None;
-        }
+        assert!(description.exists(), "this test needs {}; run `make setup-tests`", description.display());
+        test_support::isolate_network();
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().expect("ip runs").success());
         let stray_requests = Arc::new(Mutex::new(Vec::new()));
         let seen = stray_requests.clone();
@@ -139,7 +126,7 @@ impl Fake {
         let serving = program.clone();
         let injected = faults.clone();
         let server = Server::start(move |request| serving.clone().serve(injected.clone(), request)).await;
-        Some(Self { vendor, program, faults, server, elsewhere, stray_requests })
+        Self { vendor, program, faults, server, elsewhere, stray_requests }
     }
 
     /// Calls a method of the fake.

@@ -42,7 +42,7 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
 
 #[tokio::test]
 async fn a_load_balancer_is_created_updated_and_deleted() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let one = moto.run_instance().await;
@@ -99,7 +99,7 @@ async fn a_load_balancer_is_created_updated_and_deleted() {
 
 #[tokio::test]
 async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     moto.tag_subnets().await;
     let node = moto.run_instance().await;
     let provider = moto.provider().await;
@@ -138,7 +138,7 @@ async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
 
 #[tokio::test]
 async fn throttling_is_retried_briefly_and_then_reported() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let throttle = |seconds| Fault::Refuse(503, seconds, error("RequestLimitExceeded"));
@@ -160,7 +160,7 @@ async fn throttling_is_retried_briefly_and_then_reported() {
 
 #[tokio::test]
 async fn invalid_responses_change_nothing() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let nonsense = ["not XML", "<Response>", "", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"];
@@ -187,7 +187,7 @@ async fn invalid_responses_change_nothing() {
 
 #[tokio::test]
 async fn lists_are_followed_to_their_last_page() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn LoadBalancers = &provider;
     let group = |name: &str| {
@@ -221,7 +221,7 @@ fn volume(name: &str) -> VolumeSpec {
 
 #[tokio::test]
 async fn a_volume_is_created_once_attached_expanded_and_deleted() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
@@ -288,7 +288,7 @@ async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
 
 #[tokio::test]
 async fn no_failed_request_duplicates_or_leaks_a_volume() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let id = moto.run_instance().await;
@@ -312,7 +312,7 @@ async fn no_failed_request_duplicates_or_leaks_a_volume() {
 /// An existing volume is falsely reported as missing.
 #[tokio::test]
 async fn a_volume_that_is_denied_once_is_created_once_and_deleted() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let denial = || Fault::Lie("<DescribeVolumesResponse><volumeSet/></DescribeVolumesResponse>".to_owned());
@@ -338,7 +338,7 @@ async fn a_volume_that_is_denied_once_is_created_once_and_deleted() {
 
 #[tokio::test]
 async fn untagged_resources_are_not_deleted() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let provider = moto.provider().await;
     let aws: &dyn Volumes = &provider;
     let parameters = Parameters::default().with("AvailabilityZone", "us-east-1a").with("Size", "1");
@@ -354,7 +354,7 @@ async fn untagged_resources_are_not_deleted() {
 
 #[tokio::test]
 async fn routes_are_created_moved_and_deleted() {
-    let Some(moto) = Moto::start().await else { return };
+    let moto = Moto::start().await;
     let table =
         values(&moto.ec2("DescribeRouteTables", Parameters::default()).await, "routeTableId").remove(0);
     let provider =

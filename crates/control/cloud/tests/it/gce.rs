@@ -15,7 +15,7 @@ const INTERNAL: (&str, &str) = ("networking.gke.io/load-balancer-type", "Interna
 
 #[tokio::test]
 async fn gce_conf_is_read_strictly() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let usual = "; comment\n[Global]\nproject-id = \"shop\" # comment\nlocal-zone=europe-west1-b\nnetwork-name = vpc\n\
                  token-url = nil\nmultizone\nnode-instance-prefix = node";
     fake.configured(usual).await;
@@ -36,7 +36,7 @@ async fn gce_conf_is_read_strictly() {
 
 #[tokio::test]
 async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let directory = tempfile::tempdir().expect("a directory");
     let url = &fake.server.url;
     let path = directory.path().join("credentials.json");
@@ -91,7 +91,7 @@ async fn keys_and_federated_tokens_are_exchanged_and_read_again() {
 
 #[tokio::test]
 async fn instances_are_described_and_routed_to() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("").await;
     let first = fake.node(&*provider, json!([])).await;
     let second = fake.node(&*provider, json!(["c"])).await;
@@ -123,7 +123,7 @@ async fn instances_are_described_and_routed_to() {
 
 #[tokio::test]
 async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("node-tags = a\nnode-tags = b").await;
     let mut nodes = Vec::new();
     for place in [json!([]), json!([]), json!([]), json!(["c"]), json!(["c", "other"])] {
@@ -176,7 +176,7 @@ async fn a_load_balancer_follows_its_service_and_keeps_its_address() {
 
 #[tokio::test]
 async fn a_load_balancer_becomes_internal_even_if_its_other_settings_are_invalid() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("network-name = https://host/v1/projects/host/global/networks/vpc").await;
     let mut spec = service("web", &[fake.node(&*provider, json!(["b", "nodes", "projects/host"])).await]);
     let before = fake.resources().await;
@@ -220,7 +220,7 @@ async fn a_load_balancer_becomes_internal_even_if_its_other_settings_are_invalid
 
 #[tokio::test]
 async fn source_ranges_apply_even_if_other_settings_are_invalid() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("").await;
     let mut spec = service("web", &[fake.node(&*provider, json!([])).await]);
     ensure(&*provider, &spec).await.expect("open");
@@ -232,7 +232,7 @@ async fn source_ranges_apply_even_if_other_settings_are_invalid() {
 
 #[tokio::test]
 async fn the_users_addresses_and_resources_of_the_same_name_are_kept() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("").await;
     let reserved = json!({"address": "203.0.113.250", "addressType": "EXTERNAL", "networkTier": "STANDARD"});
     fake.call("store", json!([format!("{REGION}/addresses/users"), reserved]));
@@ -263,7 +263,7 @@ async fn the_users_addresses_and_resources_of_the_same_name_are_kept() {
 
 #[tokio::test]
 async fn disks_take_their_parameters_and_move_between_nodes() {
-    let Some(fake) = Fake::start("gce").await else { return };
+    let fake = Fake::start("gce").await;
     let provider = fake.configured("").await;
     let volumes = provider.volumes().expect("volumes");
     let invalid = [

@@ -1,6 +1,6 @@
 //! The cloud controller manager against moto (a simulated AWS) and fakes of GCP and Azure, behind proxies that lose, delay
 //! and falsify responses, and against the real API server in this process. Without what scripts/setup installs, the tests
-//! print a notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
+//! fail.
 
 mod aws_annotations;
 mod aws_contract;

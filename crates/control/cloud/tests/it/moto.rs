@@ -73,15 +73,10 @@ pub fn environment() -> Environment {
 }
 
 impl Moto {
-    /// A cloud with only a default VPC; `None`, with a notice, if moto is not installed.
-    pub async fn start() -> Option<Self> {
+    /// A cloud with only a default VPC.
+    pub async fn start() -> Self {
         let program = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../out/moto/bin/moto_server");
-        if !program.exists() {
-            let required = std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_some_and(|value| value == "1");
-            assert!(!required, "SKIFF_REQUIRE_CONTAINERD=1, but {} is not there", program.display());
-            eprintln!("SKIPPED: {} is not there (scripts/setup)", program.display());
-            return None;
-        }
+        assert!(program.exists(), "this test needs {}; run `make setup-tests`", program.display());
         let mut child = Command::new(program)
             .args(["-H", "127.0.0.1", "-p", "0"])
             .stdout(Stdio::null())
@@ -115,7 +110,7 @@ impl Moto {
             zone: "us-east-1a".to_owned(),
         };
         moto.vpc = moto.value("DescribeVpcs", Parameters::default(), "vpcId").await;
-        Some(moto)
+        moto
     }
 
     pub fn config(&self) -> AwsConfig {

@@ -16,13 +16,13 @@ macro_rules! both_clouds {
         mod $scenario {
             #[tokio::test]
             async fn gce() {
-                let Some(fake) = super::Fake::start("gce").await else { return };
+                let fake = super::Fake::start("gce").await;
                 super::$scenario(&fake).await;
             }
 
             #[tokio::test]
             async fn azure() {
-                let Some(fake) = super::Fake::start("azure").await else { return };
+                let fake = super::Fake::start("azure").await;
                 super::$scenario(&fake).await;
             }
         }
@@ -136,7 +136,7 @@ async fn requests_and_responses_that_differ_from_the_descriptions_are_noticed() 
         ),
     ];
     for ((vendor, method, url), body, expected) in cases {
-        let Some(fake) = Fake::start(vendor).await else { return };
+        let fake = Fake::start(vendor).await;
         let token = fake.call("issue", json!(["test"]));
         let headers = json!({"authorization": token, "content-type": "application/json"});
         fake.call("http", json!([method, url, headers, body.to_string()]));

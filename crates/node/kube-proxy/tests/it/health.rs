@@ -29,19 +29,6 @@ async fn send_request() -> io::Result<(String, Value)> {
     Ok((status.to_owned(), serde_json::from_str(body).unwrap()))
 }
 
-/// The port opens and closes on a task of the server's.
-async fn until<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
-    let patiently = async {
-        loop {
-            if let Some(done) = attempt().await {
-                return done;
-            }
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(Duration::from_secs(5), patiently).await.expect("it comes to pass")
-}
-
 #[test]
 fn a_load_balancer_learns_whether_the_node_has_endpoints() {
     isolated_in(ProxyMode::Nftables, async |_world| {
@@ -55,11 +42,17 @@ fn a_load_balancer_learns_whether_the_node_has_endpoints() {
                    "serviceProxyHealthy": true})
         };
         server.serve(&check(2));
-        assert_eq!(until(async || send_request().await.ok()).await, ("200".to_owned(), body(2)));
+        assert_eq!(
+            test_support::wait_for("the port opens or closes", async || send_request().await.ok()).await,
+            ("200".to_owned(), body(2))
+        );
         server.serve(&check(0));
         assert_eq!(send_request().await.unwrap(), ("503".to_owned(), body(0)));
         server.serve(&BTreeMap::new());
-        until(async || send_request().await.is_err().then_some(())).await;
+        test_support::wait_for("the port opens or closes", async || {
+            send_request().await.is_err().then_some(())
+        })
+        .await;
         shutdown.cancel();
         tasks.close();
         tasks.wait().await;

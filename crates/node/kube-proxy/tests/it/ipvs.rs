@@ -39,6 +39,7 @@ async fn weights(kernel: &Kernel) -> Vec<(u8, u32)> {
 }
 
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_deleted_services_and_addresses_are_restored() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         backends(2).await;
@@ -70,6 +71,7 @@ fn ipvs_deleted_services_and_addresses_are_restored() {
 
 /// The whole proxy: the kernel does not report deleted virtual services, so the periodic sync finds them.
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_deleted_services_are_restored_within_the_sync_period() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         drop(world);
@@ -99,6 +101,7 @@ fn ipvs_deleted_services_are_restored_within_the_sync_period() {
 }
 
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_connections_end_with_their_clients_and_not_with_their_backends_place() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         // A pod that echoes, for as long as its client likes.
@@ -130,6 +133,7 @@ fn ipvs_connections_end_with_their_clients_and_not_with_their_backends_place() {
 }
 
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         backends(1).await;
@@ -148,6 +152,7 @@ fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
 }
 
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_reports_a_missing_scheduler_module() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         let nft = Arc::new(NftProgram::new(TaskTracker::new()));
@@ -183,6 +188,7 @@ fn the_proxy_ends_with_a_reason_where_the_kernel_lacks_ipvs() {
 }
 
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_hundreds_of_services_come_and_go() {
     isolated_in(ProxyMode::Ipvs, async |mut world| {
         backends(2).await;
@@ -208,6 +214,7 @@ fn ipvs_hundreds_of_services_come_and_go() {
 
 /// The Service works across every mode switch, and nothing of the previous mode remains.
 #[test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 fn ipvs_and_other_modes_follow_each_other() {
     isolated_in(ProxyMode::Ipvs, async |world| {
         backends(2).await;

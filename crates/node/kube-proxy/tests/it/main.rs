@@ -1,6 +1,5 @@
 //! The rules of every proxy mode on a real kernel, with real packets, in an isolated network namespace. Needs root, nft
-//! and iptables; without them the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set. IPVS mode needs a
-//! kernel with IPVS, which `make vm-test` boots; SKIFF_REQUIRE_IPVS requires it.
+//! and iptables. The tests of IPVS mode are ignored except under `make vm-test`, which boots a kernel with IPVS.
 
 /// Runs a scenario as one test per mode, so that a skip names the mode.
 macro_rules! every_mode {
@@ -17,6 +16,7 @@ macro_rules! every_mode {
             }
 
             #[test]
+            #[ignore = "needs a kernel with IPVS: run `make vm-test`"]
             fn ipvs() {
                 crate::isolated_in(kube_proxy::ProxyMode::Ipvs, super::$scenario);
             }
@@ -40,7 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use host::ipvs::{Ipvs as _, IpvsError, Kernel};
+use host::ipvs::{Ipvs as _, Kernel};
 use host::network::{self, NodeRanges};
 use host::nft::NftProgram;
 use kube_proxy::ProxyMode;
@@ -56,14 +56,7 @@ use tokio_util::task::TaskTracker;
 
 /// Runs a scenario on this thread, which has moved into a namespace of its own with the ranges held.
 fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
-    if let Err(error) = network::isolate() {
-        assert!(
-            std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
-            "cannot make a network namespace: {error}"
-        );
-        eprintln!("SKIPPED: cannot make a network namespace ({error}); run as root to test the packet rules");
-        return;
-    }
+    test_support::isolate_network();
     eprintln!("mode: {mode:?}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -74,24 +67,11 @@ fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
         };
         network::hold(&held).await.unwrap();
         network::hold(&held).await.expect("holding twice is holding");
-        if mode == ProxyMode::Ipvs && !has_ipvs().await {
-            return;
+        if mode == ProxyMode::Ipvs {
+            Kernel::new(TaskTracker::new()).prepare(false).await.expect("this test needs a kernel with IPVS");
         }
         scenario(World::new(mode)).await;
     });
-}
-
-/// Whether the kernel has IPVS. If not, the test reports a skip, or fails if IPVS is required.
-async fn has_ipvs() -> bool {
-    match Kernel::new(TaskTracker::new()).prepare(false).await {
-        Ok(()) => true,
-        Err(error @ IpvsError::Absent { .. }) => {
-            assert!(std::env::var_os("SKIFF_REQUIRE_IPVS").is_none(), "{error}");
-            eprintln!("SKIPPED: {error}; `make vm-test` runs this on a kernel that has it");
-            false
-        }
-        Err(error) => panic!("{error}"),
-    }
 }
 
 fn ranges() -> Ranges {

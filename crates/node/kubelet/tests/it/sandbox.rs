@@ -24,9 +24,7 @@ pub fn isolated(name: &str, body: impl FnOnce()) {
         body();
         return;
     }
-    if !available() {
-        return;
-    }
+    require_root_and_runtime();
     let mut unshare = command("unshare");
     if ABOUT_CONTAINERD.iter().any(|part| name.contains(part)) {
         unshare.env_remove(ENDPOINT);
@@ -45,18 +43,12 @@ pub fn isolated(name: &str, body: impl FnOnce()) {
     assert!(status.success(), "inside its namespaces the test failed: {status}");
 }
 
-fn available() -> bool {
-    let required = std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_some_and(|value| value == "1");
+fn require_root_and_runtime() {
     let root = command("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n");
     let missing: Vec<_> =
         ["containerd", "runc", "ctr", "unshare"].into_iter().filter(|name| !found(name)).collect();
-    if root && missing.is_empty() {
-        return true;
-    }
-    let why = if root { format!("missing: {}", missing.join(", ")) } else { "not root".to_owned() };
-    assert!(!required, "SKIFF_REQUIRE_CONTAINERD=1, but {why}");
-    println!("SKIP: real-containerd tests: {why}");
-    false
+    assert!(root, "this test needs root");
+    assert!(missing.is_empty(), "this test needs {}; run `make setup`", missing.join(", "));
 }
 
 fn found(program: &str) -> bool {

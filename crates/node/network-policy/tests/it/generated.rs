@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api_client::api::Decode;
 use api_machinery::entropy::Entropy;
-use host::ipvs::{Ipvs as _, IpvsError, Kernel};
+use host::ipvs::{Ipvs as _, Kernel};
 use host::nft::NftProgram;
 use kube_proxy::ProxyMode;
 use network_policy::Controller;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::FakeApi;
 use crate::model::{Generator, Model};
 use crate::network::{DNS, Host, POD_CIDR, PORTS, PROTOCOLS, SERVICE_CIDR, config};
-use crate::{TIMEOUT, isolate};
+use crate::{TIMEOUT, isolate_network};
 
 /// A Service's ports differ from their target ports by this much.
 const SERVICE_PORT_OFFSET: u16 = 1000;
@@ -163,27 +163,21 @@ async fn packets_match_the_model(mode: ProxyMode, seeds: std::ops::Range<u64>) {
 
 #[tokio::test]
 async fn nftables() {
-    if isolate() {
-        packets_match_the_model(ProxyMode::Nftables, 0..6).await;
-    }
+    isolate_network();
+    packets_match_the_model(ProxyMode::Nftables, 0..6).await;
 }
 
 #[tokio::test]
 async fn iptables() {
-    if isolate() {
-        packets_match_the_model(ProxyMode::Iptables, 1000..1003).await;
-    }
+    isolate_network();
+    packets_match_the_model(ProxyMode::Iptables, 1000..1003).await;
 }
 
 #[tokio::test]
+#[ignore = "needs a kernel with IPVS: run `make vm-test`"]
 async fn ipvs() {
-    if !isolate() {
-        return;
-    }
-    if let Err(error @ IpvsError::Absent { .. }) = Kernel::new(Default::default()).prepare(false).await {
-        assert!(std::env::var_os("SKIFF_REQUIRE_IPVS").is_none(), "{error}");
-        return eprintln!("SKIPPED: {error}; `make vm-test` runs this on a kernel that has it");
-    }
+    isolate_network();
+    Kernel::new(Default::default()).prepare(false).await.expect("this test needs a kernel with IPVS");
     packets_match_the_model(ProxyMode::Ipvs, 0..3).await;
 }
 

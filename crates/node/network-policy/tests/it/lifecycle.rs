@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::FakeApi;
 use crate::model::pod;
 use crate::network::{DNS, Host, config};
-use crate::{TIMEOUT, eventually, isolate};
+use crate::{TIMEOUT, isolate_network, wait_until};
 
 /// How long something that must not happen is waited for.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -33,8 +33,8 @@ struct Site {
 }
 
 impl Site {
-    async fn new() -> Option<Self> {
-        isolate().then_some(())?;
+    async fn new() -> Self {
+        isolate_network();
         let api = FakeApi::default();
         let node = Host::node(1).await;
         let directory = tempfile::tempdir().unwrap();
@@ -44,16 +44,7 @@ impl Site {
         api.put("pods", &pod("a", "client", client.address));
         api.put("pods", &pod("a", "server", server.address));
         let config = Config { marker: Some(directory.path().join("marker")), ..config(1) };
-        Some(Self {
-            api,
-            config,
-            node,
-            client,
-            server,
-            gate: StartGate::standalone(),
-            running: None,
-            directory,
-        })
+        Self { api, config, node, client, server, gate: StartGate::standalone(), running: None, directory }
     }
 
     async fn stop(&mut self) {
@@ -85,7 +76,7 @@ impl Site {
     }
 
     async fn expect_event(&self, text: &str) {
-        eventually(text, async || self.api.0.borrow().events.contains(text)).await;
+        wait_until(text, async || self.api.0.borrow().events.contains(text)).await;
     }
 
     fn web(&self) -> SocketAddr {
@@ -114,7 +105,7 @@ async fn blocked(from: &Host, to: impl Into<SocketAddr>) -> bool {
 
 #[tokio::test]
 async fn without_policies_there_is_no_table_and_no_pod_watch() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     site.start(&site.gate, "unknown", TIMEOUT).await.unwrap();
     site.start(&StartGate::standalone(), "unknown", TIMEOUT).await.unwrap();
@@ -131,7 +122,7 @@ async fn without_policies_there_is_no_table_and_no_pod_watch() {
 
 #[tokio::test]
 async fn a_pod_waits_for_a_policy_that_the_watch_has_not_delivered() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     site.enforce(&deny_all("other")).await;
     site.api.0.send_modify(|state| state.watches_stalled = true);
@@ -149,7 +140,7 @@ async fn a_pod_waits_for_a_policy_that_the_watch_has_not_delivered() {
 
 #[tokio::test]
 async fn a_reused_address_inherits_neither_rules_nor_connections() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     site.enforce(&deny_all("next")).await;
     let flow = site.client.run(UdpSocket::bind("0.0.0.0:0")).await.unwrap();
@@ -174,7 +165,7 @@ async fn a_reused_address_inherits_neither_rules_nor_connections() {
 
 #[tokio::test]
 async fn rules_survive_restarts_and_flushes_without_the_api_server() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     site.enforce(&deny_all("server")).await;
     let rules = site.node.nft("list ruleset").await;
@@ -188,7 +179,7 @@ async fn rules_survive_restarts_and_flushes_without_the_api_server() {
     for _ in 0..2 {
         for flush in ["flush ruleset", "flush table inet skiff-network-policy"] {
             site.node.nft(flush).await;
-            eventually(flush, async || site.node.nft("list ruleset").await == rules).await;
+            wait_until(flush, async || site.node.nft("list ruleset").await == rules).await;
         }
         site.restart().await;
         assert!(blocked(&site.client, site.web()).await);
@@ -207,7 +198,7 @@ async fn rules_survive_restarts_and_flushes_without_the_api_server() {
 
 #[tokio::test]
 async fn no_packet_passes_while_rules_are_replaced() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     site.enforce(&deny_all("server")).await;
     let socket = site.client.run(UdpSocket::bind("0.0.0.0:0")).await.unwrap();
@@ -230,7 +221,7 @@ async fn no_packet_passes_while_rules_are_replaced() {
 
 #[tokio::test]
 async fn a_node_that_may_not_read_policies_reports_it_and_runs_pods() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.api.0.send_modify(|state| state.failure = Some(403));
     site.restart().await;
     site.expect_event("are not enforced on this node").await;
@@ -243,7 +234,7 @@ async fn a_node_that_may_not_read_policies_reports_it_and_runs_pods() {
 
 #[tokio::test]
 async fn selecting_kube_dns_opens_only_port_53() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     let labels = json!({"kubernetes.io/metadata.name": "kube-system"});
     site.api.put("namespaces", &json!({"metadata": {"name": "kube-system", "labels": labels}}));
     let metadata = json!({"namespace": "kube-system", "name": "kube-dns"});
@@ -264,7 +255,7 @@ async fn selecting_kube_dns_opens_only_port_53() {
 
 #[tokio::test]
 async fn broadcast_and_ipv6_do_not_bypass_isolation() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.client.ip("address add fd00::2/64 dev eth0 nodad").await;
     site.server.ip("address add fd00::3/64 dev eth0 nodad").await;
     site.server.serve("[fd00::3]:90".parse().unwrap()).await;
@@ -286,7 +277,7 @@ async fn broadcast_and_ipv6_do_not_bypass_isolation() {
 
 #[tokio::test]
 async fn without_bridge_filtering_isolated_pods_are_cut_off() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     let third = site.node.add_pod(4).await;
     site.api.put("pods", &pod("a", "third", third.address));
     let sysctl = site.config.bridge_sysctls.join("bridge-nf-call-iptables");
@@ -307,7 +298,7 @@ async fn without_bridge_filtering_isolated_pods_are_cut_off() {
 
 #[tokio::test]
 async fn a_policy_over_the_limit_allows_nothing_and_is_reported() {
-    let Some(mut site) = Site::new().await else { return };
+    let mut site = Site::new().await;
     site.restart().await;
     let mut policy = deny_all("server");
     let rule = |port: u16| {

@@ -1,5 +1,4 @@
-//! Plans on a real kernel, in an isolated network namespace: applied, damaged, repaired, removed. Needs root; without
-//! it the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
+//! Plans on a real kernel, in an isolated network namespace: applied, damaged, repaired, removed. Needs root.
 
 use std::time::Duration;
 
@@ -11,14 +10,7 @@ use serde_json::json;
 
 /// Runs a scenario on this thread, which has moved into a namespace of its own with one link.
 fn isolated(scenario: impl AsyncFnOnce(Underlay)) {
-    if let Err(error) = host::network::isolate() {
-        assert!(
-            std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
-            "cannot make a network namespace: {error}"
-        );
-        eprintln!("SKIPPED: cannot make a network namespace ({error}); run as root");
-        return;
-    }
+    test_support::isolate_network();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let lines = [

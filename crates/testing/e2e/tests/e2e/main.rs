@@ -1,5 +1,5 @@
 //! End-to-end tests with real containers, packets and disks, driven by stock kubectl. They need root, containerd and
-//! the images of `make images`; without them they report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
+//! the results of `make setup-tests build images`, and fail without them.
 
 mod api;
 mod clouds;

@@ -61,14 +61,7 @@ async fn ip(line: &str) {
 
 /// Runs a scenario on this thread, which has moved into a namespace of its own.
 pub fn isolated(scenario: impl AsyncFnOnce(Lan)) {
-    if let Err(error) = host::network::isolate() {
-        assert!(
-            std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(),
-            "cannot make a network namespace: {error}"
-        );
-        eprintln!("SKIPPED: cannot make a network namespace ({error}); run as root");
-        return;
-    }
+    test_support::isolate_network();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let mut lines: Vec<String> =
@@ -303,11 +296,6 @@ impl Lan {
 
     /// Waits until a condition holds.
     pub async fn until(&self, what: &str, holds: impl AsyncFn(&Lan) -> bool) {
-        let wait = async {
-            while !holds(self).await {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+        test_support::wait_until(what, async || holds(self).await).await;
     }
 }

@@ -1,5 +1,5 @@
 //! Announcers on a real link in an isolated network namespace, with an in-process API server: election, ARP replies,
-//! failover and withdrawal. Needs root; without it the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
+//! failover and withdrawal. Needs root.
 
 mod lan;
 

@@ -8,7 +8,7 @@ use crate::harness::machine::{Cluster, Form, in_each_form};
 in_each_form!(stock_clients_find_what_they_expect);
 
 fn stock_clients_find_what_they_expect(form: Form) {
-    let Some(cluster) = Cluster::start("api", form) else { return };
+    let cluster = Cluster::start("api", form);
     let authority = cluster.authority();
     let send_request = |options: &str, path: &str| {
         cluster.inside(&format!(

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::machine::{Cluster, Form, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, repository, require_files, until};
 use crate::stock::upstream;
 
 const PYTHON: &str = "out/otlp/bin/python";
@@ -42,10 +42,9 @@ fn records(path: &std::path::Path) -> Vec<Value> {
 
 #[test]
 fn events_equal_those_of_the_stock_server_and_spans_reach_a_collector() {
-    if !upstream::is_there() || !installed(&[PYTHON]) {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("audit", Form::Components) else { return };
+    upstream::require_stock_server();
+    require_files(&[PYTHON]);
+    let cluster = Cluster::machine("audit", Form::Components);
     cluster.prepare();
     let kubeconfig = cluster.kubeconfig();
     let state = cluster.state().display();
@@ -96,7 +95,7 @@ fn write_examples(root: &str) {
 
 #[test]
 fn the_hardened_configuration_of_the_manual_runs() {
-    let Some(cluster) = Cluster::machine("hardening", Form::Server) else { return };
+    let cluster = Cluster::machine("hardening", Form::Server);
     let state = cluster.state().display().to_string();
     write_examples(&state);
     cluster.prepare();

@@ -1,15 +1,13 @@
 //! Third-party clients: an operator on the official Python client, the official JavaScript client, and Helm with hooks.
 //! The programs are in `clients/`; `scripts/setup --tests` installs the clients into `out/`.
 
-use crate::harness::machine::{Cluster, installed};
+use crate::harness::machine::{Cluster, require_files};
 
 const DIRECTORY: &str = "crates/testing/e2e/tests/e2e/api/clients";
 
 /// Runs all clients against an existing cluster.
 pub fn official_clients_do_their_work(cluster: &Cluster) {
-    if !installed(&["out/clients/node_modules"]) {
-        return;
-    }
+    require_files(&["out/clients/node_modules"]);
     let kubeconfig = cluster.kubeconfig();
     let kubeconfig = kubeconfig.display();
     let output = cluster.inside(&format!("out/clients/bin/python {DIRECTORY}/sites.py {kubeconfig}"));

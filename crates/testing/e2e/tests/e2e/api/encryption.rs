@@ -103,10 +103,8 @@ fn restart(cluster: &Cluster, flags: &str) {
 
 #[test]
 fn an_encrypted_stock_etcd_is_shared_and_outlasts_its_plugin_and_ca() {
-    if !upstream::is_there() {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("encryption", Form::Components) else { return };
+    upstream::require_stock_server();
+    let cluster = Cluster::machine("encryption", Form::Components);
     cluster.prepare();
     let socket = cluster.state().join("kms.sock");
     let plugin = start_plugin(&socket);
@@ -165,6 +163,30 @@ fn an_encrypted_stock_etcd_is_shared_and_outlasts_its_plugin_and_ca() {
     restart(&cluster, &flags);
 }
 
+#[test]
+fn a_server_with_other_keys_starts_only_while_no_other_server_runs() {
+    upstream::require_stock_server();
+    let cluster = Cluster::machine("other-keys", Form::Components);
+    cluster.prepare();
+    let config = configure(&cluster, &[("secrets", key("aescbc", 32))]);
+    upstream::start_stock_with(&cluster, &format!("--{config}"));
+    cluster.kubectl("create secret generic shared --namespace kube-system");
+
+    configure(&cluster, &[("secrets", key("aescbc", 16))]);
+    let arguments = format!(
+        "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --adopt-etcd --{config} --secure-port 7443 {}",
+        upstream::flags(&cluster)
+    );
+    let refusal =
+        cluster.try_inside(&format!("timeout 60 {} {arguments}", binary().display())).expect_err("it exits");
+    assert!(refusal.contains("give every server the same keys"), "{refusal}");
+
+    // If a key is lost for good, some server must start so that its Secrets can be deleted.
+    cluster.kill_nine("upstream/bin/kube-apiserver");
+    cluster.start_skiff("kube-apiserver.log", &arguments);
+    until(60, "the API server is alive", || health(&cluster, "livez") == "ok");
+}
+
 fn both_read_what_the_other_writes(cluster: &Cluster) {
     for (name, writer, reader) in [("stock", "", OURS), ("skiff", OURS, "")] {
         let object = |(version, kind, ..): (&str, &str, &str, &str)| {
@@ -189,7 +211,7 @@ fn both_read_what_the_other_writes(cluster: &Cluster) {
 
 #[test]
 fn the_embedded_store_changes_its_own_key_and_gains_providers() {
-    let Some(cluster) = Cluster::machine("own-key", Form::Server) else { return };
+    let cluster = Cluster::machine("own-key", Form::Server);
     let skiff = binary().display().to_string();
     let data = cluster.data().display().to_string();
     let arguments = format!("{} --disable-agent", cluster.server_arguments());

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::harness::machine::{Cluster, Form, until};
-use crate::stock::upstream::{is_there, start_ours, start_stock_with};
+use crate::stock::upstream::{require_stock_server, start_ours, start_stock_with};
 
 const FLAGS: &str = "--max-requests-inflight=70 --max-mutating-requests-inflight=30";
 /// The metrics that the manual lists as missing.
@@ -50,10 +50,8 @@ fn metrics(cluster: &Cluster, kubeconfig: &Path) -> [BTreeSet<String>; 2] {
 
 #[test]
 fn the_defaults_seats_and_reports_are_those_of_stock() {
-    if !is_there() {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("fairness", Form::Components) else { return };
+    require_stock_server();
+    let cluster = Cluster::machine("fairness", Form::Components);
     cluster.prepare();
     start_stock_with(&cluster, FLAGS);
     let stock = cluster.kubeconfig();

@@ -35,7 +35,7 @@ fn must(cluster: &Cluster, arguments: &str) -> String {
 
 #[test]
 fn changes_are_recorded_guarded_and_reverted() {
-    let Some(cluster) = Cluster::machine("history", Form::Server) else { return };
+    let cluster = Cluster::machine("history", Form::Server);
     start(&cluster);
     cluster.apply(TENANT);
     until(60, "ann may edit", || {
@@ -127,7 +127,7 @@ fn permissions_end_with_the_namespace(cluster: &Cluster) {
 
 #[test]
 fn a_revert_undoes_the_users_change_and_keeps_the_controllers() {
-    let Some(cluster) = Cluster::machine("history-intent", Form::Server) else { return };
+    let cluster = Cluster::machine("history-intent", Form::Server);
     start(&cluster);
     cluster.apply(TENANT);
     let wait_for_rollout = |number: &str| {
@@ -231,7 +231,7 @@ fn fill_namespace(cluster: &Cluster) {
 
 #[test]
 fn a_deleted_namespace_comes_back_with_objects_that_work() {
-    let Some(cluster) = Cluster::start("history-contents", Form::Server) else { return };
+    let cluster = Cluster::start("history-contents", Form::Server);
     fill_namespace(&cluster);
     let address = cluster.get("-n shop service web")["spec"]["clusterIP"].as_str().expect("an IP").to_owned();
     cluster.kubectl("delete namespace shop --timeout=120s");

@@ -6,7 +6,7 @@ const TOUR: &str = include_str!("kubectl.txt");
 
 #[test]
 fn every_command_works() {
-    let Some(cluster) = Cluster::start("kubectl", Form::Server) else { return };
+    let cluster = Cluster::start("kubectl", Form::Server);
     for program in ["kubectl", "kubectl-1.32"] {
         let namespace = program.replace('.', "-");
         cluster.kubectl(&format!("create namespace {namespace}"));

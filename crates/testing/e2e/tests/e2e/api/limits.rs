@@ -68,7 +68,7 @@ fn create(cluster: &Cluster, object: &Value) -> Result<String, String> {
 
 #[test]
 fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
-    let Some(cluster) = Cluster::start("limits", Form::Server) else { return };
+    let cluster = Cluster::start("limits", Form::Server);
     let namespace = long(63, 0);
     let name = long(253, 0);
     cluster.kubectl(&format!("create namespace {namespace}"));

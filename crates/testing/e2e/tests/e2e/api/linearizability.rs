@@ -196,7 +196,7 @@ fn restart(cluster: &Cluster, meanwhile: &str) {
 
 #[test]
 fn the_embedded_store_is_linearizable_and_planted_bugs_are_caught() {
-    let Some(cluster) = Cluster::machine("linearizability", Form::Server) else { return };
+    let cluster = Cluster::machine("linearizability", Form::Server);
     restart(&cluster, "true");
     cluster.wait_for_server();
     let clear = || cluster.kubectl("delete --raw /api/v1/namespaces/default/configmaps");

@@ -68,7 +68,7 @@ fn refused(cluster: &Cluster, command: &str, why: &str) {
 
 #[test]
 fn an_operator_on_kube_rs_converges() {
-    let Some(cluster) = Cluster::start("operator", Form::Server) else { return };
+    let cluster = Cluster::start("operator", Form::Server);
     let rules = [
         "{apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get, list, watch, create, patch]}",
         "{apiGroups: [admissionregistration.k8s.io], resources: ['*'], verbs: [create, patch]}",
@@ -171,7 +171,7 @@ const NOTES: &str = "apiservice/v1.notes.example.com";
 
 #[test]
 fn an_api_server_behind_an_apiservice_is_part_of_the_cluster() {
-    let Some(cluster) = Cluster::start("aggregation", Form::Server) else { return };
+    let cluster = Cluster::start("aggregation", Form::Server);
     // Upstream's standard roles for aggregated API servers.
     let account = "--serviceaccount=notes:notes";
     cluster.kubectl(&format!(

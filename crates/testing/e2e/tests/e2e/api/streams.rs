@@ -44,7 +44,7 @@ fn run(cluster: &Cluster, way: &str, before: &str, arguments: &str) -> (String, 
 }
 
 fn streams_reach_containers_and_back(form: Form) {
-    let Some(cluster) = Cluster::start("streams", form) else { return };
+    let cluster = Cluster::start("streams", form);
     cluster.apply(POD);
     cluster.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
     for way in PROTOCOLS {

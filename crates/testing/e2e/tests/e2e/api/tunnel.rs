@@ -44,12 +44,12 @@ spec: {selector: {app: host}, ports: [{name: http, port: 80, targetPort: 9100}]}
 "#;
 
 /// A control plane without a node, started with these arguments as well.
-fn control_plane(name: &str, arguments: &str) -> Option<Cluster> {
-    let cluster = Cluster::machine(name, Form::Server)?;
+fn control_plane(name: &str, arguments: &str) -> Cluster {
+    let cluster = Cluster::machine(name, Form::Server);
     cluster.prepare();
     cluster.start_skiff("server.log", &format!("{} --disable-agent {arguments}", cluster.server_arguments()));
     cluster.wait_for_server();
-    Some(cluster)
+    cluster
 }
 
 /// The node, and a pod on it that says hello.
@@ -72,7 +72,7 @@ fn node(cluster: &Cluster) -> Neighbour<'_> {
 
 #[test]
 fn an_unreachable_node_is_reached_through_its_tunnel() {
-    let Some(cluster) = control_plane("tunnel", "") else { return };
+    let cluster = control_plane("tunnel", "");
     let machine = node(&cluster);
     // From now on only the node can open connections.
     cluster.inside(&format!(
@@ -141,7 +141,7 @@ fn what_runs_on_the_node_is_called_through_the_server(cluster: &Cluster) {
 
 #[test]
 fn certificates_are_renewed_while_the_node_runs() {
-    let Some(cluster) = control_plane("renewal", "--cluster-signing-duration 30s") else { return };
+    let cluster = control_plane("renewal", "--cluster-signing-duration 30s");
     let machine = node(&cluster);
     let agent = cluster.process("skiff agent").expect("the agent runs");
     let pki = machine.data().join("agent/pki");

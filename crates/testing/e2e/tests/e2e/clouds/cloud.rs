@@ -1,7 +1,7 @@
 //! A cloud from end to end: kubelets with an external provider, `skiff cloud-controller-manager` with only its own
 //! permissions, and moto, a simulated AWS, on loopback. Cloud failures are tested in `crates/control/cloud`.
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, NODE, repository, require_files, until};
 use crate::harness::neighbour::Neighbour;
 use crate::setup::components::{self, ELECTION, Node};
 
@@ -28,11 +28,9 @@ pub fn values(response: &str, element: &str) -> Vec<String> {
 
 impl<'a> Moto<'a> {
     /// A cloud with the cluster's network in two zones. `None`, with a notice, if moto is not installed.
-    fn start(cluster: &'a Cluster) -> Option<Moto<'a>> {
+    fn start(cluster: &'a Cluster) -> Moto<'a> {
         let program = repository().join("out/moto/bin/moto_server");
-        if !installed(&["out/moto/bin/moto_server"]) {
-            return None;
-        }
+        require_files(&["out/moto/bin/moto_server"]);
         let log = cluster.state().join("moto.log");
         cluster.inside(&format!(
             "setsid {} -H 127.0.0.1 -p 5000 </dev/null >{} 2>&1 &",
@@ -55,7 +53,7 @@ impl<'a> Moto<'a> {
         );
         let [first, _] = subnets;
         moto.subnet = first;
-        Some(moto)
+        moto
     }
 
     fn try_request(&self, service: &str, action: &str) -> Result<String, String> {
@@ -158,8 +156,8 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, nodePort: 30
 
 #[test]
 fn a_cloud_manages_nodes_load_balancers_and_volumes() {
-    let Some(cluster) = Cluster::machine("cloud", Form::Components) else { return };
-    let Some(moto) = Moto::start(&cluster) else { return };
+    let cluster = Cluster::machine("cloud", Form::Components);
+    let moto = Moto::start(&cluster);
     let one = moto.run_instance(NODE);
     cluster.prepare();
     components::start_control_plane(&cluster, "--node-monitor-grace-period 20s");

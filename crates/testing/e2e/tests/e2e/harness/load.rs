@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::harness::machine;
 use crate::harness::machine::repository;
-use crate::setup::cluster;
+use crate::setup::local_cluster;
 
 /// Each connection waits so many milliseconds before each request.
 const PAUSE: &str = "40";
@@ -50,7 +50,7 @@ pub struct Load<'a> {
 
 impl<'a> Load<'a> {
     /// Starts on a node of a cluster, with a new connection for each request.
-    pub fn start(cluster: &'a cluster::Cluster, node: &'a str) -> Load<'a> {
+    pub fn start(cluster: &'a local_cluster::LocalCluster, node: &'a str) -> Load<'a> {
         let program = Connections::New.program("16", &cluster.service());
         let words = ["exec", node, "--"].into_iter().chain(program.iter().map(String::as_str));
         let command = cluster.command(&words.collect::<Vec<_>>());
@@ -81,7 +81,7 @@ impl<'a> Load<'a> {
         let mut succeeded = 0;
         let mut reported = String::new();
         for process in self.processes {
-            let output = cluster::text(process.wait_with_output().expect("it ends")).expect("wrk");
+            let output = local_cluster::text(process.wait_with_output().expect("it ends")).expect("wrk");
             let line = output.lines().find_map(|line| line.strip_prefix("requests: "));
             let count = line.and_then(|line| line.strip_suffix(" answered, 0 failed"));
             let count = count.unwrap_or_else(|| panic!("some failed: {output}"));

@@ -67,47 +67,34 @@ pub fn times<T>(usually: T, in_a_soak: T) -> T {
     if std::env::var_os("SKIFF_SOAK").is_some() { in_a_soak } else { usually }
 }
 
-/// Whether these files of `out/` exist. A missing one fails the test under `make test`, and is a reported skip
-/// elsewhere.
-pub fn installed(files: &[&str]) -> bool {
-    let exists = |file: &&str| {
-        require(
-            repository().join(file).exists(),
-            &format!("{file} (make setup-tests; cargo xtask images --applications)"),
-        )
-    };
-    files.iter().all(exists)
+/// Fails the test unless these files of `out/` exist.
+pub fn require_files(files: &[&str]) {
+    for file in files {
+        let remedy = "run `make setup-tests` and `cargo xtask images --applications`";
+        assert!(repository().join(file).exists(), "this test needs {file}; {remedy}");
+    }
 }
 
-/// Whether clusters can run on this machine; see [`installed`].
-pub fn can_run_clusters() -> bool {
+/// Fails the test unless clusters can run on this machine.
+pub fn require_cluster_tools() {
     let tools = "[ $(id -u) = 0 ] && hash containerd runc nft unshare";
     let found = Command::new("sh").args(["-c", tools]).status().is_ok_and(|status| status.success());
-    require(found, "root, containerd, runc and nft (make setup)")
-        && installed(&["out/bin/kubectl", "out/images/busybox.tar", "out/images/nginx.tar"])
-}
-
-fn require(present: bool, what: &str) -> bool {
-    if !present {
-        assert!(std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(), "this test needs {what}");
-        eprintln!("SKIPPED: this test needs {what}");
-    }
-    present
+    assert!(found, "this test needs root, containerd, runc and nft; run `make setup`");
+    assert!(binary().exists(), "this test needs {}; run `make build`", binary().display());
+    require_files(&["out/bin/kubectl", "out/images/busybox.tar", "out/images/nginx.tar"]);
 }
 
 impl Cluster {
-    /// A new machine with a Ready node; `None`, as a reported skip, if that is impossible and not required.
-    pub fn start(name: &str, form: Form) -> Option<Cluster> {
-        let cluster = Cluster::machine(name, form)?;
+    /// A new machine with a Ready node.
+    pub fn start(name: &str, form: Form) -> Cluster {
+        let cluster = Cluster::machine(name, form);
         cluster.begin();
-        Some(cluster)
+        cluster
     }
 
     /// A new machine on which nothing runs yet.
-    pub fn machine(name: &str, form: Form) -> Option<Cluster> {
-        if !can_run_clusters() {
-            return None;
-        }
+    pub fn machine(name: &str, form: Form) -> Cluster {
+        require_cluster_tools();
         let name = format!("e2e-{name}{}", if form == Form::Components { "-components" } else { "" });
         let state = PathBuf::from(script(&format!("end_machine {name}; start_machine {name}; echo $state")));
         let holder =
@@ -116,7 +103,7 @@ impl Cluster {
         let cluster = Cluster { form, name, holder, state, program: binary(), programs };
         // A route out that leads nowhere: what would leave the node can be seen on this link.
         cluster.inside("ip route add default via 172.30.0.1 dev node0");
-        Some(cluster)
+        cluster
     }
 
     /// Runs everything from now on from this file.

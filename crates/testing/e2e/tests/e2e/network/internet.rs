@@ -11,8 +11,8 @@ const WORLD: &str = "203.0.113.10";
 const HOME: &str = "192.0.2.2";
 
 /// A laptop, the outside world and a home network. The only DNS server is on the laptop's loopback.
-fn laptop(name: &str) -> Option<Cluster> {
-    let laptop = Cluster::machine(name, Form::Server)?;
+fn laptop(name: &str) -> Cluster {
+    let laptop = Cluster::machine(name, Form::Server);
     let network = |name: &str, link: &str, here: &str, there: &str| {
         format!(
             "ip netns add {name}; ip link add {link} type veth peer name eth0 netns {name}; \
@@ -41,7 +41,7 @@ fn laptop(name: &str) -> Option<Cluster> {
     }
     until(30, "the external server responds", || laptop.try_inside(&fetch(WORLD)).is_ok());
     until(30, "home answers", || laptop.try_inside(&fetch(HOME)).is_ok());
-    Some(laptop)
+    laptop
 }
 
 fn fetch(place: &str) -> String {
@@ -89,7 +89,7 @@ fn traces(laptop: &Cluster) -> String {
 
 #[test]
 fn pods_have_egress_only_with_the_internet_flag() {
-    let Some(laptop) = laptop("internet") else { return };
+    let laptop = laptop("internet");
     laptop.inside(&format!("mkdir -p {}", laptop.state().join("clusters").display()));
     let before = traces(&laptop);
     create(&laptop, "closed", "");
@@ -123,7 +123,7 @@ fn pods_have_egress_only_with_the_internet_flag() {
 /// Interrupted or killed at any stage, with forwarding on and off.
 #[test]
 fn interrupted_egress_setup_is_cleaned_up() {
-    let Some(laptop) = laptop("internet-unfinished") else { return };
+    let laptop = laptop("internet-unfinished");
     let directory = laptop.state().join("clusters").join(format!("{}-half", laptop.name()));
     laptop.inside(&format!("mkdir -p {}", laptop.state().join("clusters").display()));
     for forwarding in ["0", "1"] {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use crate::harness::machine::{self, Form, until};
 use crate::harness::neighbour::Neighbour;
-use crate::setup::cluster::{Cluster, text};
 use crate::setup::components::{self, ELECTION, Node};
+use crate::setup::local_cluster::{LocalCluster, text};
 
 /// The pod runs on a node that does not announce, so that a dying node takes only the address with it.
 const WEB: &str = r#"
@@ -110,7 +110,7 @@ fn within(process: &str, line: &str) -> Result<String, String> {
 
 #[test]
 fn an_address_is_reachable_fails_over_and_is_withdrawn() {
-    let Some(cluster) = Cluster::place("balancers") else { return };
+    let cluster = LocalCluster::place("balancers");
     cluster.create("--nodes 3");
     let client = Client::connect(&cluster.switch(), "cluster0");
     cluster.must("label node node-1 node.kubernetes.io/exclude-from-external-load-balancers=");
@@ -148,7 +148,7 @@ fn an_address_is_reachable_fails_over_and_is_withdrawn() {
 }
 
 /// No election is possible, and the current leader keeps announcing.
-fn control_plane_dies(cluster: &Cluster, client: &Client, address: &str) {
+fn control_plane_dies(cluster: &LocalCluster, client: &Client, address: &str) {
     cluster.on("node-1", "exec pkill -9 -f \"skiff serve[r]\"").expect("killed");
     cluster.kubectl("get nodes --request-timeout=2s").expect_err("no response");
     let until_then = Instant::now() + Duration::from_secs(6);
@@ -200,7 +200,7 @@ fn start_components(cluster: &machine::Cluster) {
 /// cloud-controller-manager`.
 #[test]
 fn components_give_an_address_and_announce_it() {
-    let Some(cluster) = machine::Cluster::machine("announced", Form::Components) else { return };
+    let cluster = machine::Cluster::machine("announced", Form::Components);
     start_components(&cluster);
     let client = Client::connect(cluster.holder(), "node0");
     cluster.apply(&WEB.replace("node-1", "skiff-node"));

@@ -60,7 +60,7 @@ fn skiff(cluster: &Cluster, arguments: &str) -> Result<String, String> {
 
 #[test]
 fn policies_are_enforced_explained_and_can_be_disabled() {
-    let Some(cluster) = Cluster::start("netpol", Form::Server) else { return };
+    let cluster = Cluster::start("netpol", Form::Server);
     assert!(!cluster.inside("nft list tables").contains(TABLE));
     let second = Neighbour::connect(&cluster, "second", "172.30.0.3");
     let join = skiff(&cluster, "token create --description '\u{1b}[2J'").expect("a token");

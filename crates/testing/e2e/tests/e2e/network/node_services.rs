@@ -1,7 +1,7 @@
 //! What a node serves on its own addresses: cluster DNS beside the host's dnsmasq, and LoadBalancer Services; and both
 //! after a restart that disables them.
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, until};
+use crate::harness::machine::{Cluster, Form, NODE, require_files, until};
 
 const EXTERNAL_IP: &str = "203.0.113.7";
 const OBJECTS: &str = r#"
@@ -58,10 +58,8 @@ endpoints: [{addresses: [172.30.0.2]}]
 
 #[test]
 fn a_node_serves_dns_and_load_balancers_beside_the_hosts_programs() {
-    let Some(cluster) = Cluster::machine("node-services", Form::Server) else { return };
-    if !installed(&["/usr/sbin/dnsmasq"]) {
-        return;
-    }
+    let cluster = Cluster::machine("node-services", Form::Server);
+    require_files(&["/usr/sbin/dnsmasq"]);
     let resolv_conf = cluster.state().join("resolv.conf");
     std::fs::write(&resolv_conf, "nameserver 127.0.0.1 # dnsmasq\nsearch .\n").expect("written");
     let arguments = format!(

@@ -51,7 +51,7 @@ spec:
 "#;
 
 fn services_lead_to_pods_by_address_port_and_name(form: Form) {
-    let Some(cluster) = Cluster::start("services", form) else { return };
+    let cluster = Cluster::start("services", form);
     cluster.inside(
         "nft 'add table ip watch; add chain ip watch out { type filter hook postrouting priority 300; }; \
          add rule ip watch out oifname \"node0\" ip daddr { 10.42.0.0/16, 10.43.0.0/16 } counter'",

@@ -1,7 +1,7 @@
 //! A node on a host whose network is not Skiff's alone: firewalls that drop and reload, both IP families, no default
 //! route, and another CNI plugin.
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, installed, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, until};
 use crate::setup::system::use_private_directories;
 
 const NODE_V6: &str = "fd00:30::2";
@@ -78,10 +78,8 @@ fn wait_until_reached(cluster: &Cluster, from: &str, addresses: &[impl AsRef<str
 
 #[test]
 fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
-    let Some(cluster) = Cluster::machine("shared-network", Form::Server) else { return };
-    if !installed(&["/usr/sbin/iptables-legacy", "/usr/sbin/ip6tables-nft"]) {
-        return;
-    }
+    let cluster = Cluster::machine("shared-network", Form::Server);
+    require_files(&["/usr/sbin/iptables-legacy", "/usr/sbin/ip6tables-nft"]);
     use_private_directories(&cluster);
     cluster.inside(NEIGHBOURS);
     cluster.inside(&format!("ip address add {NODE_V6}/64 dev node0 nodad"));
@@ -143,7 +141,7 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
 
 #[test]
 fn an_ipv6_only_node_without_a_default_route_runs_pods_and_then_another_cni_plugin() {
-    let Some(cluster) = Cluster::machine("ipv6-only", Form::Server) else { return };
+    let cluster = Cluster::machine("ipv6-only", Form::Server);
     // Writable copies of /etc and /opt, without any CNI files of this machine.
     cluster.inside(&format!(
         "set -e; mount -t tmpfs own /run; for top in etc opt; do mkdir -p /run/$top/upper /run/$top/work; \

@@ -1,26 +1,24 @@
 //! Real third-party programs in pods, using the API through their own clients: Traefik and Patroni with PostgreSQL.
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, NODE, repository, require_files, until};
 
 /// A cluster that has the application's image, and whose server has applied its manifests.
-fn deploy(application: &str) -> Option<Cluster> {
+fn deploy(application: &str) -> Cluster {
     let archive = format!("out/images/applications/{application}.tar");
-    if !installed(&[&archive]) {
-        return None;
-    }
-    let cluster = Cluster::machine(application, Form::Server)?;
+    require_files(&[&archive]);
+    let cluster = Cluster::machine(application, Form::Server);
     let images = cluster.data().join("agent/images");
     std::fs::create_dir_all(&images).expect("a directory for images");
     std::fs::hard_link(repository().join(archive), images.join(format!("{application}.tar")))
         .expect("the image");
     cluster.begin();
     cluster.kubectl(&format!("apply -f crates/testing/e2e/tests/e2e/node/applications/{application}.yaml"));
-    Some(cluster)
+    cluster
 }
 
 #[test]
 fn traefik_serves_an_ingress() {
-    let Some(cluster) = deploy("traefik") else { return };
+    let cluster = deploy("traefik");
     let key = cluster.state().join("shop.key");
     let certificate = cluster.state().join("shop.crt");
     let key = key.display();
@@ -54,7 +52,7 @@ fn traefik_serves_an_ingress() {
 
 #[test]
 fn patroni_fails_over_and_keeps_its_rows() {
-    let Some(cluster) = deploy("patroni") else { return };
+    let cluster = deploy("patroni");
     let (first, second) = roles(&cluster);
     until(60, "the Service leads to the primary", || sql(&cluster, &second, "db", "select 1").is_ok());
     let fill = "create table rows as select generate_series(1, 1000) as id";

@@ -9,7 +9,7 @@ use kubelet::dra::messages::*;
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
 
-use crate::harness::machine::{Cluster, Form, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, repository, require_files, until};
 
 const DRIVER: &str = "gpu.example.com";
 
@@ -90,10 +90,8 @@ fn driver(calls: &Arc<Mutex<Vec<String>>>) -> Service {
 
 #[test]
 fn two_pods_take_turns_on_one_device() {
-    if !installed(&["out/containerd-2/usr/bin/containerd"]) {
-        return;
-    }
-    let Some(mut cluster) = Cluster::machine("dra", Form::Server) else { return };
+    require_files(&["out/containerd-2/usr/bin/containerd"]);
+    let mut cluster = Cluster::machine("dra", Form::Server);
     cluster.prefer(&repository().join("out/containerd-2/usr/bin"));
     let spec = cluster.state().join("gpu.json");
     std::fs::write(&spec, CDI_SPEC).expect("a CDI spec");

@@ -108,7 +108,7 @@ fn hears(cluster: &Cluster, name: &str, words: &str) {
 
 #[test]
 fn images_come_from_a_registry() {
-    let Some(cluster) = Cluster::machine("images", Form::Server) else { return };
+    let cluster = Cluster::machine("images", Form::Server);
     let directory: PathBuf = cluster.state().join("registry");
     std::fs::create_dir_all(&directory).expect("a folder");
     start_registry(&cluster, &directory);

@@ -28,7 +28,7 @@ const INVALID_STATIC_POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: in
 
 #[test]
 fn kubelet_and_kube_proxy_args_take_effect() {
-    let Some(cluster) = Cluster::machine("node-args", Form::Server) else { return };
+    let cluster = Cluster::machine("node-args", Form::Server);
     for (arg, expected) in [
         ("--kubelet-arg cluster-domain=x", "use --cluster-domain"),
         ("--kube-proxy-arg proxy-mode=userspace", "unknown proxy mode"),

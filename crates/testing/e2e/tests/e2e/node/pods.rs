@@ -5,7 +5,7 @@ use crate::harness::machine::{Cluster, Form, in_each_form, until};
 in_each_form!(pods_start_are_probed_and_terminate);
 
 fn pods_start_are_probed_and_terminate(form: Form) {
-    let Some(cluster) = Cluster::start("pods", form) else { return };
+    let cluster = Cluster::start("pods", form);
     a_pod_gets_its_environment_volumes_and_limits(&cluster);
     probes_restarts_and_errors_of_pods_that_cannot_run(&cluster);
     a_pod_ends_gracefully_in_order(&cluster);

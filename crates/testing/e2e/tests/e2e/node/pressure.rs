@@ -26,11 +26,17 @@ spec:
 
 #[test]
 fn a_node_reports_usage_and_evicts_pods_over_their_limits() {
-    let Some(cluster) = Cluster::start("pressure", Form::Server) else { return };
+    let cluster = Cluster::start("pressure", Form::Server);
     cluster.apply(PODS);
     cluster.kubectl("wait --for=condition=Ready pod/busy --timeout=60s");
     let summary = cluster.kubectl("get --raw /api/v1/nodes/skiff-node/proxy/stats/summary");
     let summary: Value = serde_json::from_str(&summary).expect("JSON");
+    let system_containers = summary["node"]["systemContainers"].as_array().expect("a list");
+    for name in ["pods", "kubelet", "runtime"] {
+        let container = system_containers.iter().find(|container| container["name"] == name).expect(name);
+        assert!(container["memory"]["rssBytes"].as_u64() > Some(0), "{container}");
+        assert!(container["cpu"]["usageNanoCores"].is_u64(), "{container}");
+    }
     let mut pods = summary["pods"].as_array().expect("a list").iter();
     let busy = pods.find(|pod| pod["podRef"]["name"] == "busy").expect("it runs");
     let cores = busy.pointer("/containers/0/cpu/usageNanoCores").and_then(Value::as_u64);

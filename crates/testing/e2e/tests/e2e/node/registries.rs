@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, NODE, repository, require_files, until};
 
 /// The registry's htpasswd entry: bcrypt of `sesame`.
 const LOGIN: &str = "robot:$2b$04$xFm5wxMbIPMQOeXOBrv3FuQwkVaFfzvnVl./53WVY0be/htUspYii";
@@ -71,16 +71,14 @@ fn wait_until_ready(cluster: &Cluster, name: &str) {
 
 #[test]
 fn registries_drop_ins_and_archives_on_containerd_1() {
-    let Some(cluster) = Cluster::machine("registries", Form::Server) else { return };
+    let cluster = Cluster::machine("registries", Form::Server);
     scenario(&cluster);
 }
 
 #[test]
 fn registries_drop_ins_and_archives_on_containerd_2() {
-    if !installed(&["out/containerd-2/usr/bin/containerd"]) {
-        return;
-    }
-    let Some(mut cluster) = Cluster::machine("registries-2", Form::Server) else { return };
+    require_files(&["out/containerd-2/usr/bin/containerd"]);
+    let mut cluster = Cluster::machine("registries-2", Form::Server);
     cluster.prefer(&repository().join("out/containerd-2/usr/bin"));
     scenario(&cluster);
 }

@@ -1,6 +1,6 @@
 //! Running pods: debugging, resizing and log rotation; and static pods, with and without a control plane.
 
-use crate::harness::machine::{Cluster, Form, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, repository, require_files, until};
 
 const MAIN: &str = r#"
 apiVersion: v1
@@ -18,7 +18,7 @@ spec:
 
 #[test]
 fn pods_are_debugged_and_resized_and_static_ones_stay() {
-    let Some(cluster) = Cluster::start("life", Form::Server) else { return };
+    let cluster = Cluster::start("life", Form::Server);
     live(&cluster);
 }
 
@@ -26,10 +26,8 @@ fn pods_are_debugged_and_resized_and_static_ones_stay() {
 #[test]
 fn pods_live_the_same_way_on_containerd_2() {
     let programs = repository().join("out/containerd-2/usr/bin");
-    if !installed(&["out/containerd-2/usr/bin/containerd"]) {
-        return;
-    }
-    let Some(mut cluster) = Cluster::machine("containerd-2", Form::Server) else { return };
+    require_files(&["out/containerd-2/usr/bin/containerd"]);
+    let mut cluster = Cluster::machine("containerd-2", Form::Server);
     cluster.prefer(&programs);
     cluster.begin();
     let runtime = cluster.get("node skiff-node")["status"]["nodeInfo"]["containerRuntimeVersion"].to_string();

@@ -29,7 +29,7 @@ endpoints: [{addresses: [10.42.9.9], hints: {forZones: [{name: west}]}}]
 
 #[test]
 fn settings_take_effect_or_are_reported() {
-    let Some(cluster) = Cluster::machine("settings", Form::Server) else { return };
+    let cluster = Cluster::machine("settings", Form::Server);
     let file = cluster.state().join("kubelet.yaml");
     let arguments = format!("{} --kubelet-arg config={}", cluster.server_arguments(), file.display());
     std::fs::write(&file, format!("{CONFIG}readOnlyPort: 10255")).expect("written");
@@ -108,7 +108,7 @@ fn api_reports_settings_without_effect(cluster: &Cluster) {
 
 #[test]
 fn a_servers_node_keeps_its_name_when_the_hostname_changes() {
-    let Some(cluster) = Cluster::start("hostname", Form::Server) else { return };
+    let cluster = Cluster::start("hostname", Form::Server);
     let restart = |flags: &str| {
         cluster.kill_control_plane();
         cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));

@@ -79,7 +79,7 @@ spec:
 
 #[test]
 fn data_outlives_its_pod_and_goes_with_its_claim() {
-    let Some(cluster) = Cluster::machine("storage", Form::Server) else { return };
+    let cluster = Cluster::machine("storage", Form::Server);
     cluster.inside(&format!("cd {} && mkdir disk && ln -s disk data", cluster.state().display()));
     cluster.begin();
     let class = cluster.kubectl("get storageclass");

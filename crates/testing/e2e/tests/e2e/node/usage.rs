@@ -6,7 +6,7 @@ const IMAGE: &str = "skiff.local/busybox:1.35";
 
 #[test]
 fn busy_pods_are_measured_and_autoscaled() {
-    let Some(cluster) = Cluster::start("usage", Form::Server) else { return };
+    let cluster = Cluster::start("usage", Form::Server);
     cluster.apply(&format!(
         r#"
 apiVersion: apps/v1

@@ -6,7 +6,7 @@ const IMAGE: &str = "skiff.local/busybox:1.35";
 
 #[test]
 fn jobs_daemon_sets_and_preemption() {
-    let Some(cluster) = Cluster::start("workloads", Form::Server) else { return };
+    let cluster = Cluster::start("workloads", Form::Server);
     cluster.kubectl(&format!("create cronjob tick --image={IMAGE} --schedule='* * * * *' -- echo tick"));
     jobs(&cluster);
     daemons(&cluster);

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::api::linearizability::{CLIENTS, Recorder};
 use crate::harness::machine::{self, Form, until};
 use crate::operations::servers::{Api, MAPS, NODES, SERVER, map, place};
-use crate::setup::cluster::{Cluster, text};
+use crate::setup::local_cluster::{LocalCluster, text};
 
 /// A write that is not acknowledged by then never will be.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,15 +20,15 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const ETCD: &str = "cd /var/lib/skiff/etcd && exec etcdctl --endpoints https://127.0.0.1:2379 \
                     --cacert ca.crt --cert client.pem --key client.pem";
 
-fn kill_member(cluster: &Cluster, node: &str) {
+fn kill_member(cluster: &LocalCluster, node: &str) {
     cluster.on(node, "exec pkill -9 -x etcd").expect("killed");
 }
 
-fn member_is_healthy(cluster: &Cluster, node: &str) -> bool {
+fn member_is_healthy(cluster: &LocalCluster, node: &str) -> bool {
     cluster.on(node, &format!("{ETCD} endpoint health")).is_ok()
 }
 
-fn etcd_leader(cluster: &Cluster) -> Option<&'static str> {
+fn etcd_leader(cluster: &LocalCluster) -> Option<&'static str> {
     let leads = |node: &&str| {
         let status = cluster.on(node, &format!("{ETCD} endpoint status -w json")).ok()?;
         let status: Value = serde_json::from_str(&status).ok()?;
@@ -81,7 +81,7 @@ const STRICT: &str = "node-2";
 
 #[test]
 fn members_of_the_etcd_die_and_come_back() {
-    let Some(cluster) = place("members") else { return };
+    let cluster = place("members");
     let api = Api { cluster: &cluster, node: None };
     let mut writer = Writer::default();
     foreign_servers_are_refused(&cluster);
@@ -116,12 +116,12 @@ fn members_of_the_etcd_die_and_come_back() {
 }
 
 /// Starts the stopped members concurrently, since they need each other for quorum.
-fn start(cluster: &Cluster, nodes: [&str; 2]) {
+fn start(cluster: &LocalCluster, nodes: [&str; 2]) {
     cluster.skiff(&format!("start {} {}", nodes[0], nodes[1])).expect("started");
 }
 
 /// Replaces a node's server by one that has this flag too.
-fn restart_with(cluster: &Cluster, node: &'static str, flag: &str) {
+fn restart_with(cluster: &LocalCluster, node: &'static str, flag: &str) {
     let line = format!(
         "old=$(pgrep --oldest -f \"{SERVER}\") && words=$(tr '\\0' ' ' </proc/$old/cmdline) && kill -9 $old && \
          timeout 60 tail --pid $old -f /dev/null && setsid --fork $words {flag} >>/var/lib/skiff/skiff.log 2>&1 </dev/null"
@@ -149,7 +149,7 @@ fn is_not_ready(api: &Api) -> bool {
     code == 500 && printed.contains("[-]etcd failed") && failed.all(|line| line.starts_with("[-]etcd"))
 }
 
-fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
+fn two_of_three_are_lost(cluster: &LocalCluster, writer: &mut Writer) {
     let api = Api { cluster, node: Some("node-1") };
     let mut watch = api.watch();
     writer.write(&api, "before");
@@ -209,7 +209,7 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     writer.check(&through);
 }
 
-fn the_leader_is_cut_off(cluster: &Cluster, writer: &mut Writer) {
+fn the_leader_is_cut_off(cluster: &LocalCluster, writer: &mut Writer) {
     let api = Api { cluster, node: None };
     until(60, "a member leads", || etcd_leader(cluster).is_some());
     let leader = etcd_leader(cluster).expect("a leader");
@@ -227,7 +227,7 @@ fn the_leader_is_cut_off(cluster: &Cluster, writer: &mut Writer) {
 }
 
 /// A corrupted member does not restart. The others, and a starting server, work without it.
-fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
+fn a_member_is_damaged(cluster: &LocalCluster, writer: &mut Writer) {
     let api = Api { cluster, node: None };
     kill_member(cluster, "node-3");
     let damage =
@@ -244,7 +244,7 @@ fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
 }
 
 /// A server with another cluster's CA is refused.
-fn foreign_servers_are_refused(cluster: &Cluster) {
+fn foreign_servers_are_refused(cluster: &LocalCluster) {
     let all = "get / --prefix --keys-only --limit 100000 | grep \"^/skiff\" | grep -v /fence/";
     let before = cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys of our mark");
     let line = "cd /var/lib/skiff/etcd && timeout 60 /run/skiff/skiff --log-level error server --data-dir /tmp/other \
@@ -260,7 +260,7 @@ fn foreign_servers_are_refused(cluster: &Cluster) {
 
 #[test]
 fn a_server_uses_a_prefix_and_a_password_that_it_never_shows() {
-    let Some(cluster) = machine::Cluster::machine("etcd-password", Form::Server) else { return };
+    let cluster = machine::Cluster::machine("etcd-password", Form::Server);
     let state = cluster.state().display();
     cluster.start_program("etcd.log", &format!("exec setsid etcd --data-dir {state}/etcd --bcrypt-cost 4"));
     until(60, "etcd is ready", || cluster.try_inside("etcdctl endpoint health").is_ok());

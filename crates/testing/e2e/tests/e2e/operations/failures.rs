@@ -21,7 +21,7 @@ spec:
 "#;
 
 fn containers_outlive_every_skiff_process(form: Form) {
-    let Some(cluster) = Cluster::start("failures", form) else { return };
+    let cluster = Cluster::start("failures", form);
     cluster.apply(STEADY);
     cluster.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
     let process = cluster.container_process("steady");
@@ -73,7 +73,7 @@ webhooks:
 
 #[test]
 fn a_server_starts_although_a_webhook_refuses_every_write() {
-    let Some(cluster) = Cluster::start("dead-webhook", Form::Server) else { return };
+    let cluster = Cluster::start("dead-webhook", Form::Server);
     cluster.kubectl("delete storageclass/local-path clusterrole/skiff:network-policy");
     cluster.apply(DEAD_WEBHOOK);
     let server = cluster.process("skiff server").expect("a server");

@@ -165,7 +165,7 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
 
 #[test]
 fn random_kills_converge_and_leak_nothing() {
-    let Some(cluster) = Cluster::start("kills", Form::Server) else { return };
+    let cluster = Cluster::start("kills", Form::Server);
     let seed = std::env::var("SKIFF_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed: u64 = seed.unwrap_or_else(|| Entropy::from_os().below(1_000_000));
     eprintln!("SKIFF_SEED={seed}");

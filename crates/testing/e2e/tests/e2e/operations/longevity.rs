@@ -4,7 +4,7 @@ use crate::harness::machine::{Cluster, Form, binary, times};
 use crate::stock::upstream::setting;
 
 fn run(name: &str, arguments: &str) {
-    let Some(cluster) = Cluster::machine(name, Form::Server) else { return };
+    let cluster = Cluster::machine(name, Form::Server);
     let report = cluster.inside(&format!(
         "PYTHONPATH=crates/testing/e2e/generators python3 -B -m longevity --binary {} --directory {} --cgroup skiff-{} {arguments}",
         binary().display(),

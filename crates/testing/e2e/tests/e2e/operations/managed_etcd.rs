@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files, until};
 use crate::harness::neighbour::Neighbour;
 
 const TOKEN: &str = "any-secret";
@@ -89,10 +89,8 @@ fn revision(object: &serde_json::Value) -> u64 {
 
 #[test]
 fn a_server_converts_two_join_and_agents_outlast_the_first() {
-    if !installed(&[NEWER_ETCD]) {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("managed-etcd", Form::Server) else { return };
+    require_files(&[NEWER_ETCD]);
+    let cluster = Cluster::machine("managed-etcd", Form::Server);
     cluster.prepare();
     converts_without_loss(&cluster);
     let [two, three, worker] = [("two", "172.30.0.3"), ("three", "172.30.0.4"), ("worker", "172.30.0.5")]
@@ -265,7 +263,7 @@ fn tools_work_without_a_quorum(cluster: &Cluster) {
 
 #[test]
 fn a_member_recovers_from_interruptions_and_lost_servers() {
-    let Some(cluster) = Cluster::machine("managed-etcd-recovery", Form::Server) else { return };
+    let cluster = Cluster::machine("managed-etcd-recovery", Form::Server);
     cluster.prepare();
     let data = cluster.data();
     let alone = format!("{} --disable-agent", cluster.server_arguments());

@@ -32,7 +32,7 @@ fn start_database(cluster: &Cluster) {
 
 #[test]
 fn a_deleted_node_returns_only_after_a_restart_and_its_pods_follow_its_new_cidr() {
-    let Some(cluster) = Cluster::start("deleted-node", Form::Server) else { return };
+    let cluster = Cluster::start("deleted-node", Form::Server);
     // A static pod, because the pods of a deleted Node are collected after a while.
     let manifest = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {terminationGracePeriodSeconds: 1, \
                     containers: [{name: c, image: 'skiff.local/busybox:1.35', command: [sleep, '5002']}]}}";
@@ -57,7 +57,7 @@ fn a_deleted_node_returns_only_after_a_restart_and_its_pods_follow_its_new_cidr(
 
 #[test]
 fn stop_ends_every_process_and_a_volume_that_was_lost_meanwhile_gets_an_event() {
-    let Some(cluster) = Cluster::machine("stop", Form::Server) else { return };
+    let cluster = Cluster::machine("stop", Form::Server);
     cluster.prepare();
     cluster.start_skiff("server.log", &format!("{} --cluster-init", cluster.server_arguments()));
     cluster.wait_for_server();
@@ -87,7 +87,7 @@ fn stop_ends_every_process_and_a_volume_that_was_lost_meanwhile_gets_an_event() 
 
 #[test]
 fn failing_snapshots_show_in_a_metric_and_in_why_until_one_succeeds() {
-    let Some(cluster) = Cluster::machine("failing-snapshots", Form::Server) else { return };
+    let cluster = Cluster::machine("failing-snapshots", Form::Server);
     let directory = cluster.state().join("snapshots").display().to_string();
     cluster.inside(&format!("mkdir {directory} && mount -t tmpfs -o size=4k none {directory}"));
     let flags =
@@ -105,7 +105,7 @@ fn failing_snapshots_show_in_a_metric_and_in_why_until_one_succeeds() {
 
 #[test]
 fn the_metrics_of_a_custom_resource_go_with_its_crd() {
-    let Some(cluster) = Cluster::machine("crd-metrics", Form::Server) else { return };
+    let cluster = Cluster::machine("crd-metrics", Form::Server);
     cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
     cluster.wait_for_server();
     cluster.apply(

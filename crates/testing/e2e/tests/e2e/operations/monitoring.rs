@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, repository, until};
+use crate::harness::machine::{Cluster, Form, NODE, repository, require_files, until};
 
 const WORKLOAD: &str = r#"
 apiVersion: v1
@@ -114,10 +114,8 @@ const EXPECTED: &[&str] = &[
 
 #[test]
 fn prometheus_discovers_all_components_and_sees_what_happened() {
-    if !installed(&["out/prometheus/bin/prometheus"]) {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("prometheus", Form::Server) else { return };
+    require_files(&["out/prometheus/bin/prometheus"]);
+    let cluster = Cluster::machine("prometheus", Form::Server);
     cluster.prepare();
     let flags = "--kube-scheduler-arg bind-address=0.0.0.0 --kube-controller-manager-arg bind-address=0.0.0.0 \
         --kube-proxy-arg metrics-bind-address=0.0.0.0 --kubelet-arg volume-stats-agg-period=1s";
@@ -187,7 +185,7 @@ fn further_pages_are_served(cluster: &Cluster) {
 
 #[test]
 fn a_metrics_port_that_is_in_use_does_not_stop_the_server() {
-    let Some(cluster) = Cluster::machine("metrics-port", Form::Server) else { return };
+    let cluster = Cluster::machine("metrics-port", Form::Server);
     let pid = cluster.state().join("holder-of-10259").display().to_string();
     let program = "import socket, signal; s = socket.create_server((\"127.0.0.1\", 10259)); signal.pause()";
     cluster.start_program("other.log", &format!("echo $$ >{pid}; exec python3 -c '{program}'"));

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::harness::load::Load;
 use crate::harness::machine::{repository, until};
-use crate::setup::cluster::{Cluster, Pod, TASKS};
+use crate::setup::local_cluster::{LocalCluster, Pod, TASKS};
 
 /// Duration of the control plane outage.
 const OUTAGE: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ spec: {selector: {app: later}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
 /// The address and the node of each endpoint of a Service that is ready.
-fn endpoints(cluster: &Cluster, service: &str) -> BTreeSet<(String, String)> {
+fn endpoints(cluster: &LocalCluster, service: &str) -> BTreeSet<(String, String)> {
     let slices = cluster.get(&format!("endpointslices -l kubernetes.io/service-name={service}"));
     let lists = slices["items"].as_array().into_iter().flatten();
     let all = lists.flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
@@ -61,7 +61,7 @@ fn endpoints(cluster: &Cluster, service: &str) -> BTreeSet<(String, String)> {
 }
 
 /// The endpoints are exactly so many ready pods.
-fn leads_to_all(cluster: &Cluster, service: &str, count: usize) -> bool {
+fn leads_to_all(cluster: &LocalCluster, service: &str, count: usize) -> bool {
     let pods = cluster.pods(service).into_iter().filter(|pod| pod.ready);
     let pods: BTreeSet<_> = pods.map(|pod| (pod.address, pod.node)).collect();
     pods.len() == count && endpoints(cluster, service) == pods
@@ -72,20 +72,20 @@ fn ready(node: &str) -> String {
     format!("get node {node} -o jsonpath='{{.status.conditions[?(@.type==\"Ready\")].status}}'")
 }
 
-fn restarts(cluster: &Cluster, app: &str) -> String {
+fn restarts(cluster: &LocalCluster, app: &str) -> String {
     let path = "{.items[*].status.containerStatuses[*].restartCount}";
     cluster.must(&format!("get pods -l app={app} -o jsonpath='{path}'"))
 }
 
 /// The containers that run on a node, sandboxes among them.
-fn running(cluster: &Cluster, node: &str) -> Vec<String> {
+fn running(cluster: &LocalCluster, node: &str) -> Vec<String> {
     let list = cluster.on(node, TASKS).unwrap_or_default();
     list.lines().filter(|line| line.ends_with("RUNNING")).map(str::to_owned).collect()
 }
 
 /// The control plane is killed and stays away for a minute, while requests come from another node through a Service, and a
 /// container crashes. The application is the Deployment `web`.
-pub fn control_plane_is_away_for_a_minute(cluster: &Cluster) {
+pub fn control_plane_is_away_for_a_minute(cluster: &LocalCluster) {
     cluster.apply(MORTAL);
     cluster.must("wait --for=condition=Ready pod/mortal --timeout=60s");
     let mortal = cluster.pods("mortal").pop().expect("a pod");
@@ -113,7 +113,7 @@ pub fn control_plane_is_away_for_a_minute(cluster: &Cluster) {
 }
 
 /// The cluster has recovered, and new objects are reconciled.
-fn converges(cluster: &Cluster, back: Instant) {
+fn converges(cluster: &LocalCluster, back: Instant) {
     until(60, "the API server is back", || cluster.kubectl("get --raw /readyz").is_ok());
     cluster.apply(LATER);
     until(60, "the crash is known", || restarts(cluster, "mortal") == "1");
@@ -129,7 +129,7 @@ fn converges(cluster: &Cluster, back: Instant) {
 }
 
 /// The name, UID and state of all pods.
-fn fates(cluster: &Cluster) -> Vec<String> {
+fn fates(cluster: &LocalCluster) -> Vec<String> {
     let path =
         r#"{range .items[*]}{.metadata.name} {.metadata.uid} {.metadata.deletionTimestamp}{"\n"}{end}"#;
     let list = cluster.must(&format!("get pods -o jsonpath='{path}'"));
@@ -138,7 +138,7 @@ fn fates(cluster: &Cluster) -> Vec<String> {
 
 /// All nodes but the server's lose contact with it for longer than the grace period; their pods tolerate that for five
 /// seconds. Neither the first node to be lost nor the last to return loses a pod.
-pub fn server_is_cut_off(cluster: &Cluster) {
+pub fn server_is_cut_off(cluster: &LocalCluster) {
     let before = fates(cluster);
     let reach = "curl -s -k --max-time 1 https://172.30.0.2:6443/healthz";
     cluster.on("node-2", reach).expect("the server is reached");
@@ -238,7 +238,7 @@ spec:
 
 #[test]
 fn nodes_are_drained_and_die() {
-    let Some(cluster) = Cluster::place("outages") else { return };
+    let cluster = LocalCluster::place("outages");
     cluster.create("--nodes 6");
     cluster.must("label node node-4 disk=ssd");
     cluster.apply(APPLICATION);
@@ -254,7 +254,7 @@ fn nodes_of(pods: &[Pod]) -> BTreeSet<&str> {
 }
 
 /// All pods are on node-4, which is drained under a PodDisruptionBudget and under load.
-fn node_is_drained(cluster: &Cluster) {
+fn node_is_drained(cluster: &LocalCluster) {
     assert_eq!(nodes_of(&cluster.pods("web")), ["node-4"].into());
     until(30, "the budget is known", || {
         cluster.must("get pdb web -o jsonpath='{.status.disruptionsAllowed}'") == "1"
@@ -279,7 +279,7 @@ fn node_is_drained(cluster: &Cluster) {
 
 /// Both nodes of the application lose power. Of the others one is full, one is tainted and two lack the label, so all
 /// pods move to node-4. One node returns unchanged; the other is declared permanently gone.
-fn two_nodes_die(cluster: &Cluster) {
+fn two_nodes_die(cluster: &LocalCluster) {
     only_one_node_will_do(cluster);
     let db = cluster.pods("db").pop().expect("a pod");
     let (without, with) = if db.node == "node-5" { ("node-6", "node-5") } else { ("node-5", "node-6") };
@@ -314,7 +314,7 @@ fn two_nodes_die(cluster: &Cluster) {
     assert!(leads_to_all(cluster, "web", 3), "{:?}", cluster.pods("web"));
 }
 
-fn only_one_node_will_do(cluster: &Cluster) {
+fn only_one_node_will_do(cluster: &LocalCluster) {
     cluster.must("label node node-2 node-3 disk=ssd");
     cluster.must("taint node node-2 reserved=others:NoSchedule");
     let allocatable = cluster.must("get node node-3 -o jsonpath='{.status.allocatable.cpu}'");
@@ -342,7 +342,7 @@ spec:
 }
 
 /// Pods that were deleted meanwhile are removed and do not run.
-fn comes_back(cluster: &Cluster, node: &str) {
+fn comes_back(cluster: &LocalCluster, node: &str) {
     cluster.skiff(&format!("start {node}")).expect("started");
     until(60, "the node is back", || cluster.must(&ready(node)) == "True");
     let left = format!("get pods --field-selector spec.nodeName={node} -o name");

@@ -42,7 +42,7 @@ spec:
 
 #[test]
 fn three_certificate_lifetimes_pass_without_an_outage() {
-    let Some(cluster) = Cluster::machine("lifetimes", Form::Server) else { return };
+    let cluster = Cluster::machine("lifetimes", Form::Server);
     cluster.prepare();
     let state = cluster.state().display();
     let data = cluster.data().display().to_string();

@@ -25,7 +25,7 @@ fn pods(cluster: &Cluster) -> Vec<String> {
 
 #[test]
 fn updates_of_ten_replicas_fail_no_request() {
-    let Some(cluster) = Cluster::start("rollouts", Form::Server) else { return };
+    let cluster = Cluster::start("rollouts", Form::Server);
     let address = deploy(&cluster);
     for update in 1..=times(UPDATES.0, UPDATES.1) {
         let before = pods(&cluster);
@@ -67,7 +67,7 @@ fn lives(cluster: &Cluster) -> String {
 
 #[test]
 fn containers_and_requests_survive_deaths_of_the_node_process() {
-    let Some(cluster) = Cluster::machine("deaths", Form::Server) else { return };
+    let cluster = Cluster::machine("deaths", Form::Server);
     cluster.prepare();
     cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
     cluster.wait_for_server();

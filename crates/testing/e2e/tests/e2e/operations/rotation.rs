@@ -38,7 +38,7 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn everything_is_rotated_without_a_failed_request() {
-    let Some(cluster) = Cluster::machine("rotation", Form::Server) else { return };
+    let cluster = Cluster::machine("rotation", Form::Server);
     cluster.prepare();
     let state = cluster.state().display();
     let data = cluster.data().display().to_string();

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::harness::machine::until;
-use crate::setup::cluster::{Cluster, interrupt, traces};
+use crate::setup::local_cluster::{LocalCluster, interrupt, traces};
 
 pub const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 pub const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -24,7 +24,7 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 
 /// The API as the administrator: through the balancer, or of one server.
 pub struct Api<'a> {
-    pub cluster: &'a Cluster,
+    pub cluster: &'a LocalCluster,
     pub node: Option<&'static str>,
 }
 
@@ -139,15 +139,15 @@ pub fn map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": {"seen": "yes"}}})
 }
 
-pub fn place(name: &str) -> Option<Cluster> {
-    let cluster = Cluster::place(name)?;
+pub fn place(name: &str) -> LocalCluster {
+    let cluster = LocalCluster::place(name);
     cluster.create("--nodes 3 --servers 3");
-    Some(cluster)
+    cluster
 }
 
 #[test]
 fn three_servers_are_one() {
-    let Some(cluster) = place("servers") else { return };
+    let cluster = place("servers");
     let all = Api { cluster: &cluster, node: None };
     one_writes_and_another_reads(&cluster);
     allocations_are_unique(&cluster);
@@ -160,7 +160,7 @@ fn three_servers_are_one() {
     leaders_end(&cluster, "TERM", "again");
 }
 
-fn one_writes_and_another_reads(cluster: &Cluster) {
+fn one_writes_and_another_reads(cluster: &LocalCluster) {
     for (number, writer) in NODES.into_iter().enumerate() {
         let name = format!("from-{writer}");
         assert!(Api { cluster, node: Some(writer) }.write(&name), "{writer}");
@@ -170,7 +170,7 @@ fn one_writes_and_another_reads(cluster: &Cluster) {
 }
 
 /// ClusterIPs and node ports are unique when all servers create Services concurrently.
-fn allocations_are_unique(cluster: &Cluster) {
+fn allocations_are_unique(cluster: &LocalCluster) {
     let each = 12;
     std::thread::scope(|scope| {
         for node in NODES {
@@ -199,7 +199,7 @@ fn allocations_are_unique(cluster: &Cluster) {
 }
 
 /// Whether the Endpoints and the EndpointSlice of the `kubernetes` Service list these addresses.
-fn service_leads_to(cluster: &Cluster, last: &[u8]) -> bool {
+fn service_leads_to(cluster: &LocalCluster, last: &[u8]) -> bool {
     let wanted: Vec<String> = last.iter().map(|last| format!("172.30.0.{last}")).collect();
     let wanted = wanted.join(" ");
     [
@@ -211,7 +211,7 @@ fn service_leads_to(cluster: &Cluster, last: &[u8]) -> bool {
 }
 
 /// Only connections to the dying server are cut; new requests succeed at once.
-fn a_server_dies_under_load(cluster: &Cluster, all: &Api) {
+fn a_server_dies_under_load(cluster: &LocalCluster, all: &Api) {
     let watches: Vec<Watch> = (0..12).map(|_| all.watch()).collect();
     let direct = NODES.map(|node| Api { cluster, node: Some(node) }.watch());
     assert!(all.write("before"));
@@ -274,7 +274,7 @@ fn under_load(all: &Api, kill: impl FnOnce() -> Instant) -> Instant {
 }
 
 /// New leaders take over when the Leases expire or are released, and finish the old leaders' work exactly once.
-fn leaders_end(cluster: &Cluster, signal: &str, app: &str) {
+fn leaders_end(cluster: &LocalCluster, signal: &str, app: &str) {
     const LEASES: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
     let holder = |lease: &str| {
         let line = format!("get lease {lease} -n kube-system -o jsonpath='{{.spec.holderIdentity}}'");
@@ -325,23 +325,23 @@ fn leaders_end(cluster: &Cluster, signal: &str, app: &str) {
     }
 }
 
-pub fn kill(cluster: &Cluster, node: &str, what: &str) {
+pub fn kill(cluster: &LocalCluster, node: &str, what: &str) {
     send_signal(cluster, node, "KILL", what);
 }
 
 /// Whether there is a process like `what`.
-fn runs(cluster: &Cluster, node: &str, what: &str) -> bool {
+fn runs(cluster: &LocalCluster, node: &str, what: &str) -> bool {
     cluster.on(node, &format!("exec pgrep -f \"{what}\"")).is_ok()
 }
 
-fn send_signal(cluster: &Cluster, node: &str, signal: &str, what: &str) {
+fn send_signal(cluster: &LocalCluster, node: &str, signal: &str, what: &str) {
     cluster.on(node, &format!("exec pkill -{signal} -f \"{what}\"")).expect("there is such a process");
 }
 
 /// The command is stopped, killed, or fails while servers and etcd members exist.
 #[test]
 fn nothing_is_left_of_servers_that_were_not_finished() {
-    let Some(cluster) = Cluster::place("unfinished-servers") else { return };
+    let cluster = LocalCluster::place("unfinished-servers");
     let before = traces(&cluster);
     let even = cluster.skiff("create --nodes 3 --servers 2").expect_err("an even number");
     assert!(even.contains("must be an odd number"), "{even}");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, installed, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, until};
 use crate::harness::neighbour::Neighbour;
 
 const SERVER: &str = "172.30.0.3";
@@ -113,7 +113,7 @@ fn assert_all_found(cluster: &Cluster, before: &BTreeMap<String, [Value; 3]>) {
 
 #[test]
 fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
-    let Some(cluster) = Cluster::machine("restore", Form::Server) else { return };
+    let cluster = Cluster::machine("restore", Form::Server);
     cluster.prepare();
     let file = cluster.state().join("the-one-file");
     let kubeconfig = cluster.kubeconfig();
@@ -180,10 +180,8 @@ fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
 
 #[test]
 fn a_snapshot_moves_through_s3_and_every_store() {
-    let Some(cluster) = Cluster::machine("snapshots", Form::Server) else { return };
-    if !installed(&["out/moto/bin/moto_server"]) {
-        return;
-    }
+    let cluster = Cluster::machine("snapshots", Form::Server);
+    require_files(&["out/moto/bin/moto_server"]);
     let state = cluster.state().display();
     let data = cluster.data().display().to_string();
     cluster.start_program("moto.log", "exec out/moto/bin/moto_server -H 127.0.0.1 -p 5000");
@@ -266,7 +264,7 @@ fn move_on_from_external_etcd(cluster: &Cluster, before: &BTreeMap<String, [Valu
 
 #[test]
 fn a_full_or_damaged_store_is_brought_back() {
-    let Some(cluster) = Cluster::machine("repair", Form::Server) else { return };
+    let cluster = Cluster::machine("repair", Form::Server);
     let data = cluster.data().display().to_string();
     cluster.inside(&format!("mkdir -p {data}/server/db; mount -t tmpfs -o size=24m none {data}/server/db"));
     start(&cluster, "--store-quota 4Mi");

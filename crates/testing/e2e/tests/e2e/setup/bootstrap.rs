@@ -53,7 +53,7 @@ fn kubelet(cluster: &Cluster, machine: &Neighbour<'_>) -> String {
 
 #[test]
 fn a_kubelet_begins_with_a_bootstrap_kubeconfig_and_its_certificates_are_renewed() {
-    let Some(cluster) = Cluster::machine("bootstrap", Form::Components) else { return };
+    let cluster = Cluster::machine("bootstrap", Form::Components);
     cluster.prepare();
     components::start_control_plane(&cluster, "--cluster-signing-duration 30s");
     cluster.wait_for_server();

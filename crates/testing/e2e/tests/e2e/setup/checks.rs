@@ -20,7 +20,7 @@ spec:
 
 #[test]
 fn what_keeps_a_node_from_running_pods_is_reported_until_it_is_fixed() {
-    let Some(cluster) = Cluster::machine("checks", Form::Server) else { return };
+    let cluster = Cluster::machine("checks", Form::Server);
     let programs = cluster.state().join("bin");
     cluster.inside(&format!(
         "mkdir {0} && cd {0} && for program in containerd containerd-shim-runc-v2 ctr nft iptables iptables-save \

@@ -10,11 +10,11 @@ use crate::harness::machine::{Cluster, Form, NODE, binary, until};
 const FIXTURES: &str = "crates/testing/e2e/fixtures";
 
 /// A machine with the archive unpacked at `/mnt`, where it was written: PersistentVolumes record absolute paths.
-fn unpack(archive: &str) -> Option<Cluster> {
-    let cluster = Cluster::machine(&archive.replace('/', "-"), Form::Server)?;
+fn unpack(archive: &str) -> Cluster {
+    let cluster = Cluster::machine(&archive.replace('/', "-"), Form::Server);
     let state = cluster.state().display();
     cluster.inside(&format!("tar -xzf {FIXTURES}/{archive}.tar.gz -C {state} && mount --bind {state} /mnt"));
-    Some(cluster)
+    cluster
 }
 
 fn start(cluster: &Cluster, flags: &str) {
@@ -71,7 +71,7 @@ fn open_twice(cluster: &Cluster, flags: &str) {
 
 #[test]
 fn a_format_1_data_directory_opens_whole() {
-    let Some(cluster) = unpack("format-1/embedded") else { return };
+    let cluster = unpack("format-1/embedded");
     cluster.prepare();
     open_twice(&cluster, "");
     until(90, "the pod runs again, with the files of its PVC and its emptyDir", || {
@@ -82,7 +82,7 @@ fn a_format_1_data_directory_opens_whole() {
 
 #[test]
 fn a_format_1_etcd_opens_whole() {
-    let Some(cluster) = unpack("format-1/etcd") else { return };
+    let cluster = unpack("format-1/etcd");
     cluster.inside("etcdctl snapshot restore /mnt/etcd.snapshot --data-dir /mnt/etcd");
     cluster.start_program("etcd.log", "exec etcd --data-dir /mnt/etcd");
     open_twice(&cluster, "--disable-agent --datastore-endpoint http://127.0.0.1:2379");
@@ -90,7 +90,7 @@ fn a_format_1_etcd_opens_whole() {
 
 #[test]
 fn an_upgrade_of_the_controllers_replaces_no_pod() {
-    let Some(cluster) = unpack("workloads-c492e6c9") else { return };
+    let cluster = unpack("workloads-c492e6c9");
     // The nodes send no heartbeats any more.
     start(&cluster, "--disable-agent --kube-controller-manager-arg node-monitor-grace-period=24h");
 

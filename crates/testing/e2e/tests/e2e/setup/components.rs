@@ -139,7 +139,7 @@ spec:
 
 #[test]
 fn components_elect_a_leader_and_serve_health() {
-    let Some(cluster) = Cluster::start("alone", Form::Components) else { return };
+    let cluster = Cluster::start("alone", Form::Components);
     let holder = |name: &str| holder(&cluster, name);
     assert!(holder("kube-controller-manager").starts_with("skiff-node_"));
 
@@ -336,7 +336,7 @@ spec:
 /// With `skiff pod-network` on each node, pods reach pods and Services of other nodes without source NAT.
 #[test]
 fn pods_of_separate_components_reach_each_other_across_nodes() {
-    let Some(cluster) = Cluster::start("network", Form::Components) else { return };
+    let cluster = Cluster::start("network", Form::Components);
     let second = Neighbour::connect(&cluster, "second", "172.30.0.3");
     second.start_components("");
     cluster.kubectl("wait --for=create node/second --timeout=60s");

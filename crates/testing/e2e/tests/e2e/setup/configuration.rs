@@ -58,7 +58,7 @@ fn expect(cluster: &Cluster, object: &str, path: &str, expected: &str) {
 
 #[test]
 fn configuration_files_take_effect_and_follow_restarts() {
-    let Some(cluster) = Cluster::machine("configuration", Form::Server) else { return };
+    let cluster = Cluster::machine("configuration", Form::Server);
     write(&cluster, "config.yaml", CONFIG);
     write(&cluster, "kubelet.yaml", KUBELET);
     write(&cluster, DROP_IN, "node-label+:\n- a=b\n- nonsense\n");
@@ -146,7 +146,7 @@ fn a_restart_applies_changes(cluster: &Cluster) {
 
 #[test]
 fn daemons_get_proxy_and_plugin_variables_but_not_those_of_a_login_session() {
-    let Some(cluster) = Cluster::machine("login-environment", Form::Server) else { return };
+    let cluster = Cluster::machine("login-environment", Form::Server);
     let session = "XDG_RUNTIME_DIR=/run/user/gone SSH_AUTH_SOCK=/gone";
     let kept = "NO_PROXY=example.test AWS_PROFILE=pull TMPDIR=/tmp";
     cluster.start_skiff_with(&format!("{session} {kept}"), "server.log", &cluster.server_arguments());

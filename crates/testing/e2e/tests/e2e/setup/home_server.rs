@@ -3,7 +3,7 @@
 //!
 //! The host is a [`Neighbour`]. The first machine is the rest of its network: the registry and the client.
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, installed, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, until};
 use crate::harness::neighbour::Neighbour;
 use crate::node::registries::{REGISTRY_NAME, secure_config, start_registry};
 use crate::setup::system::SYSTEMCTL;
@@ -61,10 +61,8 @@ spec:
 
 #[test]
 fn an_installed_server_serves_an_ingress_before_and_after_a_reboot() {
-    if !installed(&[TRAEFIK]) {
-        return;
-    }
-    let Some(network) = Cluster::machine("home-server", Form::Server) else { return };
+    require_files(&[TRAEFIK]);
+    let network = Cluster::machine("home-server", Form::Server);
     network.prepare();
     prepare_disk(&network);
     let host = boot(&network, "172.30.0.10");

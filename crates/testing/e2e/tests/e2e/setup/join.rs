@@ -50,7 +50,7 @@ fn token(cluster: &Cluster, arguments: &str) -> String {
 
 #[test]
 fn a_machine_joins_with_a_token_and_needs_it_once() {
-    let Some(cluster) = Cluster::start("join", Form::Server) else { return };
+    let cluster = Cluster::start("join", Form::Server);
     let mut machine = Neighbour::connect(&cluster, NAME, SECOND);
     let command = token(&cluster, "create --ttl 1h --description test");
     let full = command.split_whitespace().last().expect("a token").to_owned();
@@ -204,7 +204,7 @@ fn versions_too_far_apart_are_refused(cluster: &Cluster, full: &str) {
 
 #[test]
 fn an_agent_joins_on_its_servers_machine_under_the_host_name() {
-    let Some(cluster) = Cluster::machine("join-local", Form::Server) else { return };
+    let cluster = Cluster::machine("join-local", Form::Server);
     let server = cluster.server_arguments();
     cluster.start_skiff("server.log", &format!("{server} --disable-agent"));
     let token = cluster.data().join("server/node-token");
@@ -221,7 +221,7 @@ fn an_agent_joins_on_its_servers_machine_under_the_host_name() {
 
 #[test]
 fn an_agent_of_a_reinstalled_server_names_the_way_to_join_again() {
-    let Some(cluster) = Cluster::machine("join-reinstalled", Form::Server) else { return };
+    let cluster = Cluster::machine("join-reinstalled", Form::Server);
     cluster.prepare();
     let machine = Neighbour::connect(&cluster, NAME, SECOND);
     let install_server = || {

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::machine::{binary, can_run_clusters, repository, until};
+use crate::harness::machine::{binary, repository, require_cluster_tools, until};
 use crate::operations::outages;
 
 const WEB: &str = r#"
@@ -68,23 +68,21 @@ const QUESTIONS: [&str; 5] = [
 ];
 
 /// A multi-node cluster in its own directory.
-pub struct Cluster {
+pub struct LocalCluster {
     root: PathBuf,
 }
 
-impl Cluster {
-    /// A directory for a cluster. `None`, with a notice, if this machine cannot run one and the test is not required.
-    pub fn place(name: &str) -> Option<Cluster> {
-        Cluster::at(repository().join("out/clusters").join(name))
+impl LocalCluster {
+    /// A directory for a cluster.
+    pub fn place(name: &str) -> LocalCluster {
+        LocalCluster::at(repository().join("out/clusters").join(name))
     }
 
-    fn at(root: PathBuf) -> Option<Cluster> {
-        if !can_run_clusters() {
-            return None;
-        }
-        let cluster = Cluster { root };
+    fn at(root: PathBuf) -> LocalCluster {
+        require_cluster_tools();
+        let cluster = LocalCluster { root };
         cluster.skiff("delete").expect("nothing is left of an earlier run");
-        Some(cluster)
+        cluster
     }
 
     pub fn directory(&self) -> PathBuf {
@@ -192,7 +190,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for LocalCluster {
     fn drop(&mut self) {
         if std::env::var_os("SKIFF_KEEP").is_none() {
             let ended = self.skiff("delete");
@@ -223,7 +221,7 @@ pub fn text(output: Output) -> Result<String, String> {
 
 #[test]
 fn nodes_are_one_network_and_do_without_their_control_plane() {
-    let Some(cluster) = Cluster::place("network") else { return };
+    let cluster = LocalCluster::place("network");
     cluster.create("--nodes 4");
     cluster.apply(WEB);
     cluster.must("rollout status deployment/web --timeout=90s");
@@ -236,7 +234,7 @@ fn nodes_are_one_network_and_do_without_their_control_plane() {
 }
 
 /// Mounts are shared, as `mountPropagation` needs, and kube-proxy has its usual endpoints and sysctl.
-fn nodes_look_like_hosts(cluster: &Cluster) {
+fn nodes_look_like_hosts(cluster: &LocalCluster) {
     let on_node = |line| cluster.on("node-2", line).expect(line);
     assert_eq!(on_node("findmnt --noheadings --output PROPAGATION /var/lib | tail -1").trim(), "shared");
     assert!(
@@ -247,7 +245,7 @@ fn nodes_look_like_hosts(cluster: &Cluster) {
 }
 
 /// By pod IP, cluster IP and DNS name, with the source address preserved.
-fn pods_reach_each_other(cluster: &Cluster) {
+fn pods_reach_each_other(cluster: &LocalCluster) {
     let pods = cluster.pods("web");
     let nodes: BTreeSet<&str> = pods.iter().map(|pod| pod.node.as_str()).collect();
     assert_eq!(nodes.len(), 4, "one on each node: {pods:?}");
@@ -278,7 +276,7 @@ fn pods_reach_each_other(cluster: &Cluster) {
 }
 
 /// A deleted link is recreated.
-fn network_is_repaired(cluster: &Cluster) {
+fn network_is_repaired(cluster: &LocalCluster) {
     let pods = cluster.pods("web");
     let far = pods.iter().find(|pod| pod.node == "node-3").expect("a pod on node-3");
     cluster.on("node-2", "ip link delete skiff-vxlan").expect("deleted");
@@ -287,7 +285,7 @@ fn network_is_repaired(cluster: &Cluster) {
 }
 
 /// The state of this machine that a cluster could leak, except processes.
-pub fn traces(cluster: &Cluster) -> Vec<String> {
+pub fn traces(cluster: &LocalCluster) -> Vec<String> {
     let directory = cluster.directory();
     let shell = |line: &str| text(Command::new("sh").args(["-c", line]).output().expect("a shell"));
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
@@ -306,7 +304,7 @@ pub fn traces(cluster: &Cluster) -> Vec<String> {
 }
 
 /// The namespaces of all processes whose arguments mention the cluster, and those processes.
-pub fn processes(cluster: &Cluster) -> (BTreeSet<PathBuf>, Vec<PathBuf>) {
+pub fn processes(cluster: &LocalCluster) -> (BTreeSet<PathBuf>, Vec<PathBuf>) {
     let directory = cluster.directory().to_string_lossy().into_owned();
     let mut namespaces = BTreeSet::new();
     let mut found = Vec::new();
@@ -332,7 +330,7 @@ fn namespaces_of(process: &Path) -> Vec<PathBuf> {
 }
 
 /// No process is left in any of the namespaces.
-pub fn assert_gone(cluster: &Cluster, namespaces: &BTreeSet<PathBuf>) {
+pub fn assert_gone(cluster: &LocalCluster, namespaces: &BTreeSet<PathBuf>) {
     assert_eq!(processes(cluster).1, Vec::<PathBuf>::new());
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let inside = namespaces_of(&entry.path()).into_iter().any(|own| namespaces.contains(&own));
@@ -342,7 +340,7 @@ pub fn assert_gone(cluster: &Cluster, namespaces: &BTreeSet<PathBuf>) {
 
 #[test]
 fn nothing_is_left_of_a_cluster() {
-    let Some(cluster) = Cluster::place("traces") else { return };
+    let cluster = LocalCluster::place("traces");
     let before = traces(&cluster);
     cluster.create("--nodes 2");
     let again = cluster.skiff("create").expect_err("it is there");
@@ -362,7 +360,7 @@ fn nothing_is_left_of_a_cluster() {
 #[test]
 fn a_cluster_under_tmp_comes_back_when_all_nodes_are_killed_and_started_at_once() {
     let root = tempfile::tempdir_in("/tmp").expect("a directory");
-    let Some(cluster) = Cluster::at(root.path().to_owned()) else { return };
+    let cluster = LocalCluster::at(root.path().to_owned());
     cluster.skiff("create --nodes 2").expect("created");
     let open = |process: &PathBuf| std::fs::File::open(process.join("ns/net")).expect("a namespace");
     let _lingering: Vec<_> = processes(&cluster).1.iter().map(open).collect();
@@ -387,7 +385,7 @@ fn a_cluster_under_tmp_comes_back_when_all_nodes_are_killed_and_started_at_once(
 
 /// Starts creating a cluster and signals it once a file exists, which must stop it. Like Ctrl-C, INT goes to the
 /// process and its children, except the daemons.
-pub fn interrupt(cluster: &Cluster, words: &str, file: &str, signal: &str) {
+pub fn interrupt(cluster: &LocalCluster, words: &str, file: &str, signal: &str) {
     let mut making = cluster.command(&words.split(' ').collect::<Vec<_>>());
     let making = making.process_group(0).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     let mut making = making.expect("it starts");
@@ -407,7 +405,7 @@ pub fn interrupt(cluster: &Cluster, words: &str, file: &str, signal: &str) {
 /// Interrupted, killed or failing, at any stage.
 #[test]
 fn nothing_is_left_of_a_cluster_that_was_not_finished() {
-    let Some(cluster) = Cluster::place("unfinished") else { return };
+    let cluster = LocalCluster::place("unfinished");
     let before = traces(&cluster);
     for (file, signal) in [
         ("cluster.json", "INT"),

@@ -2,12 +2,12 @@
 
 pub mod bootstrap;
 pub mod checks;
-pub mod cluster;
 pub mod compatibility;
 pub mod components;
 pub mod configuration;
 pub mod home_server;
 pub mod join;
+pub mod local_cluster;
 pub mod package;
 pub mod refusals;
 pub mod server_args;

@@ -33,7 +33,7 @@ fn check_small_commands(cluster: &Cluster) {
 
 #[test]
 fn the_deb_runs_the_example_outside_the_checkout() {
-    let Some(cluster) = Cluster::machine("package", Form::Server) else { return };
+    let cluster = Cluster::machine("package", Form::Server);
     let packages = cluster.state().join("packages");
     let packages = packages.display();
     cluster.inside(&format!("{}/scripts/package {} {packages}", repository().display(), binary().display()));

@@ -12,7 +12,7 @@ const NETWORK_STATE: &str =
 
 #[test]
 fn startup_errors_are_explained_and_leave_nothing() {
-    let Some(cluster) = Cluster::machine("refusals", Form::Server) else { return };
+    let cluster = Cluster::machine("refusals", Form::Server);
     for port in PORTS {
         cluster.inside(&format!(
             "setsid openssl s_server -quiet -nocert -accept {port} -HTTP </dev/null >/dev/null 2>&1 &"

@@ -64,7 +64,7 @@ spec: {unschedulable: true}
 
 #[test]
 fn control_plane_args_take_effect() {
-    let Some(cluster) = Cluster::machine("server-args", Form::Server) else { return };
+    let cluster = Cluster::machine("server-args", Form::Server);
     wrong_flags_stop_the_start(&cluster);
     let [config, admission] =
         ["config.yaml", "admission.yaml"].map(|name| cluster.state().join(name).display().to_string());

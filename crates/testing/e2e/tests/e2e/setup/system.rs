@@ -145,7 +145,7 @@ fn what_cannot_take_over_is_refused(cluster: &Cluster, older: &str) {
 
 #[test]
 fn an_upgrade_takes_over_and_no_container_notices() {
-    let Some(mut cluster) = Cluster::machine("upgrade", Form::Server) else { return };
+    let mut cluster = Cluster::machine("upgrade", Form::Server);
     use_private_directories(&cluster);
     let systemctl = cluster.state().join("systemctl");
     let log = cluster.state().join("server.log");
@@ -201,7 +201,7 @@ fn machine(cluster: &Cluster) -> String {
 
 #[test]
 fn an_uninstalled_skiff_leaves_nothing() {
-    let Some(mut cluster) = Cluster::machine("uninstall", Form::Server) else { return };
+    let mut cluster = Cluster::machine("uninstall", Form::Server);
     use_private_directories(&cluster);
     let before = machine(&cluster);
     let output = cluster.inside(&format!(
@@ -237,7 +237,7 @@ fn an_uninstalled_skiff_leaves_nothing() {
 
 #[test]
 fn uninstall_keeps_files_that_are_not_skiffs() {
-    let Some(cluster) = Cluster::machine("uninstall-mounts", Form::Server) else { return };
+    let cluster = Cluster::machine("uninstall-mounts", Form::Server);
     use_private_directories(&cluster);
     let shell = |line: &str| cluster.inside(&format!("set -e; cd {}; {line}", cluster.state().display()));
     shell("mkdir disk user; ln -s disk link; echo rows >user/table; touch disk/photo");
@@ -259,7 +259,7 @@ fn uninstall_keeps_files_that_are_not_skiffs() {
 
 #[test]
 fn uninstall_stops_a_renamed_server_and_refuses_an_unknown_lock_holder() {
-    let Some(mut cluster) = Cluster::machine("uninstall-renamed", Form::Server) else { return };
+    let mut cluster = Cluster::machine("uninstall-renamed", Form::Server);
     use_private_directories(&cluster);
     let renamed = cluster.state().join("download-1.2");
     cluster.inside(&format!("ln -s {} {}", binary().display(), renamed.display()));

@@ -41,10 +41,8 @@ fn drop_empty(value: &mut Value) {
 
 #[test]
 fn a_stock_api_servers_etcd_is_adopted() {
-    if !upstream::is_there() {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("adopted", Form::Components) else { return };
+    upstream::require_stock_server();
+    let cluster = Cluster::machine("adopted", Form::Components);
     cluster.prepare();
     upstream::start_stock(&cluster);
     let stock = cluster.kubeconfig();

@@ -57,7 +57,7 @@ fn configuration(cluster: &Cluster, name: &str, text: &str, reported: &[(&str, S
 
 #[test]
 fn kubeadm_makes_a_cluster_of_skiff() {
-    let Some(cluster) = empty_machine("kubeadm") else { return };
+    let cluster = empty_machine("kubeadm");
     let state = cluster.state().display();
     let program = binary();
     let program = program.display();

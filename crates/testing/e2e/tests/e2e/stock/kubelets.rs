@@ -1,7 +1,7 @@
 //! Compares the kubelet with the stock one: the generator in `kubelets/` runs the same pods on both, as two nodes of one
 //! machine. See docs/testing.md.
 
-use crate::harness::machine::{NODE, binary, installed, times};
+use crate::harness::machine::{NODE, binary, require_files, times};
 use crate::setup::components;
 use crate::stock::mixed::{STOCK, empty_machine};
 use crate::stock::upstream::setting;
@@ -12,10 +12,8 @@ const PYTHON: &str = "out/otlp/bin/python";
 
 #[test]
 fn generated_pods_show_only_known_differences() {
-    if !installed(&[PYTHON]) {
-        return;
-    }
-    let Some(cluster) = empty_machine("kubelets") else { return };
+    require_files(&[PYTHON]);
+    let cluster = empty_machine("kubelets");
     cluster.prepare();
     for node in ["by-skiff", "by-stock"] {
         cluster.certify_node(node, NODE);

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::harness::machine::{Cluster, Form, NODE, installed, until};
+use crate::harness::machine::{Cluster, Form, NODE, require_files, until};
 use crate::setup::components::{self, Node};
 
 /// Where `scripts/setup --tests` puts the programs of stock Kubernetes.
@@ -84,19 +84,19 @@ fn cgroup(cluster: &Cluster) -> String {
     name
 }
 
-/// An empty machine; `None` unless stock Kubernetes is [`installed`].
-pub fn empty_machine(name: &str) -> Option<Cluster> {
-    if !installed(&[&format!("{STOCK}/kubelet")]) {
+/// An empty machine; `None` unless stock Kubernetes is [`require_files`].
+pub fn empty_machine(name: &str) -> Cluster {
+    if !require_files(&[&format!("{STOCK}/kubelet")]) {
         return None;
     }
     Cluster::machine(name, Form::Components)
 }
 
 /// The same with certificates and images, where nothing runs yet.
-fn machine(name: &str) -> Option<Cluster> {
-    let cluster = empty_machine(name)?;
+fn machine(name: &str) -> Cluster {
+    let cluster = empty_machine(name);
     cluster.prepare();
-    Some(cluster)
+    cluster
 }
 
 /// Starts a stock program.
@@ -139,7 +139,7 @@ pub fn works(cluster: &Cluster) {
 
 #[test]
 fn stock_components_on_skiffs_api_server() {
-    let Some(cluster) = machine("mixed") else { return };
+    let cluster = machine("mixed");
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
     components::start_api_server(&cluster);
@@ -211,7 +211,7 @@ fn stock_components_on_skiffs_api_server() {
 
 #[test]
 fn skiffs_components_on_the_stock_api_server() {
-    let Some(cluster) = machine("stock-server") else { return };
+    let cluster = machine("stock-server");
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
     let data = cluster.data();

@@ -1,7 +1,7 @@
 //! Compares the cluster DNS with CoreDNS, and kube-proxy with the stock one, on seeded Services. The generator is in
 //! `service_network/`; see docs/testing.md.
 
-use crate::harness::machine::{Cluster, Form, binary, installed, times, until};
+use crate::harness::machine::{Cluster, Form, binary, require_files, times, until};
 use crate::stock::upstream::{flags, setting};
 
 const COREDNS: &str = "out/coredns/bin/coredns";
@@ -10,10 +10,8 @@ const PYTHON: &str = "out/clients/bin/python";
 
 /// Runs the generator for `subject` against a dual-stack API server without controllers.
 fn compare(subject: &str, stock_binary: &str, default_scenarios: u64) {
-    if !installed(&[PYTHON, stock_binary]) {
-        return;
-    }
-    let Some(cluster) = Cluster::machine(&format!("compare-{subject}"), Form::Components) else { return };
+    require_files(&[PYTHON, stock_binary]);
+    let cluster = Cluster::machine(&format!("compare-{subject}"), Form::Components);
     cluster.prepare();
     let flags = flags(&cluster).replace("10.43.0.0/16", "10.43.0.0/16,fd43::/108");
     let data = cluster.data();

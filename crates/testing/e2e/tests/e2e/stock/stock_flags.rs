@@ -11,7 +11,7 @@ use field_support::flags::{COMMON_FLAGS, Program};
 use field_support::gates;
 use skiff::component_args::ComponentArgs;
 
-use crate::harness::machine::{installed, repository};
+use crate::harness::machine::{repository, require_files};
 
 const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p e2e stock_flags";
 
@@ -64,9 +64,7 @@ fn every_stock_flag_and_gate_is_classed() {
     {
         let name = program.name;
         let path = format!("out/upstream/bin/{}", program.name);
-        if !installed(&[&path]) {
-            return;
-        }
+        require_files(&[&path]);
         let output = std::process::Command::new(repository().join(&path)).arg("--help").output().expect(name);
         let help = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
         let stock = listed(&help);

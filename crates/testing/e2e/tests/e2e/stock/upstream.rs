@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::harness::machine::{Cluster, Form, NODE, binary, installed, times, until};
+use crate::harness::machine::{Cluster, Form, NODE, binary, require_files, times, until};
 
 const DIRECTORY: &str = "crates/testing/e2e/tests/e2e/stock";
 const GENERATORS: &str = "crates/testing/e2e/generators";
@@ -25,9 +25,9 @@ const FEATURE_GATES: &str = "ClusterTrustBundleProjection ContainerRestartRules 
 const CONTROL_LOOP_GATES: &str =
     "DeploymentReplicaSetTerminatingReplicas MaxUnavailableStatefulSet PodTopologyLabelsAdmission";
 
-/// Whether there is a stock server; see [`installed`].
-pub fn is_there() -> bool {
-    installed(&["out/clients/bin/python", STOCK])
+/// Fails the test unless the stock API server is installed.
+pub fn require_stock_server() {
+    require_files(&["out/clients/bin/python", STOCK]);
 }
 
 /// Both servers get the same certificates and ranges. Neither has controllers.
@@ -83,23 +83,21 @@ pub fn start_ours(cluster: &Cluster, storage: &str) -> PathBuf {
 }
 
 /// Both servers on a new machine, and the kubeconfig of ours.
-fn start_both(name: &str, stock_gates: &str) -> Option<(Cluster, PathBuf)> {
-    if !is_there() {
-        return None;
-    }
-    let cluster = Cluster::machine(name, Form::Components)?;
+fn start_both(name: &str, stock_gates: &str) -> (Cluster, PathBuf) {
+    require_stock_server();
+    let cluster = Cluster::machine(name, Form::Components);
     cluster.prepare();
     let gates: Vec<String> = stock_gates.split(' ').map(|gate| format!("{gate}=true")).collect();
     // Two of the gates need their APIs.
     let apis = "certificates.k8s.io/v1alpha1=true,coordination.k8s.io/v1beta1=true";
     start_stock_with(&cluster, &format!("--feature-gates={} --runtime-config={apis}", gates.join(",")));
     let ours = start_ours(&cluster, &format!("--data-dir {}", cluster.data().display()));
-    Some((cluster, ours))
+    (cluster, ours)
 }
 
 #[test]
 fn nothing_differs_from_the_stock_server_without_a_reason() {
-    let Some((cluster, ours)) = start_both("upstream", FEATURE_GATES) else { return };
+    let (cluster, ours) = start_both("upstream", FEATURE_GATES);
     let said = cluster.inside(&format!(
         "out/clients/bin/python {DIRECTORY}/upstream.py {DIRECTORY}/upstream.txt {} {} \
          crates/api/catalog/tests/fixtures/invalid {DIRECTORY}/upstream",
@@ -116,7 +114,7 @@ pub fn setting(variable: &str, default: u64) -> u64 {
 
 #[test]
 fn generated_requests_show_only_known_differences() {
-    let Some((cluster, ours)) = start_both("differential", FEATURE_GATES) else { return };
+    let (cluster, ours) = start_both("differential", FEATURE_GATES);
     let seed = setting("SKIFF_SEED", 0);
     let sequences = setting("SKIFF_SEQUENCES", times(180, 100_000));
     let report = cluster.inside(&format!(
@@ -131,7 +129,7 @@ fn generated_requests_show_only_known_differences() {
 
 #[test]
 fn generated_scenarios_show_only_known_differences() {
-    let Some((cluster, ours)) = start_both("control-loops", CONTROL_LOOP_GATES) else { return };
+    let (cluster, ours) = start_both("control-loops", CONTROL_LOOP_GATES);
     let seed = setting("SKIFF_SEED", 0);
     let scenarios = setting("SKIFF_SCENARIOS", times(22, 5_000));
     let report = cluster.inside(&format!(

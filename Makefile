@@ -55,7 +55,7 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 	scripts/bench-load skiff skiff-etcd stock
 	scripts/bench-node
 
-soak: setup-tests release images ## Run the tests with larger counts (see docs/soak.md)
+soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications
 	SKIFF_SOAK=20 cargo nextest run --workspace --profile soak --cargo-profile soak
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz

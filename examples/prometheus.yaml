@@ -1,4 +1,4 @@
-# Configuration of a Prometheus that runs in a pod and scrapes all components; see docs/monitoring.md.
+# Configuration of a Prometheus that runs in a pod and scrapes all components; see docs/operations/monitoring.md.
 # The job names and labels are those that kube-prometheus' rules and dashboards select.
 global:
   scrape_interval: 30s

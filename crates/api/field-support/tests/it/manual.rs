@@ -1,4 +1,4 @@
-//! Generates `docs/differences.md` from the tables, and fails if the committed page is stale.
+//! Generates `docs/reference/differences.md` from the tables, and fails if the committed page is stale.
 
 use std::collections::BTreeMap;
 
@@ -39,12 +39,12 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_differences_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/differences.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/differences.md");
     if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {
         std::fs::write(path, page()).expect("the page is writable");
     }
     assert!(
         std::fs::read_to_string(path).expect(path) == page(),
-        "docs/differences.md is stale; run {UPDATE}"
+        "docs/reference/differences.md is stale; run {UPDATE}"
     );
 }

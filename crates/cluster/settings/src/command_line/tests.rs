@@ -213,7 +213,7 @@ fn all_problems_are_reported_at_once_and_quote_no_token() {
 
 #[test]
 fn the_manual_names_every_k3s_flag() {
-    let page = include_str!("../../../../../docs/coming-from-k3s.md");
+    let page = include_str!("../../../../../docs/start/coming-from-k3s.md");
     let names: Vec<&str> = k3s::flags().map(|flag| flag.name).collect();
     assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "a flag is listed twice");
     for name in names {

@@ -1,6 +1,6 @@
 //! The kubelet against a real containerd. Each test runs in network, mount and PID namespaces of its own, without a
 //! route out; what it started dies with it. They need root.
-//! docs/runtimes.md shows how to run them against another runtime.
+//! docs/setup/runtimes.md shows how to run them against another runtime.
 
 mod api;
 mod cleanup;

@@ -1,1 +1,1 @@
-"""Generated workloads that a server must outlast. See docs/soak.md."""
+"""Generated workloads that a server must outlast. See docs/development/soak.md."""

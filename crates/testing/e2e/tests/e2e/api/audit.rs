@@ -81,9 +81,9 @@ fn events_equal_those_of_the_stock_server_and_spans_reach_a_collector() {
     );
 }
 
-/// Writes the files of docs/hardening.md, which name themselves in their first line, below `root`.
+/// Writes the files of docs/security/hardening.md, which name themselves in their first line, below `root`.
 fn write_examples(root: &str) {
-    let page = std::fs::read_to_string(repository().join("docs/hardening.md")).expect("the page");
+    let page = std::fs::read_to_string(repository().join("docs/security/hardening.md")).expect("the page");
     for block in page.split("```yaml\n# /etc/skiff/").skip(1) {
         let (name, text) =
             block.split("```").next().and_then(|block| block.split_once('\n')).expect("a file");

@@ -1,5 +1,7 @@
 //! Generates `docs/reference/flags.md` from the commands, and fails if the committed page is stale.
 
+use std::collections::BTreeMap;
+
 use clap::{Arg, Command, CommandFactory};
 
 use crate::cli::Flags;
@@ -33,18 +35,43 @@ fn row(flag: &Arg) -> String {
     format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
 }
 
+/// For each row of a table, the first command that has it.
+type FirstCommands = BTreeMap<String, String>;
+
+/// A table of the flags that no earlier command has in the same form, and references for the others.
+fn describe_flags(command: &str, flags: &[&Arg], first_commands: &mut FirstCommands) -> String {
+    let mut rows = String::new();
+    let mut shared: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for flag in flags {
+        let row = row(flag);
+        let first_command = first_commands.entry(row.clone()).or_insert_with(|| command.to_owned());
+        match flag.get_long() {
+            Some(long) if first_command != command => {
+                shared.entry(first_command.clone()).or_default().push(format!("`--{long}`"));
+            }
+            _ => rows += &row,
+        }
+    }
+    let mut text = String::new();
+    if !rows.is_empty() {
+        text += &format!("\n| Flag | Default | Environment | Description |\n|---|---|---|---|\n{rows}");
+    }
+    for (other, names) in shared {
+        text += &format!("\nAs for [{other}](#{}): {}.\n", other.replace(' ', "-"), names.join(", "));
+    }
+    text
+}
+
 /// A global flag is listed only for the command that declares it.
-fn section(command: &Command, parent: Option<&Command>) -> String {
+fn section(command: &Command, parent: Option<&Command>, first_commands: &mut FirstCommands) -> String {
     let name = command.get_bin_name().unwrap_or("skiff");
     let mut text = format!("\n## {name}\n\n{}.\n", command.get_about().expect(name));
     let inherited = |flag: &Arg| parent.is_some_and(|parent| parent.get_arguments().any(|own| own == flag));
     let flags = command.get_arguments().filter(|flag| !flag.is_hide_set() && flag.get_id() != "help");
-    let rows: String = flags.filter(|flag| !inherited(flag)).map(row).collect();
-    if !rows.is_empty() {
-        text += &format!("\n| Flag | Default | Environment | Description |\n|---|---|---|---|\n{rows}");
-    }
+    let own_flags: Vec<&Arg> = flags.filter(|flag| !inherited(flag)).collect();
+    text += &describe_flags(name, &own_flags, first_commands);
     let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help");
-    subcommands.fold(text, |text, sub| text + &section(sub, Some(command)))
+    subcommands.fold(text, |text, sub| text + &section(sub, Some(command), first_commands))
 }
 
 #[test]
@@ -53,7 +80,7 @@ fn the_flag_reference_is_current() {
     command.build();
     let page = format!(
         "# Flags\n\nGenerated from the `--help` texts by `{UPDATE}`.\nThe flags of a command also apply to its subcommands.\n{}",
-        section(&command, None)
+        section(&command, None, &mut FirstCommands::new())
     );
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
     if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {

@@ -1,1 +1,1 @@
-"""Runs generated scenarios against Skiff's controllers and scheduler and against the stock ones; see docs/development/testing.md."""
+"""Runs generated scenarios against Skiff's controllers and scheduler and against the stock ones; see docs/development/comparisons.md."""

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The default runtime behind the CRI proxy; docs/development/testing.md says what a replacement must do.
+# The default runtime behind the CRI proxy; docs/development/comparisons.md says what a replacement must do.
 set -eu
 directory=$1
 cat >"$directory/config.toml" <<END

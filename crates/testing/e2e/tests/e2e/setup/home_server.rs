@@ -8,7 +8,7 @@ use crate::harness::neighbour::Neighbour;
 use crate::node::registries::{REGISTRY_NAME, secure_config, start_registry};
 use crate::setup::system::SYSTEMCTL;
 
-const TRAEFIK: &str = "out/images/applications/traefik.tar";
+pub const TRAEFIK: &str = "out/images/applications/traefik.tar";
 
 /// What the host runs at each boot. Its `/run` and its firewall start empty.
 const BOOT: &str = r#"
@@ -84,7 +84,7 @@ fn an_installed_server_serves_an_ingress_before_and_after_a_reboot() {
 }
 
 /// Creates the files that outlast a reboot. They are mounted on the first machine, whose mounts the host inherits.
-fn prepare_disk(network: &Cluster) {
+pub fn prepare_disk(network: &Cluster) {
     let state = network.state().display();
     let systemctl = SYSTEMCTL.replace("LOG", &format!("{state}/server.log"));
     std::fs::write(network.state().join("systemctl"), systemctl).expect("a script");
@@ -99,7 +99,7 @@ fn prepare_disk(network: &Cluster) {
     ));
 }
 
-fn boot<'a>(network: &'a Cluster, address: &'a str) -> Neighbour<'a> {
+pub fn boot<'a>(network: &'a Cluster, address: &'a str) -> Neighbour<'a> {
     let host = Neighbour::connect(network, "home", address);
     let state = network.state().display();
     let booted = network.state().join(format!("booted-{address}"));

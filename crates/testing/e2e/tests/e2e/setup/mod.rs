@@ -12,4 +12,5 @@ pub mod package;
 pub mod refusals;
 pub mod server_args;
 pub mod system;
+pub mod tutorial;
 pub mod versions;

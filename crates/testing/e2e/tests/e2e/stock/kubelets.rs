@@ -1,5 +1,5 @@
 //! Compares the kubelet with the stock one: the generator in `kubelets/` runs the same pods on both, as two nodes of one
-//! machine. See docs/development/testing.md.
+//! machine. See docs/development/comparisons.md.
 
 use crate::harness::machine::{NODE, binary, require_files, times};
 use crate::setup::components;

@@ -1,5 +1,5 @@
 //! Compares the cluster DNS with CoreDNS, and kube-proxy with the stock one, on seeded Services. The generator is in
-//! `service_network/`; see docs/development/testing.md.
+//! `service_network/`; see docs/development/comparisons.md.
 
 use crate::harness::machine::{Cluster, Form, binary, require_files, times, until};
 use crate::stock::upstream::{flags, setting};

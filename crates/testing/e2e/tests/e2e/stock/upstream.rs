@@ -1,7 +1,7 @@
 //! Compares the API server's responses with those of the stock Go one: validation errors, and the results of objects
 //! and requests of all sorts. Intended differences are listed in `upstream.txt`, each below its reason. The generator
 //! in `differential/` looks for others, and the one in `control_loops/` compares controllers and schedulers; see
-//! docs/development/testing.md.
+//! docs/development/comparisons.md.
 
 use std::path::{Path, PathBuf};
 

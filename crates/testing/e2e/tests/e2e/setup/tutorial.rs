@@ -1,0 +1,55 @@
+//! Runs the `sh` blocks of the manual's tutorial in one shell, and looks for its `text` blocks in their output.
+//!
+//! Its `console` blocks build a release or need Docker. The binary under test stands in for the package, and a local registry for
+//! Docker Hub.
+
+use super::home_server::{TRAEFIK, boot, prepare_disk};
+use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files};
+use crate::node::registries::start_registry;
+
+fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    let fenced = page.split("```").skip(1).step_by(2);
+    let blocks: Vec<&str> =
+        fenced.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect();
+    assert!(!blocks.is_empty(), "the tutorial has no {language} block");
+    blocks
+}
+
+#[test]
+fn the_commands_of_the_tutorial_print_what_it_shows() {
+    require_files(&[TRAEFIK]);
+    let page = std::fs::read_to_string(repository().join("docs/start/tutorial.md")).expect("the tutorial");
+    let network = Cluster::machine("tutorial", Form::Server);
+    network.prepare();
+    prepare_disk(&network);
+    let host = boot(&network, "172.30.0.10");
+    start_registry(
+        &network,
+        &[("library/busybox:1.35", "out/images/busybox.tar"), ("library/traefik:v3.7.1", TRAEFIK)],
+    );
+
+    let config = format!(
+        "data-dir: {}\ncgroup-root: {}\ndisable-default-registry-endpoint: true\n",
+        host.data().display(),
+        host.cgroup()
+    );
+    let registries = format!("mirrors:\n  docker.io:\n    endpoint: [http://{NODE}:5000]\n");
+    let state = network.state().display();
+    let script = format!(
+        "set -eux\n\
+         mkdir {state}/bin && ln -s {} $PWD/out/bin/kubectl {state}/bin\n\
+         cd {state} && cp config.yaml registries.yaml /etc/skiff\n\
+         unset KUBECONFIG && export HOME={state} PATH={state}/bin:$PATH\n\
+         {}",
+        binary().display(),
+        code_blocks(&page, "sh").concat()
+    );
+    for (name, text) in [("config.yaml", config), ("registries.yaml", registries), ("tutorial.sh", script)] {
+        std::fs::write(network.state().join(name), text).expect(name);
+    }
+
+    let output = host.inside(&format!("bash {state}/tutorial.sh"));
+    for expected in code_blocks(&page, "text") {
+        assert!(output.contains(expected), "the output lacks {expected:?}:\n{output}");
+    }
+}

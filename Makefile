@@ -45,6 +45,9 @@ check: ## Check format, lints, tidy, quick tests
 test: setup-tests ## Run everything that CI runs
 	scripts/test
 
+manual: setup-tests ## Build the manual in out/manual, and check its links
+	scripts/manual
+
 vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Debian's kernel
 	cargo xtask vm --skiff $(BIN)/skiff
 
@@ -57,10 +60,11 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 
 soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications
-	SKIFF_SOAK=20 cargo nextest run --workspace --profile soak --cargo-profile soak
+	cargo build --workspace --all-targets --profile soak
+	SKIFF_SOAK=20 SKIFF_BINARY=$(CURDIR)/target/soak/skiff cargo nextest run --workspace --profile soak --cargo-profile soak
 	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
 
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
-.PHONY: help setup setup-tests release build package package-arm64 images quickstart check test vm-test bench bench-stock soak fuzz
+.PHONY: help setup setup-tests release build package package-arm64 images quickstart check test manual vm-test bench bench-stock soak fuzz

@@ -49,6 +49,7 @@ class Scenario:
         self._outcome = outcome
         self._known = known
         self._patience = patience
+        self._has_restarted = False
         generated = PodGenerator(outcome.seed, f"pod-{outcome.seed}-{outcome.repetition}").generate()
         self._sides = [Side(node, generated) for node in nodes]
         outcome.steps += [f"from the start: {fault}" for fault in generated.faults]
@@ -80,6 +81,7 @@ class Scenario:
 
         if step.during_restart:
             restart(apply)
+            self._has_restarted = True
         else:
             apply()
         for side in self._sides:
@@ -104,6 +106,12 @@ class Scenario:
             situations += ["deleted", *(f"deleted during {operation}" for operation in held)]
             if "Running" not in stock.record.phases:
                 situations.append("deleted while pending")
+                if "initContainers" in stock.record.pod["spec"]:
+                    situations.append("deleted while initializing")
+        if step.situation == "call has returned" and "RunPodSandbox" in step.description:
+            situations.append("deleted before its sandbox ran")
+        if self._has_restarted and {"Succeeded", "Failed"} & set(stock.record.phases):
+            situations.append("finished and restarted")
         if any(fault.operation == "NodeUnpublishVolume" for fault in list(stock.record.faults_hit)):
             situations.append("volume is stuck")
         if stock.record.pod["spec"]["terminationGracePeriodSeconds"] == 0:

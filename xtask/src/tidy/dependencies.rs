@@ -92,6 +92,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "data-dir",
             "datastore",
             "host",
+            "http-client",
             "managed-etcd",
             "pki",
             "settings",

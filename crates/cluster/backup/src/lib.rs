@@ -5,7 +5,6 @@
 
 pub mod archive;
 pub mod command;
-mod connect;
 mod directory;
 mod flags;
 mod key_files;

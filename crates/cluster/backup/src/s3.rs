@@ -18,13 +18,10 @@ use cloud::aws::sign::{self, Credentials, Scope};
 use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
 use http::{Method, Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_client::Client;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use transport::retry::Backoff;
 
-use crate::connect::Connector;
 use crate::flags::{BucketLookup, S3Flags, parse_name};
 use crate::support::{read_limited, wait};
 
@@ -37,8 +34,7 @@ const MAX_ATTEMPTS: u32 = 3;
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
 const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
 const AWS_ENDPOINT: &str = "s3.amazonaws.com";
-const SYSTEM_CAS: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
+const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
 /// The characters that are escaped in a query, and in a path.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const PATH: &AsciiSet = &QUERY.remove(b'/');
@@ -58,7 +54,7 @@ enum CredentialSource {
 
 /// A folder of a bucket.
 pub(crate) struct Bucket {
-    client: Client<Connector, Full<Bytes>>,
+    client: Client,
     scheme: &'static str,
     host: String,
     /// The path of the bucket, without a trailing slash.
@@ -95,21 +91,10 @@ impl Bucket {
             BucketLookup::Auto => host.ends_with(".amazonaws.com") && !bucket.contains('.'),
             lookup => lookup == BucketLookup::Dns,
         };
-        let connector = match &flags.etcd_s3_endpoint_ca {
-            _ if scheme == "http" => Connector::plain(),
-            _ if flags.etcd_s3_skip_ssl_verify => {
-                Connector::with_tls(api_client::connect::any_certificate()?)
-            }
-            Some(path) => Connector::trusting(path).context("--etcd-s3-endpoint-ca")?,
-            None => {
-                let system = SYSTEM_CAS.map(Path::new).into_iter().find(|path| path.exists());
-                Connector::trusting(
-                    system.context("this system has no CA bundle; pass --etcd-s3-endpoint-ca")?,
-                )?
-            }
-        };
+        let tls = if scheme == "http" { None } else { Some(tls_config(flags)?) };
         Ok(Some(Bucket {
-            client: Client::builder(TokioExecutor::new()).timer(TokioTimer::new()).build(connector),
+            // A server often has HTTPS_PROXY only for image pulls, and its bucket on the local network.
+            client: Client::without_proxy(tls),
             scheme,
             host: if is_in_host { format!("{bucket}.{host}") } else { host },
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
@@ -237,19 +222,19 @@ impl Bucket {
         let mut backoff = RETRY_BACKOFF;
         let mut attempts = 1;
         loop {
-            let (error, is_transient) =
-                match wait(self.attempt(self.request(&method, &target, range, &body)?)) {
-                    Ok(response) if response.status().is_success() => return Ok(response),
-                    Ok(response) => {
-                        let status = response.status();
-                        let error = anyhow!(
-                            "{status}{}",
-                            error_of(&response).map(|text| format!(": {text}")).unwrap_or_default()
-                        );
-                        (error, status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
-                    }
-                    Err(error) => (error, true),
-                };
+            let request = self.request(&method, &target, range, &body)?;
+            let (error, is_transient) = match wait(self.client.send(request, PART_BYTES, self.timeout)) {
+                Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response) => {
+                    let status = response.status();
+                    let error = anyhow!(
+                        "{status}{}",
+                        error_of(&response).map(|text| format!(": {text}")).unwrap_or_default()
+                    );
+                    (error, status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
+                }
+                Err(error) => (error.into(), true),
+            };
             if !is_transient || attempts == MAX_ATTEMPTS {
                 return Err(error.context(format!("{method} {} at {}", self.location(name), self.host)));
             }
@@ -258,13 +243,7 @@ impl Bucket {
         }
     }
 
-    fn request(
-        &self,
-        method: &Method,
-        target: &str,
-        range: &str,
-        body: &Bytes,
-    ) -> Result<Request<Full<Bytes>>> {
+    fn request(&self, method: &Method, target: &str, range: &str, body: &Bytes) -> Result<Request<Bytes>> {
         let credentials = match &self.credentials {
             CredentialSource::Flags(credentials) => credentials.clone(),
             CredentialSource::Chain(chain) => wait(chain.get()).context("cannot get credentials for S3")?,
@@ -294,18 +273,22 @@ impl Bucket {
         for (name, value) in headers.into_iter().chain([("authorization", &*signature)]) {
             request = request.header(name, value);
         }
-        request.body(Full::new(body.clone())).context("invalid S3 settings")
+        request.body(body.clone()).context("invalid S3 settings")
     }
+}
 
-    async fn attempt(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        let exchange = async {
-            let (head, body) = self.client.request(request).await?.into_parts();
-            let body = Limited::new(body, PART_BYTES).collect().await.map_err(|error| anyhow!(error))?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        };
-        let done = tokio::time::timeout(self.timeout, exchange).await;
-        done.unwrap_or_else(|_| Err(anyhow!("no response within {:?}", self.timeout)))
+fn tls_config(flags: &S3Flags) -> Result<rustls::ClientConfig> {
+    if flags.etcd_s3_skip_ssl_verify {
+        return Ok(api_client::connect::any_certificate()?);
     }
+    let Some(path) = &flags.etcd_s3_endpoint_ca else {
+        return http_client::tls_config(&[]).map_err(|error| anyhow!("{error}; pass --etcd-s3-endpoint-ca"));
+    };
+    let bundle = read_limited(path, MAX_CA_BUNDLE_BYTES).context("--etcd-s3-endpoint-ca")?;
+    // An empty bundle would stand for the system's CAs.
+    ensure!(!bundle.is_empty(), "--etcd-s3-endpoint-ca: {} is empty", path.display());
+    http_client::tls_config(&bundle)
+        .map_err(|error| anyhow!("--etcd-s3-endpoint-ca: {}: {error}", path.display()))
 }
 
 fn read_part(file: &mut File) -> Result<Bytes> {

@@ -67,6 +67,11 @@ impl Client {
         Ok(Client::with(tls, None, Matcher::from_env()))
     }
 
+    /// A client that uses no proxy. Without a TLS configuration it trusts the system's CAs.
+    pub fn without_proxy(tls: Option<ClientConfig>) -> Client {
+        Client::with(tls, None, Matcher::builder().build())
+    }
+
     pub(crate) fn with(tls: Option<ClientConfig>, server_name: Option<String>, proxies: Matcher) -> Client {
         let tls = tls.map_or_else(OnceLock::new, |tls| OnceLock::from(Ok(Arc::new(tls))));
         Client {

@@ -36,8 +36,10 @@ pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
     } else {
         for certificate in CertificateDer::pem_slice_iter(authorities) {
             let certificate = certificate.map_err(|error| unusable(&error))?;
-            roots.add(certificate.clone()).map_err(|error| unusable(&error))?;
-            listed.push(certificate);
+            // As in Go, one unusable certificate does not spoil a bundle.
+            if roots.add(certificate.clone()).is_ok() {
+                listed.push(certificate);
+            }
         }
     }
     if roots.is_empty() {

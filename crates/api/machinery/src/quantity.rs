@@ -269,7 +269,7 @@ impl fmt::Display for Quantity {
         }
         let mut number = magnitude;
         let mut step = 0;
-        while number % 1000 == 0 && step < 9 {
+        while number.is_multiple_of(1000) && step < 9 {
             number /= 1000;
             step += 1;
         }

@@ -64,3 +64,20 @@ fn what_the_server_owns_is_refused_with_the_flag_to_use() {
         assert!(error.contains(message), "{line}: {error}");
     }
 }
+
+fn assert_knows_flags<Standalone: clap::Args>(component: &'static str) {
+    let command = Standalone::augment_args(clap::Command::new(component));
+    let own_flags = command.get_arguments().filter_map(clap::Arg::get_long);
+    for flag in own_flags.chain(field_support::flags::COMMON_FLAGS) {
+        let error = parse(&format!("--{component}-arg {flag}=1"), false).err().unwrap_or_default();
+        assert!(!error.contains("has no flag"), "{component}: {error}");
+    }
+}
+
+#[test]
+fn the_server_knows_every_flag_of_its_components() {
+    assert_knows_flags::<apiserver::options::KubeApiserverFlags>("kube-apiserver");
+    assert_knows_flags::<controllers::options::KubeControllerManagerFlags>("kube-controller-manager");
+    assert_knows_flags::<scheduler::options::KubeSchedulerFlags>("kube-scheduler");
+    assert_knows_flags::<cloud::options::CloudControllerManagerFlags>("kube-cloud-controller-manager");
+}

@@ -37,7 +37,7 @@ const NO_TEXT: &str = "no text";
 
 /// ID tokens, key sets, token files and AuthenticationConfigurations.
 pub fn sign_in(input: &[u8]) -> String {
-    text(input).map_or(NO_TEXT.to_owned(), |text| format!("{} formats", ::sign_in::authn::parse_all(text)))
+    text(input).map_or(NO_TEXT.to_owned(), |text| format!("{} formats", ::auth::authn::parse_all(text)))
 }
 
 /// EncryptionConfigurations and key files.

@@ -29,7 +29,7 @@ fn stock_clients_find_what_they_expect(form: Form) {
     bad_input(&cluster);
     generic_verbs(&cluster);
     server_side_apply(&cluster);
-    custom::resources_are_served_promptly(&cluster);
+    custom_resources::resources_are_served_promptly(&cluster);
     if form == Form::Server {
         clients::official_clients_do_their_work(&cluster);
     }

@@ -86,9 +86,7 @@ fn cgroup(cluster: &Cluster) -> String {
 
 /// An empty machine; `None` unless stock Kubernetes is [`require_files`].
 pub fn empty_machine(name: &str) -> Cluster {
-    if !require_files(&[&format!("{STOCK}/kubelet")]) {
-        return None;
-    }
+    require_files(&[&format!("{STOCK}/kubelet")]);
     Cluster::machine(name, Form::Components)
 }
 

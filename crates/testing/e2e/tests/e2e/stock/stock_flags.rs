@@ -9,11 +9,10 @@ use clap::{Args, Command};
 use field_support::flags::table::{FlagClass, FlagEntry};
 use field_support::flags::{COMMON_FLAGS, Program};
 use field_support::gates;
-use skiff::component_args::ComponentArgs;
 
 use crate::harness::machine::{repository, require_files};
 
-const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p e2e stock_flags";
+const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p e2e --profile ci stock_flags";
 
 /// Flags that a stock program does not list: deprecated ones, and one that the kubelet has only in its configuration file.
 const HIDDEN: [&str; 6] = [
@@ -100,28 +99,6 @@ fn each_flag_has_one_class() {
             let flag = format!("{} --{name}", program.name);
             assert!(seen.insert(name) && !reason.is_empty(), "{flag} is listed twice, or has no reason");
             assert_eq!(honoured(&command).contains(name), class == FlagClass::Embedded, "{flag}");
-        }
-    }
-}
-
-#[test]
-fn the_server_knows_every_flag_of_its_components() {
-    for (index, (program, command)) in programs().into_iter().take(4).enumerate() {
-        for flag in honoured(&command) {
-            let arg = |own: usize| (own == index).then(|| format!("{flag}=1")).into_iter().collect();
-            let args = ComponentArgs {
-                kube_apiserver_arg: arg(0),
-                kube_controller_manager_arg: arg(1),
-                kube_scheduler_arg: arg(2),
-                kube_cloud_controller_manager_arg: arg(3),
-            };
-            let parsed = args.parse(
-                &mut apiserver::Config::default(),
-                &["10.42.0.0/16".parse().expect("a CIDR")],
-                true,
-            );
-            let error = parsed.err().map(|error| format!("{error:#}")).unwrap_or_default();
-            assert!(!error.contains("has no flag"), "{}: {error}", program.name);
         }
     }
 }

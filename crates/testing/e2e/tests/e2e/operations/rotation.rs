@@ -19,6 +19,16 @@ fn skiff(cluster: &Cluster, line: &str) -> Result<String, String> {
     cluster.try_inside(&format!("{} {line} --data-dir {}", binary().display(), cluster.data().display()))
 }
 
+fn join(machine: &Neighbour<'_>, role: &str) {
+    let flags = format!(
+        "--data-dir {} --node-ip {} --cgroup-root {}",
+        machine.data().display(),
+        machine.address,
+        machine.cgroup()
+    );
+    machine.start(&[("skiff.log", format!("{role} --server https://{NODE}:6443 {TOKEN} {flags}"))]);
+}
+
 /// Requests a path with a token, and trusts only the CA in the file `ca` of the state directory.
 fn request(cluster: &Cluster, ca: &str, token: &str, server: &str, path: &str) -> Result<String, String> {
     let state = cluster.state().display();
@@ -48,13 +58,6 @@ fn everything_is_rotated_without_a_failed_request() {
     cluster.wait_for_server();
     let second = Neighbour::connect(&cluster, "second", SECOND);
     let joined = Neighbour::connect(&cluster, "joined", JOINED);
-    let join = |machine: &Neighbour<'_>, role: &str| {
-        let data = machine.data();
-        let cgroup = machine.cgroup();
-        let address = machine.address;
-        let flags = format!("--data-dir {} --node-ip {address} --cgroup-root {cgroup}", data.display());
-        machine.start(&[("skiff.log", format!("{role} --server https://{NODE}:6443 {TOKEN} {flags}"))]);
-    };
     join(&second, "server --disable-agent");
     join(&joined, "agent");
     cluster.apply(&format!(

@@ -112,6 +112,34 @@ fn assert_all_found(cluster: &Cluster, before: &BTreeMap<String, [Value; 3]>) {
 }
 
 #[test]
+fn a_node_that_joined_after_the_snapshot_registers_again() {
+    let cluster = Cluster::machine("late-node", Form::Server);
+    cluster.prepare();
+    start(&cluster, "");
+    let snapshot = cluster.state().join("before-the-node").display().to_string();
+    on_data(&cluster, &format!("snapshot save {snapshot}")).expect("saved");
+    let node = Neighbour::connect(&cluster, "late", "172.30.0.9");
+    let arguments = format!(
+        "agent --server https://172.30.0.2:6443 --token-file {}/server/node-token --data-dir {} --cgroup-root {}",
+        cluster.data().display(),
+        node.data().display(),
+        node.cgroup()
+    );
+    node.start(&[("agent.log", arguments)]);
+    let wait_until_ready = || {
+        cluster.kubectl("wait --for=create node/late --timeout=120s");
+        cluster.kubectl("wait --for=condition=Ready node/late --timeout=120s");
+        cluster.get("node late")["metadata"]["uid"].take()
+    };
+    let first_uid = wait_until_ready();
+
+    stop(&cluster);
+    on_data(&cluster, &format!("snapshot restore {snapshot} --force")).expect("restored");
+    start(&cluster, "");
+    assert_ne!(wait_until_ready(), first_uid);
+}
+
+#[test]
 fn a_destroyed_server_is_restored_elsewhere_and_no_container_restarts() {
     let cluster = Cluster::machine("restore", Form::Server);
     cluster.prepare();

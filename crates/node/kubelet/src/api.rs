@@ -12,14 +12,24 @@ use crate::pod::{name, namespace};
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const TIMED_OUT: &str = "the request to the API server timed out";
 
-/// Sends a request with the deadline, and returns any error as text.
-pub(crate) async fn request<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T, String> {
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
-    response.map_err(|_| TIMED_OUT.to_owned())?.map_err(|error| error.to_string())
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("{TIMED_OUT}")]
+    TimedOut,
+    #[error(transparent)]
+    Client(#[from] kube::Error),
+}
+
+/// Sends a request with the deadline.
+pub(crate) async fn request<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+        Ok(response) => Ok(response?),
+        Err(_) => Err(RequestError::TimedOut),
+    }
 }
 
 /// Deletes a pod without a grace period, provided that it still has this UID.
-pub(crate) async fn delete_pod(client: &Client, pod: &Pod, uid: Option<String>) -> Result<(), String> {
+pub(crate) async fn delete_pod(client: &Client, pod: &Pod, uid: Option<String>) -> Result<(), RequestError> {
     let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
     let parameters = DeleteParams {
         grace_period_seconds: Some(0),

@@ -32,7 +32,7 @@ pub(crate) struct CgroupManager {
 
 impl CgroupManager {
     /// Creates the pod's cgroup if it is missing, and sets its limits.
-    pub async fn apply(&self, pod: &Pod, mut limits: Limits) -> Result<(), String> {
+    pub async fn apply(&self, pod: &Pod, mut limits: Limits) -> io::Result<()> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
         limits.cpu_quota =
             limits.cpu_quota.filter(|_| self.cpu_cfs_quota && !self.cpus.has_exclusive_cpus(uid(pod)));
@@ -45,7 +45,7 @@ impl CgroupManager {
         let started = Instant::now();
         let result = cgroups.apply(&self.names.of(pod), &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
-        result.map_err(|error| error.to_string())?;
+        result?;
         self.update_class_weights(cgroups).await;
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use api_client::events::EventType;
 use cri::messages::StringMap;
 use host::process::{LinuxRunner, Runner as _};
@@ -117,7 +118,7 @@ impl ExternalRuntimeManager {
         let mut reported = None;
         loop {
             let cidr = range.borrow_and_update().clone();
-            let problem = self.write_network(cidr.as_deref(), directory).err();
+            let problem = self.write_network(cidr.as_deref(), directory).err().map(|error| error.to_string());
             match &problem {
                 None => self.workers.raise_all(Signal::RuntimeRecovered),
                 Some(note) if problem != reported => {
@@ -135,7 +136,7 @@ impl ExternalRuntimeManager {
         }
     }
 
-    fn write_network(&self, cidr: Option<&str>, directory: &Path) -> Result<(), String> {
+    fn write_network(&self, cidr: Option<&str>, directory: &Path) -> anyhow::Result<()> {
         let config = &self.config;
         let own = Layout::under(&config.configured_data_dir).cni_config;
         if config.external_cni {
@@ -153,7 +154,7 @@ impl ExternalRuntimeManager {
         }
         match network::other_config(directory).map_err(|error| failed(directory, &error))? {
             None => write(directory),
-            Some(other) => Err(format!(
+            Some(other) => Err(anyhow!(
                 "{other:?} configures another pod network. Remove it, or pass --flannel-backend=none to use it. \
                  It does no harm if the container runtime reads {own:?} instead"
             )),
@@ -161,8 +162,8 @@ impl ExternalRuntimeManager {
     }
 }
 
-fn failed(directory: &Path, error: &std::io::Error) -> String {
-    format!("Failed to update {directory:?}: {error}")
+fn failed(directory: &Path, error: &std::io::Error) -> anyhow::Error {
+    anyhow!("Failed to update {directory:?}: {error}")
 }
 
 /// The directory from which the runtime reads CNI configuration. Only containerd reports it.

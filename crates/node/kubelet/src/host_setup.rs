@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use host::cgroup::Hierarchy;
 use host::tunables;
 
@@ -21,32 +22,32 @@ const KERNEL_DEFAULTS: [(&str, i64); 6] = [
 const CHAIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Fails if the host contradicts the configuration. Changes nothing.
-pub fn check(config: &Config) -> Result<(), String> {
-    crate::cpu_manager::CpuManager::load(config).map_err(|error| error.to_string())?;
+pub fn check(config: &Config) -> anyhow::Result<()> {
+    crate::cpu_manager::CpuManager::load(config).map_err(|error| anyhow!("{error}"))?;
     let settings = &config.host;
     if settings.protect_kernel_defaults {
         check_kernel_defaults(tunables::sysctl)?;
     }
     if settings.fail_swap_on {
-        let (devices, _) = tunables::swap().map_err(|error| format!("failSwapOn: /proc/swaps: {error}"))?;
+        let (devices, _) = tunables::swap().map_err(|error| anyhow!("failSwapOn: /proc/swaps: {error}"))?;
         if !devices.is_empty() {
-            return Err(format!(
+            bail!(
                 "failSwapOn: swap is on ({}); run `swapoff -a`, or set the field to false",
                 devices.join(", ")
-            ));
+            );
         }
     }
     if settings.fail_cgroup_v1 || config.pod_pids_limit.is_some() || config.single_process_oom_kill.is_some()
     {
-        check_cgroups(config, &Hierarchy::detect().map_err(|error| error.to_string())?)?;
+        check_cgroups(config, &Hierarchy::detect().map_err(|error| anyhow!("{error}"))?)?;
     }
     Ok(())
 }
 
-fn check_kernel_defaults(read: impl Fn(&str) -> std::io::Result<i64>) -> Result<(), String> {
+fn check_kernel_defaults(read: impl Fn(&str) -> std::io::Result<i64>) -> anyhow::Result<()> {
     let mut wrong = Vec::new();
     for (name, expected) in KERNEL_DEFAULTS {
-        let actual = read(name).map_err(|error| format!("protectKernelDefaults: {error}"))?;
+        let actual = read(name).map_err(|error| anyhow!("protectKernelDefaults: {error}"))?;
         if actual != expected {
             wrong.push(format!("{}={expected} (it is {actual})", name.replace('/', ".")));
         }
@@ -54,25 +55,22 @@ fn check_kernel_defaults(read: impl Fn(&str) -> std::io::Result<i64>) -> Result<
     if wrong.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "protectKernelDefaults: set these kernel parameters, for example in /etc/sysctl.d: {}",
         wrong.join(", ")
     ))
 }
 
-fn check_cgroups(config: &Config, hierarchy: &Hierarchy) -> Result<(), String> {
+fn check_cgroups(config: &Config, hierarchy: &Hierarchy) -> anyhow::Result<()> {
     let Hierarchy::V1(controllers) = hierarchy else { return Ok(()) };
     if config.host.fail_cgroup_v1 {
-        return Err(
-            "failCgroupV1: the host uses cgroup v1; boot it with cgroup v2, or set the field to false"
-                .to_owned(),
-        );
+        bail!("failCgroupV1: the host uses cgroup v1; boot it with cgroup v2, or set the field to false");
     }
     if config.single_process_oom_kill == Some(false) {
-        return Err("singleProcessOOMKill: must not be false on a host with cgroup v1".to_owned());
+        bail!("singleProcessOOMKill: must not be false on a host with cgroup v1");
     }
     if config.pod_pids_limit.is_some() && !controllers.contains_key("pids") {
-        return Err("podPidsLimit: the pids cgroup controller is not mounted".to_owned());
+        bail!("podPidsLimit: the pids cgroup controller is not mounted");
     }
     Ok(())
 }
@@ -163,10 +161,10 @@ mod tests {
     fn every_differing_kernel_parameter_is_reported_with_its_value() {
         let expected =
             |name: &str| KERNEL_DEFAULTS.iter().find(|(known, _)| *known == name).expect("known").1;
-        assert_eq!(check_kernel_defaults(|name| Ok(expected(name))), Ok(()));
+        check_kernel_defaults(|name| Ok(expected(name))).expect("upstream's values");
         let error =
             check_kernel_defaults(|name| Ok(if name.contains("/panic") { 0 } else { expected(name) }));
-        let error = error.expect_err("two differ");
+        let error = error.expect_err("two differ").to_string();
         assert!(error.ends_with(": kernel.panic=10 (it is 0), kernel.panic_on_oops=1 (it is 0)"), "{error}");
         check_kernel_defaults(|_| Err(std::io::ErrorKind::NotFound.into())).expect_err("unreadable");
     }
@@ -182,7 +180,7 @@ mod tests {
         for (field, change) in cases {
             let mut config = Config::new("n", "/d");
             change(&mut config);
-            assert_eq!(check_cgroups(&config, &Hierarchy::V2("/c".into())), Ok(()));
+            check_cgroups(&config, &Hierarchy::V2("/c".into())).expect("cgroup v2");
             let error = check_cgroups(&config, &Hierarchy::V1([].into())).expect_err(field);
             assert!(error.starts_with(field), "{error}");
         }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use api_client::events::EventType;
 use cri::messages::{
     ContainerConfig, IdMapping, NamespaceMode, NamespaceOption, PodSandboxConfig, ProfileType, SeLinuxOption,
@@ -27,7 +28,7 @@ pub(crate) enum IsolationError {
     Rejected { reason: &'static str, message: &'static str },
     /// To be retried.
     #[error("{0}")]
-    Failed(String),
+    Failed(anyhow::Error),
 }
 
 #[derive(Debug)]
@@ -66,11 +67,8 @@ impl IsolationResolver {
         let needs_handler = own_users || mounts.any(|mount| mount.recursive_read_only.is_some());
         let mut status = StatusResponse::default();
         if needs_handler || labelled || has_strict_groups(pod) {
-            status = self
-                .runtime
-                .status(labelled)
-                .await
-                .map_err(|error| IsolationError::Failed(error.to_string()))?;
+            status =
+                self.runtime.status(labelled).await.map_err(|error| IsolationError::Failed(error.into()))?;
         }
         admit(pod, &containers, &self.node.facts, &status)?;
         if labelled && (!self.node.facts.selinux || disables_selinux(&status)) {
@@ -97,18 +95,16 @@ impl IsolationResolver {
         })
     }
 
-    fn id_mapping(&self, pod: &Pod, handler: &str, supported: bool) -> Result<IdMapping, String> {
+    fn id_mapping(&self, pod: &Pod, handler: &str, supported: bool) -> anyhow::Result<IdMapping> {
         if !supported {
             let runtime = if handler.is_empty() {
                 "runtime".to_owned()
             } else {
                 format!("RuntimeClass handler {handler:?}")
             };
-            return Err(format!(
-                "can't set `spec.hostUsers: false`, {runtime} does not support user namespaces"
-            ));
+            bail!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces");
         }
-        let failed = |error| format!("create user namespace: {error}");
+        let failed = |error| anyhow!("create user namespace: {error}");
         if self.own_containerd {
             user_namespaces::allow_traversal(&self.paths.data_dir).map_err(failed)?;
         }

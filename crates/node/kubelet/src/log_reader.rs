@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use jiff::Timestamp;
 use tokio::fs::File;
@@ -40,13 +41,13 @@ pub(crate) struct LogOptions {
 impl LogOptions {
     /// Parses a query string with upstream's parameter names.
     /// Errors: a value is malformed or out of range.
-    pub fn parse(query: &str, now: Timestamp) -> Result<Self, String> {
+    pub fn parse(query: &str, now: Timestamp) -> anyhow::Result<Self> {
         let mut options = Self::default();
         for (key, value) in form(query) {
             let flag = matches!(value.as_str(), "true" | "1" | "");
             let number = |least: u64| match value.parse::<u64>() {
                 Ok(number) if number >= least => Ok(number),
-                _ => Err(format!("Invalid value: {value:?}: {key}: must be a number of at least {least}")),
+                _ => Err(anyhow!("Invalid value: {value:?}: {key}: must be a number of at least {least}")),
             };
             match key.as_str() {
                 "follow" => options.follow = flag,
@@ -56,7 +57,7 @@ impl LogOptions {
                 "limitBytes" => options.limit = Some(number(1)?),
                 "sinceSeconds" => options.since = Some(now - Duration::from_secs(number(1)?.min(1 << 32))),
                 "sinceTime" => {
-                    let time = value.parse().map_err(|_| format!("Invalid value: {value:?}: sinceTime"))?;
+                    let time = value.parse().map_err(|_| anyhow!("Invalid value: {value:?}: sinceTime"))?;
                     options.since = Some(time);
                 }
                 "stream" => {
@@ -64,7 +65,7 @@ impl LogOptions {
                         "All" => Stream::All,
                         "Stdout" => Stream::Stdout,
                         "Stderr" => Stream::Stderr,
-                        _ => return Err(format!("Invalid value: {value:?}: stream")),
+                        _ => bail!("Invalid value: {value:?}: stream"),
                     }
                 }
                 _ => {}

@@ -96,7 +96,7 @@ impl PluginWatcher {
                 let detail = match info {
                     Ok(info) => match self.handshake(&plugin, info).await {
                         Ok(named) => return named,
-                        Err(detail) => detail,
+                        Err(error) => error.to_string(),
                     },
                     Err(error) => error.to_string(),
                 };
@@ -115,7 +115,7 @@ impl PluginWatcher {
     }
 
     /// Registers a plugin and tells it the result.
-    async fn handshake(&self, plugin: &Connection, mut info: PluginInfo) -> Result<Registered, String> {
+    async fn handshake(&self, plugin: &Connection, mut info: PluginInfo) -> anyhow::Result<Registered> {
         // Without an endpoint, the plugin serves at its registration socket.
         if info.endpoint.is_empty() {
             info.endpoint = plugin.socket().to_string_lossy().into_owned();
@@ -140,11 +140,11 @@ impl PluginWatcher {
         };
         let status = RegistrationStatus {
             plugin_registered: known.is_ok(),
-            error: known.as_ref().err().cloned().unwrap_or_default(),
+            error: known.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         };
         let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
         let reported: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
-        reported.map_err(|error| error.to_string())?;
+        reported?;
         known
     }
 }

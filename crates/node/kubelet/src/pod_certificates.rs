@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_client::{Api, Context};
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
@@ -63,8 +64,8 @@ impl PodCertificateManager {
         node: &str,
         pod: &Pod,
         wanted: &PodCertificateProjection,
-    ) -> Result<IssuedCertificate, String> {
-        let what = serde_json::to_string(wanted).map_err(|error| error.to_string())?;
+    ) -> anyhow::Result<IssuedCertificate> {
+        let what = serde_json::to_string(wanted)?;
         let key = (uid(pod).to_owned(), what);
         let now = context.clock.now();
         let Entry { issued, requested } = self.lock().get(&key).cloned().unwrap_or_default();
@@ -115,29 +116,29 @@ impl Requester<'_> {
     async fn requested(
         &self,
         before: Option<PendingRequest>,
-    ) -> Result<(PendingRequest, PodCertificateRequest), String> {
+    ) -> anyhow::Result<(PendingRequest, PodCertificateRequest)> {
         if let Some(requested) = before
-            && let Some(request) = self.api().get_opt(&requested.name).await.map_err(text)?
+            && let Some(request) = self.api().get_opt(&requested.name).await?
         {
             return Ok((requested, request));
         }
-        let key = KeyPair::generate_for(algorithm(&self.wanted.key_type)?).map_err(text)?;
+        let key = KeyPair::generate_for(algorithm(&self.wanted.key_type)?)?;
         let request = self.request(&key).await?;
-        let request = self.api().create(&PostParams::default(), &request).await.map_err(text)?;
+        let request = self.api().create(&PostParams::default(), &request).await?;
         let name = request.metadata.name.clone().unwrap_or_default();
         Ok((PendingRequest { name, key: key.serialize_pem() }, request))
     }
 
-    async fn request(&self, key: &KeyPair) -> Result<PodCertificateRequest, String> {
+    async fn request(&self, key: &KeyPair) -> anyhow::Result<PodCertificateRequest> {
         let Self { context, node, pod, wanted } = self;
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-        let account = accounts.get(account).await.map_err(text)?.metadata;
-        let node = Api::<Node>::all(context.client.clone()).get(node).await.map_err(text)?.metadata;
-        let mut params = CertificateParams::new(Vec::new()).map_err(text)?;
+        let account = accounts.get(account).await?.metadata;
+        let node = Api::<Node>::all(context.client.clone()).get(node).await?.metadata;
+        let mut params = CertificateParams::new(Vec::new())?;
         // Signers take the pod's identity from the request's spec only.
         params.distinguished_name = DistinguishedName::new();
-        let proof = params.serialize_request(key).map_err(text)?;
+        let proof = params.serialize_request(key)?;
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Pod".to_owned(),
@@ -172,43 +173,40 @@ impl Requester<'_> {
         &self,
         requested: PendingRequest,
         request: PodCertificateRequest,
-    ) -> Result<IssuedCertificate, String> {
+    ) -> anyhow::Result<IssuedCertificate> {
         let signer = &self.wanted.signer_name;
         let signed = tokio::time::timeout(REQUEST_TIMEOUT, self.signed(request)).await;
         let late =
-            |_| format!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", requested.name);
+            |_| anyhow!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", requested.name);
         let request = signed.map_err(late)??;
         if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
-            return Err(format!(
+            bail!(
                 "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
                 requested.name
-            ));
+            );
         }
         let status = request.status.unwrap_or_default();
-        let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default()).map_err(text)?;
+        let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default())?;
         // Drop any text between the certificates.
         let blocks: Vec<_> =
             blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
         let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
-            return Err(format!(
-                "PodCertificateRequest {:?} has no validity period in its status",
-                requested.name
-            ));
+            bail!("PodCertificateRequest {:?} has no validity period in its status", requested.name);
         };
         Ok(IssuedCertificate { key: requested.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
-    async fn signed(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {
+    async fn signed(&self, request: PodCertificateRequest) -> anyhow::Result<PodCertificateRequest> {
         if decision(&request).is_some() {
             return Ok(request);
         }
         // A node may watch only its own requests.
         let parameters = WatchParams::default().fields(&format!("spec.nodeName={}", self.node));
         let from = request.metadata.resource_version.clone().unwrap_or_default();
-        let mut events = self.api().watch(&parameters, &from).await.map_err(text)?;
-        while let Some(event) = events.try_next().await.map_err(text)? {
+        let mut events = self.api().watch(&parameters, &from).await?;
+        while let Some(event) = events.try_next().await? {
             if let WatchEvent::Modified(found) = event
                 && found.metadata.name == request.metadata.name
                 && decision(&found).is_some()
@@ -216,7 +214,7 @@ impl Requester<'_> {
                 return Ok(found);
             }
         }
-        Err("lost the connection to the API server".to_owned())
+        Err(anyhow!("lost the connection to the API server"))
     }
 }
 
@@ -227,15 +225,11 @@ fn decision(request: &PodCertificateRequest) -> Option<&Condition> {
     })
 }
 
-fn algorithm(key: &str) -> Result<&'static SignatureAlgorithm, String> {
+fn algorithm(key: &str) -> anyhow::Result<&'static SignatureAlgorithm> {
     match key {
         "ED25519" => Ok(&rcgen::PKCS_ED25519),
         "ECDSAP256" => Ok(&rcgen::PKCS_ECDSA_P256_SHA256),
         "ECDSAP384" => Ok(&rcgen::PKCS_ECDSA_P384_SHA384),
-        _ => Err(format!("keyType {key:?} is not supported, only ED25519, ECDSAP256 and ECDSAP384 are")),
+        _ => Err(anyhow!("keyType {key:?} is not supported, only ED25519, ECDSAP256 and ECDSAP384 are")),
     }
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }

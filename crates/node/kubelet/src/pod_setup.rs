@@ -31,26 +31,25 @@ impl PodSetup {
         pod: &Pod,
         pod_ips: &[String],
         limits: Option<Limits>,
-    ) -> Result<Option<Timestamp>, String> {
-        let text = |error: std::io::Error| error.to_string();
+    ) -> anyhow::Result<Option<Timestamp>> {
         let directory = self.paths.pod_dir(uid(pod));
-        host::files::make_dir(&directory, 0o750).map_err(text)?;
-        host::files::make_dir(&directory.join("volumes"), 0o750).map_err(text)?;
-        host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(text)?;
+        host::files::make_dir(&directory, 0o750)?;
+        host::files::make_dir(&directory.join("volumes"), 0o750)?;
+        host::files::make_dir(&self.paths.log_dir(pod), 0o755)?;
         if let Some(limits) = limits {
             self.cgroups.apply(pod, limits).await?;
         }
-        self.volumes.prepare(pod, pod_ips).await.map_err(|error| error.to_string())
+        Ok(self.volumes.prepare(pod, pod_ips).await?)
     }
 
     /// Unprepares ResourceClaims, unmounts volumes and removes the cgroup.
-    pub async fn teardown(&self, uid: &str) -> Result<(), String> {
+    pub async fn teardown(&self, uid: &str) -> anyhow::Result<()> {
         // A failing DRA driver must not keep volumes mounted.
         let unprepared = self.dra.unprepare(uid).await;
         self.volumes.teardown(uid).await?;
         unprepared?;
-        self.cgroups.remove(uid).await.map_err(|error| error.to_string())?;
-        user_namespaces::release(&self.paths.pod_dir(uid)).map_err(|error| error.to_string())
+        self.cgroups.remove(uid).await?;
+        Ok(user_namespaces::release(&self.paths.pod_dir(uid))?)
     }
 
     /// Removes the directories of a pod that was torn down. After a failure the next kubelet start tries again.
@@ -98,9 +97,9 @@ impl PodSetup {
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(uid) = uid(&name).filter(|uid| !known.contains(*uid)) else { continue };
-            let removed = self.teardown(uid).await.and_then(|()| {
-                unmount_and_remove(self.mounts.as_ref(), &entry.path()).map_err(|error| error.to_string())
-            });
+            let torn_down = self.teardown(uid).await;
+            let removed =
+                torn_down.and_then(|()| Ok(unmount_and_remove(self.mounts.as_ref(), &entry.path())?));
             if let Err(error) = removed {
                 tracing::warn!(%error, directory = %entry.path().display(), "failed to remove the directory of an orphaned pod");
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use anyhow::bail;
 use api_client::Api;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -19,7 +20,7 @@ pub(crate) struct RuntimeClassManager {
 impl RuntimeClassManager {
     /// The runtime handler of the pod's RuntimeClass. Handlers are immutable, so the cache stays valid while the API
     /// server is down.
-    pub async fn handler(&self, pod: &Pod) -> Result<String, String> {
+    pub async fn handler(&self, pod: &Pod) -> anyhow::Result<String> {
         let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
             return Ok(String::new());
         };
@@ -28,9 +29,11 @@ impl RuntimeClassManager {
             return Ok(handler);
         }
         let api = Api::<RuntimeClass>::all(self.client.clone());
-        let found = request(api.get_opt(class)).await;
-        let found = found.and_then(|found| found.ok_or_else(|| format!("RuntimeClass {class:?} not found")));
-        let handler = found.map_err(|error| format!("failed to get runtime handler: {error}"))?.handler;
+        let handler = match request(api.get_opt(class)).await {
+            Ok(Some(runtime_class)) => runtime_class.handler,
+            Ok(None) => bail!("failed to get runtime handler: RuntimeClass {class:?} not found"),
+            Err(error) => bail!("failed to get runtime handler: {error}"),
+        };
         known().insert(class.to_owned(), handler.clone());
         Ok(handler)
     }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use api_client::Api;
 use api_client::events::EventType;
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use kube::api::{Patch, PatchParams};
 use serde_json::{Map, Value, json};
 use small_code::CollectBTree;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, delete_pod};
+use crate::api::{REQUEST_TIMEOUT, RequestError, delete_pod};
 use crate::events::EventRecorder;
 use crate::lifecycle::{REJECTED, SYSCTL_FORBIDDEN};
 use crate::pod::{name, namespace, uid};
@@ -28,7 +29,7 @@ pub(crate) enum WriteResult {
     Written(Box<Pod>),
     /// There is no such pod any more.
     Gone,
-    Failed(String),
+    Failed(anyhow::Error),
 }
 
 type PendingWrite = Pin<Box<dyn Future<Output = WriteResult> + Send>>;
@@ -117,11 +118,11 @@ impl StatusManager {
                 if status.code == 404 || status.message.contains("uid") {
                     WriteResult::Gone
                 } else {
-                    WriteResult::Failed(status.message.clone())
+                    WriteResult::Failed(anyhow!("{}", status.message))
                 }
             }
-            Ok(Err(error)) => WriteResult::Failed(error.to_string()),
-            Err(_) => WriteResult::Failed(TIMED_OUT.to_owned()),
+            Ok(Err(error)) => WriteResult::Failed(error.into()),
+            Err(_) => WriteResult::Failed(RequestError::TimedOut.into()),
         }
     }
 
@@ -142,13 +143,13 @@ impl StatusManager {
     }
 
     /// Writes the pod's final status, if there is a `patch`, and deletes the pod.
-    pub async fn delete(&self, pod: &Pod, patch: Option<Value>) -> Result<(), String> {
+    pub async fn delete(&self, pod: &Pod, patch: Option<Value>) -> anyhow::Result<()> {
         if let Some(patch) = patch
             && let WriteResult::Failed(error) = self.write(pod, &patch).await
         {
             return Err(error);
         }
-        delete_pod(&self.client, pod, Some(uid(pod).to_owned())).await
+        Ok(delete_pod(&self.client, pod, Some(uid(pod).to_owned())).await?)
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use api_client::{Api, Context};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -55,7 +56,7 @@ pub(crate) struct TokenManager {
 
 impl TokenManager {
     /// A token that is not due for renewal, requested if needed.
-    pub async fn get(&self, context: &Context, pod: &Pod, wanted: TokenSpec<'_>) -> Result<Token, String> {
+    pub async fn get(&self, context: &Context, pod: &Pod, wanted: TokenSpec<'_>) -> anyhow::Result<Token> {
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let key = Key {
             pod: uid(pod).to_owned(),
@@ -80,7 +81,7 @@ impl TokenManager {
                     tracing::warn!(%error, account, "failed to renew a service account token; using the old one");
                     Ok(Token { renew_at: now + Duration::from_secs(30), ..token })
                 }
-                None => Err(format!("failed to fetch token: {error}")),
+                None => Err(anyhow!("failed to fetch token: {error}")),
             },
         }
     }
@@ -90,7 +91,7 @@ impl TokenManager {
     }
 }
 
-async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token, String> {
+async fn request_token(context: &Context, pod: &Pod, key: &Key) -> anyhow::Result<Token> {
     let api = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
     let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let request = TokenRequest {
@@ -112,10 +113,10 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token,
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
     let status = api::request(call).await?.status.unwrap_or_default();
     let text =
-        status.token.filter(|token| !token.is_empty()).ok_or("the TokenRequest response has no token")?;
+        status.token.filter(|token| !token.is_empty()).context("the TokenRequest response has no token")?;
     let now = context.clock.now();
     let expires =
-        status.expiration_timestamp.ok_or("the TokenRequest response has no expirationTimestamp")?.0;
+        status.expiration_timestamp.context("the TokenRequest response has no expirationTimestamp")?.0;
     let lifetime = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
     Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8).clamp(MIN_AGE, MAX_AGE), expires })
 }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use api_client::informer::Informer;
 use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -129,10 +130,10 @@ async fn recheck(
     name: &str,
     runtime: &dyn Runtime,
     uids: &BTreeSet<String>,
-) -> Result<Recheck, Box<dyn std::error::Error + Send + Sync>> {
+) -> anyhow::Result<Recheck> {
     let node = api.get(name).await?;
     if !has_allocatable(&node) {
-        return Err("the node has not reported its allocatable resources yet".into());
+        bail!("the node has not reported its allocatable resources yet");
     }
     let mut has_sandbox = BTreeMap::new();
     for uid in uids {

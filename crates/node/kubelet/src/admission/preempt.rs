@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::bail;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::qos::{QosClass, class};
 
@@ -13,7 +14,7 @@ pub(super) fn victims(
     pod: &Pod,
     others: &[Admitted],
     shortages: &[Shortage],
-) -> Result<Vec<Arc<Pod>>, String> {
+) -> anyhow::Result<Vec<Arc<Pod>>> {
     let outranks =
         |other: &Pod| spec(pod).priority.zip(spec(other).priority).is_some_and(|(own, other)| own > other);
     let mut candidates: Vec<_> =
@@ -22,9 +23,9 @@ pub(super) fn victims(
     if !unmet.is_empty() {
         let list: String =
             unmet.iter().map(|(name, amount)| format!("(res: {name}, q: {amount}), ")).collect();
-        return Err(format!(
+        bail!(
             "preemption: error finding a set of pods to preempt: no set of running pods found to reclaim resources: [{list}]"
-        ));
+        );
     }
     let mut victims = Vec::new();
     // Each class gives only what all pods of the lower classes together cannot.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use api_machinery::quantity::{Notation, Quantity};
 use small_code::{CollectBTree, StableSort};
 
@@ -118,16 +119,16 @@ pub enum Amount {
 
 impl Amount {
     /// Parses `100Mi` or `10%`.
-    fn parse(text: &str) -> Result<Amount, String> {
+    fn parse(text: &str) -> anyhow::Result<Amount> {
         if let Some(percent) = text.strip_suffix('%') {
-            let percent: f64 = percent.parse().map_err(|_| format!("{text:?} is not a percentage"))?;
+            let percent: f64 = percent.parse().map_err(|_| anyhow!("{text:?} is not a percentage"))?;
             return match percent {
                 0.0..=100.0 => Ok(Amount::Share(percent / 100.0)),
-                _ => Err(format!("percentage must be between 0% and 100%: {text}")),
+                _ => Err(anyhow!("percentage must be between 0% and 100%: {text}")),
             };
         }
-        let quantity = Quantity::parse(text).map_err(|error| format!("{text:?}: {error}"))?;
-        u64::try_from(quantity.units()).map(Amount::Units).map_err(|_| format!("must be positive: {text}"))
+        let quantity = Quantity::parse(text).map_err(|error| anyhow!("{text:?}: {error}"))?;
+        u64::try_from(quantity.units()).map(Amount::Units).map_err(|_| anyhow!("must be positive: {text}"))
     }
 
     /// The absolute value for this capacity.

@@ -108,8 +108,7 @@ pub(super) fn read(data_dir: &Path) -> Result<Vec<DropInSetting>> {
     }
     let mut settings = Vec::new();
     for file in files(data_dir)? {
-        let parsed =
-            read_text(&file).and_then(|text| toml_text::parse(&text).map_err(|error| anyhow!(error)));
+        let parsed = read_text(&file).and_then(|text| toml_text::parse(&text));
         for setting in parsed.with_context(|| file.display().to_string())? {
             let mut setting = DropInSetting {
                 file: file.clone(),
@@ -196,10 +195,11 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
     }
     let known = match dump(settings, program).await? {
         Ok(text) => toml_text::parse(&text).map_err(|error| anyhow!("containerd config dump: {error}"))?,
-        Err(message) => {
+        ConfigDump::Rejected { message } => {
             // Its messages do not name the setting.
             for setting in settings {
-                if let Err(message) = dump(std::slice::from_ref(setting), program).await? {
+                if let ConfigDump::Rejected { message } = dump(std::slice::from_ref(setting), program).await?
+                {
                     bail!("{setting}: {message}");
                 }
             }
@@ -213,8 +213,16 @@ pub(super) async fn verify(settings: &[DropInSetting], program: &Path) -> Result
     Ok(unknown.map(|setting| format!("{setting}: this version of containerd ignores the setting")).collect())
 }
 
-/// The configuration as containerd understands it, or its error message.
-async fn dump(settings: &[DropInSetting], program: &Path) -> Result<Result<String, String>> {
+enum ConfigDump {
+    /// The configuration as containerd understands it.
+    Accepted(String),
+    Rejected {
+        message: String,
+    },
+}
+
+/// Runs `containerd config dump` on a file with only these settings.
+async fn dump(settings: &[DropInSetting], program: &Path) -> Result<ConfigDump> {
     let mut document: Document =
         settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect_btree();
     document.insert(vec!["version".to_owned()], "2".to_owned());
@@ -226,9 +234,9 @@ async fn dump(settings: &[DropInSetting], program: &Path) -> Result<Result<Strin
     let output = LinuxRunner.run(&command).await;
     crate::files::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
     match output {
-        Ok(output) => Ok(Ok(String::from_utf8_lossy(&output.stdout).into_owned())),
+        Ok(output) => Ok(ConfigDump::Accepted(String::from_utf8_lossy(&output.stdout).into_owned())),
         Err(ProcessError::Failed { stderr, .. }) => {
-            Ok(Err(stderr.lines().last().unwrap_or_default().to_owned()))
+            Ok(ConfigDump::Rejected { message: stderr.lines().last().unwrap_or_default().to_owned() })
         }
         Err(error) => Err(error).context("cannot check the containerd drop-ins"),
     }

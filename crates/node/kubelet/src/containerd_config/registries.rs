@@ -34,14 +34,14 @@ pub(super) struct Registries {
 pub(super) struct Host(pub String);
 
 impl TryFrom<String> for Host {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self> {
         if ["index.docker.io", DOCKER_HUB_HOST].contains(&text.as_str()) {
             return Ok(Self(DOCKER_HUB.to_owned()));
         }
         if text.contains('@') {
-            return Err("a registry name must not contain credentials; use configs.HOST.auth".to_owned());
+            bail!("a registry name must not contain credentials; use configs.HOST.auth");
         }
         let host = Self(text);
         let (name, port) = host.split();
@@ -57,7 +57,7 @@ impl TryFrom<String> for Host {
         if host.0 == WILDCARD || (is_name && port.is_none_or(is_port)) {
             return Ok(host);
         }
-        Err(format!(
+        Err(anyhow!(
             "invalid registry {:?}: must be HOST, HOST:PORT or \"*\", without a scheme or path",
             host.0
         ))
@@ -105,13 +105,13 @@ pub(super) struct Endpoint {
 }
 
 impl TryFrom<String> for Endpoint {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self> {
         if text.contains('@') {
-            return Err("a URL must not contain credentials; use configs.HOST.auth".to_owned());
+            bail!("a URL must not contain credentials; use configs.HOST.auth");
         }
-        let invalid = || format!("invalid URL {text:?}: must be http[s]://HOST[:PORT][/PATH]");
+        let invalid = || anyhow!("invalid URL {text:?}: must be http[s]://HOST[:PORT][/PATH]");
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let host =

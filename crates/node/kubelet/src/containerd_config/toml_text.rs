@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use anyhow::anyhow;
 use small_code::StableSort;
 use toml::de::{DeTable, DeValue};
 
@@ -21,11 +22,11 @@ pub(super) struct Setting {
 }
 
 /// The settings of a file. An error begins with its line.
-pub(super) fn parse(text: &str) -> Result<Vec<Setting>, String> {
+pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Setting>> {
     let newlines: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
     let line = |offset: usize| newlines.partition_point(|newline| *newline < offset) + 1;
     let root = DeTable::parse(text).map_err(|error| {
-        format!("line {}: {}", error.span().map_or(1, |span| line(span.start)), error.message())
+        anyhow!("line {}: {}", error.span().map_or(1, |span| line(span.start)), error.message())
     })?;
     let mut settings = Vec::new();
     let mut tables = vec![(Key::new(), root.get_ref())];

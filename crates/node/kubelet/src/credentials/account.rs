@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
 use super::configuration::TokenAttributes;
-use crate::api::request;
+use crate::api::{RequestError, request};
 use crate::pod::{namespace, spec};
 use crate::tokens::{TokenManager, TokenSpec};
 
@@ -31,9 +31,9 @@ pub(super) enum SkipReason {
     #[error("required annotation {0} not found")]
     NoAnnotation(String),
     #[error("failed to get the service account: {0}")]
-    Unread(String),
+    Unread(RequestError),
     #[error("{0}")]
-    NoToken(String),
+    NoToken(anyhow::Error),
 }
 
 impl SkipReason {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_client::Context;
 use api_machinery::duration::nanoseconds;
 use api_machinery::field::aggregate;
@@ -41,10 +42,10 @@ pub struct Provider {
 
 impl Provider {
     /// The configured plugins, whose executables are in `directory`.
-    pub fn all(list: &[ProviderConfiguration], directory: &Path) -> Result<Vec<Provider>, String> {
+    pub fn all(list: &[ProviderConfiguration], directory: &Path) -> anyhow::Result<Vec<Provider>> {
         let errors = validate(list).into_vec();
         if !errors.is_empty() {
-            return Err(aggregate(&errors));
+            bail!(aggregate(&errors));
         }
         let provider = |(place, reported): (usize, &ProviderConfiguration)| {
             let program = directory.join(&reported.name);
@@ -54,7 +55,7 @@ impl Provider {
                 return Ok(Provider { program, reported: reported.clone() });
             }
             let program = program.display();
-            Err(format!("providers[{place}].name: plugin binary executable {program} did not exist"))
+            Err(anyhow!("providers[{place}].name: plugin binary executable {program} did not exist"))
         };
         list.iter().enumerate().map(provider).collect()
     }
@@ -64,7 +65,7 @@ impl Provider {
         runner: &dyn Runner,
         repository: &str,
         account: Option<&Account>,
-    ) -> Result<Response, String> {
+    ) -> anyhow::Result<Response> {
         let version = &self.reported.api_version;
         let mut question =
             json!({"apiVersion": version, "kind": "CredentialProviderRequest", "image": repository});
@@ -84,25 +85,25 @@ impl Provider {
             .iter()
             .map(|entry| ((&entry.name).into(), (&entry.value).into()))
             .collect_btree();
-        let output = runner.run(&command).await.map_err(|error| error.to_string())?;
+        let output = runner.run(&command).await?;
         // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)
-            .map_err(|_| "error decoding credential provider plugin response from stdout".to_owned())?;
+            .map_err(|_| anyhow!("error decoding credential provider plugin response from stdout"))?;
         if (response.api_version.as_str(), response.kind.as_str())
             != (version.as_str(), "CredentialProviderResponse")
         {
-            return Err(format!(
+            bail!(
                 "the plugin's response is {} {}, expected {version} CredentialProviderResponse",
-                response.api_version, response.kind
-            ));
+                response.api_version,
+                response.kind
+            );
         }
         let shows = |account: &Account| response.auth.values().any(|login| login.password == account.token);
         if !self.is_for_token() && account.is_some_and(shows) {
             // It would be cached for other pods, and beyond the token's expiry.
-            return Err(
+            bail!(
                 "the service account token was returned as the password, which is not allowed when the \
                         service account cache type is not set to 'Token'"
-                    .to_owned(),
             );
         }
         Ok(response)
@@ -216,7 +217,7 @@ impl CredentialProviders {
                     found.extend(logins.into_iter().map(own));
                 }
                 Err(error) => {
-                    tracing::warn!(%program, repository, error, "failed to get credentials from a credential provider");
+                    tracing::warn!(%program, repository, error = error.to_string(), "failed to get credentials from a credential provider");
                 }
             }
         }
@@ -231,7 +232,7 @@ impl CredentialProviders {
         repository: &str,
         account: Option<&Account>,
         now: Timestamp,
-    ) -> Result<Vec<AuthConfig>, String> {
+    ) -> anyhow::Result<Vec<AuthConfig>> {
         let (holder, limit) = provider.holder(account);
         let logins = match cached(cache, repository, &holder, now) {
             Some(logins) => logins,

@@ -42,7 +42,7 @@ impl CsiManager {
         let held = lock.0.clone();
         let driver = driver.clone();
         let call = async move {
-            let response = driver.try_call(method, request, VOLUME_TIMEOUT).await;
+            let response = driver.call(method, request, VOLUME_TIMEOUT).await;
             drop(held);
             response
         };

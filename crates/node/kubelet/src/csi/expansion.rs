@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use api_client::Api;
 use api_client::events::{EventType, reference};
 use api_machinery::quantity::Quantity;
@@ -160,7 +161,7 @@ impl CsiManager {
             Ok(size) => {
                 self.patch_claim_status(claim, &finished(claim, size)).await.map(|written| written.is_some())
             }
-            Err(error) => Err(format!("{error:#}")),
+            Err(error) => Err(anyhow!("{error:#}")),
         };
         self.record_expansion(pod, volumes::volume_name(claim).unwrap_or_default(), claim, outcome);
     }
@@ -170,7 +171,7 @@ impl CsiManager {
         pod: &Pod,
         volume: &str,
         claim: &PersistentVolumeClaim,
-        outcome: Result<bool, String>,
+        outcome: anyhow::Result<bool>,
     ) {
         let about = |outcome: &str| format!("MountVolume.NodeExpandVolume {outcome} for volume {volume:?}");
         let (kind, reason, note) = match outcome {
@@ -195,12 +196,12 @@ impl CsiManager {
         wanted: &CsiVolume,
         claim: &PersistentVolumeClaim,
         target: &Path,
-    ) -> Result<bool, String> {
+    ) -> anyhow::Result<bool> {
         let Some(mut volume) = PodVolume::at(&self.paths, target) else { return Ok(false) };
         // Earlier versions recorded no size.
         if volume.record.capacity_bytes.is_none() && wanted.record.capacity_bytes.is_some() {
             volume.record.capacity_bytes = wanted.record.capacity_bytes;
-            volume.write(&self.paths).map_err(|error| error.to_string())?;
+            volume.write(&self.paths)?;
         }
         let expanded = volume.record.capacity_bytes.unwrap_or(0);
         let Some((cause, size)) = plan(claim, wanted.capacity, expanded) else { return Ok(false) };
@@ -208,10 +209,10 @@ impl CsiManager {
         match (driver.capabilities.contains(&EXPAND_VOLUME), wanted.read_only, cause) {
             (true, false, _) => {}
             (false, _, Cause::Status) => {
-                return Err(format!("NodeExpand is not supported by the CSI driver {}", driver.name));
+                bail!("NodeExpand is not supported by the CSI driver {}", driver.name);
             }
             (true, true, Cause::Status | Cause::LargerVolume) => {
-                return Err("requested read-only file system".to_owned());
+                bail!("requested read-only file system");
             }
             _ => return Ok(false),
         }
@@ -238,12 +239,12 @@ impl CsiManager {
             if let Some(status) = status.filter(|_| cause == Cause::Status) {
                 self.patch_claim_status(&claim, &status)
                     .await
-                    .map_err(|detail| format!("{error}; {detail}"))?;
+                    .map_err(|patch_error| anyhow!("{error}; {patch_error}"))?;
             }
-            return Err(error.to_string());
+            return Err(error.into());
         }
         volume.record.capacity_bytes = Some(size.units());
-        volume.write(&self.paths).map_err(|error| error.to_string())?;
+        volume.write(&self.paths)?;
         if cause == Cause::OtherNode {
             return Ok(true);
         }
@@ -255,7 +256,7 @@ impl CsiManager {
         &self,
         claim: &PersistentVolumeClaim,
         status: &Value,
-    ) -> Result<Option<PersistentVolumeClaim>, String> {
+    ) -> anyhow::Result<Option<PersistentVolumeClaim>> {
         let key = api_client::ObjectKey::of(claim);
         let api = Api::<PersistentVolumeClaim>::namespaced(self.context.client.clone(), &key.namespace);
         let metadata = json!({"resourceVersion": claim.metadata.resource_version});
@@ -266,7 +267,7 @@ impl CsiManager {
                 written => written.map(Some),
             }
         });
-        written.await.map_err(|detail| format!("failed to update the status of PVC {key}: {detail}"))
+        written.await.map_err(|error| anyhow!("failed to update the status of PVC {key}: {error}"))
     }
 }
 

@@ -48,6 +48,14 @@ pub(crate) fn plugin_name(driver: &str) -> String {
     format!("kubernetes.io/csi:{driver}")
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "kubernetes.io/csi: failed to get CSI client: driver name {name} not found in the list of registered CSI drivers"
+)]
+pub(crate) struct UnregisteredDriver {
+    name: String,
+}
+
 #[derive(Clone, Debug)]
 struct Driver {
     name: String,
@@ -60,15 +68,7 @@ struct Driver {
 }
 
 impl Driver {
-    async fn call<Q, A>(&self, path: &'static str, question: Q, limit: Duration) -> Result<A, String>
-    where
-        Q: prost::Message + 'static,
-        A: prost::Message + Default + 'static,
-    {
-        self.try_call(path, question, limit).await.map_err(|error| error.to_string())
-    }
-
-    async fn try_call<Q, A>(&self, path: &'static str, request: Q, limit: Duration) -> Result<A, Error>
+    async fn call<Q, A>(&self, path: &'static str, request: Q, limit: Duration) -> Result<A, Error>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
@@ -151,14 +151,9 @@ impl CsiManager {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn driver(&self, name: &str) -> Result<Driver, String> {
-        let found = self.lock().drivers.get(name).cloned();
-        found.ok_or_else(|| {
-            format!(
-                "kubernetes.io/csi: failed to get CSI client: driver name {name} not found in the list of registered CSI \
-                 drivers"
-            )
-        })
+    fn driver(&self, name: &str) -> Result<Driver, UnregisteredDriver> {
+        let driver = self.lock().drivers.get(name).cloned();
+        driver.ok_or_else(|| UnregisteredDriver { name: name.to_owned() })
     }
 
     /// Translates one of the kubelet's paths to the driver's view.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::bail;
 use api_client::informer::{Change, Informer};
 use api_client::{Api, ObjectKey};
 use grpc::Connection;
@@ -44,15 +45,13 @@ pub(crate) async fn deregister(csi: &CsiManager, name: &str, number: u64) {
 }
 
 /// Registers a CSI driver, and returns the number of the registration.
-pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64, String> {
+pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Result<u64> {
     let PluginInfo { r#type: kind, name, endpoint, supported_versions } = info;
     if kind != CSI_PLUGIN {
-        return Err(format!("no handler registered for plugin type: {kind}"));
+        bail!("no handler registered for plugin type: {kind}");
     }
     if !supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
-        return Err(format!(
-            "none of the CSI versions {supported_versions:?} of {name} is supported, only 1.x is"
-        ));
+        bail!("none of the CSI versions {supported_versions:?} of {name} is supported, only 1.x is");
     }
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
     let socket = resolve_plugin_path(&csi.paths.data_dir, endpoint);
@@ -70,15 +69,15 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64,
         capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect_btree();
     let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
     let _alone = csi.writer.lock().await;
-    let own = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await;
-    check_topology(&own.map_err(|error| error.to_string())?, &node)?;
+    let own_node = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await?;
+    check_topology(&own_node, &node)?;
     let mut written = write(csi, name, Some(&node)).await;
     // A CSINode's entries are immutable, so that of a driver with a new node ID or volume limit must be replaced.
     if matches!(&written, Err(kube::Error::Api(status)) if status.code == 422) {
-        write(csi, name, None).await.map_err(|error| error.to_string())?;
+        write(csi, name, None).await?;
         written = write(csi, name, Some(&node)).await;
     }
-    written.map_err(|error| error.to_string())?;
+    written?;
     let mut state = csi.lock();
     state.registrations += 1;
     driver.number = state.registrations;
@@ -89,13 +88,13 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64,
 }
 
 /// A driver may add topology labels to its node, but not change existing ones.
-fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> Result<(), String> {
+fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> anyhow::Result<()> {
     for (key, value) in info.accessible_topology.iter().flat_map(|topology| &topology.segments) {
         let existing = node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
         if let Some(existing) = existing.filter(|existing| *existing != value) {
-            return Err(format!(
+            bail!(
                 "detected topology value collision: driver reported {key:?}:{value:?} but existing label is {key:?}:{existing:?}"
-            ));
+            );
         }
     }
     Ok(())
@@ -117,7 +116,7 @@ pub(crate) async fn keep_csi_node(csi: Arc<CsiManager>, own: Informer<Node>) {
         while let Some(node) = own.get(&key) {
             let alone = csi.writer.lock().await;
             let Err(error) = request(adopt_csi_node(&csi, &node)).await else { break };
-            tracing::warn!(error, "failed to create the CSINode; retrying");
+            tracing::warn!(error = error.to_string(), "failed to create the CSINode; retrying");
             drop(alone);
             backoff.wait().await;
         }

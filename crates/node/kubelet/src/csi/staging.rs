@@ -14,7 +14,7 @@ use transport::retry::Backoff;
 use super::calls::{VolumeLock, is_final};
 use super::messages::{Empty, NodeStageVolumeRequest, NodeTeardownRequest};
 use super::records::{self, PodVolume, Publication};
-use super::{CsiManager, Driver, PublishError};
+use super::{CsiManager, Driver, PublishError, UnregisteredDriver};
 use crate::files;
 use crate::paths::unmount_and_remove;
 
@@ -22,8 +22,8 @@ const UNSTAGE_RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 #[derive(Debug, thiserror::Error)]
 enum UnstageError {
-    #[error("{0}")]
-    Unregistered(String),
+    #[error(transparent)]
+    Unregistered(#[from] UnregisteredDriver),
     #[error(transparent)]
     Driver(#[from] grpc::Error),
     #[error(transparent)]
@@ -110,7 +110,7 @@ impl CsiManager {
         }
         // A new pod takes the volume over, and releases it in its turn.
         if volume.users(paths)?.is_empty() {
-            let driver = self.driver(&volume.record.driver_name).map_err(UnstageError::Unregistered)?;
+            let driver = self.driver(&volume.record.driver_name)?;
             // Even a call that fails may undo part of the staging, so the next pod stages again.
             self.lock().staged.remove(&volume.staging_dir(paths));
             let request = NodeTeardownRequest {

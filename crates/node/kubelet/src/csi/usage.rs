@@ -40,7 +40,7 @@ impl CsiManager {
                     tracing::warn!(
                         driver = driver.name,
                         volume,
-                        error,
+                        error = error.to_string(),
                         "failed to get the usage of a CSI volume"
                     );
                     None

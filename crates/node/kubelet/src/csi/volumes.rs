@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_client::Api;
 use api_client::api::Object;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
@@ -19,7 +20,7 @@ use super::calls::{VolumeLock, is_final};
 use super::messages::*;
 use super::records::{self, PodVolume, Publication, VolumeRecord};
 use super::source::{CsiVolume, Map, SecretName};
-use super::{CHECK_INTERVAL, CsiManager, Driver};
+use super::{CHECK_INTERVAL, CsiManager, Driver, UnregisteredDriver};
 use crate::api::{REQUEST_TIMEOUT, request};
 use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
@@ -38,9 +39,11 @@ const PUBLISH_METHOD: &str = "/csi.v1.Node/NodePublishVolume";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PublishError {
-    /// The driver is not registered, or an API object that the calls need is missing.
+    #[error(transparent)]
+    Unregistered(#[from] UnregisteredDriver),
+    /// An API object that the calls need is missing, or does not allow them yet.
     #[error("{0}")]
-    NotReady(String),
+    NotReady(anyhow::Error),
     #[error(transparent)]
     Stage(grpc::Error),
     #[error(transparent)]
@@ -49,25 +52,26 @@ pub(crate) enum PublishError {
     Files(#[from] io::Error),
 }
 
-async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
-    request(api.get_opt(name)).await
+async fn get<K: Object>(api: Api<K>, name: &str) -> anyhow::Result<Option<K>> {
+    Ok(request(api.get_opt(name)).await?)
 }
 
 impl CsiManager {
-    pub(super) async fn secret(&self, reference: Option<&SecretName>) -> Result<Map, String> {
+    pub(super) async fn secret(&self, reference: Option<&SecretName>) -> anyhow::Result<Map> {
         let Some((namespace, name)) = reference else { return Ok(Map::new()) };
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
         let found =
-            get(api, name).await.and_then(|found| found.ok_or_else(|| format!("secrets {name:?} not found")));
-        let found = found.map_err(|detail| format!("failed to get secret {namespace}/{name}: {detail}"))?;
-        let text = |(key, value): (String, k8s_openapi::ByteString)| {
-            String::from_utf8(value.0).map(|value| (key, value)).map_err(|error| error.to_string())
-        };
-        found.data.unwrap_or_default().into_iter().map(text).try_collect_btree()
+            get(api, name).await.and_then(|found| found.ok_or_else(|| anyhow!("secrets {name:?} not found")));
+        let found = found.map_err(|error| anyhow!("failed to get secret {namespace}/{name}: {error}"))?;
+        let mut data = Map::new();
+        for (key, value) in found.data.unwrap_or_default() {
+            data.insert(key, String::from_utf8(value.0)?);
+        }
+        Ok(data)
     }
 
     /// A driver's CSIDriver, read at most `max_age` ago. Without the object, upstream's defaults apply.
-    async fn driver_spec(&self, driver: &str, max_age: Duration) -> Result<CSIDriverSpec, String> {
+    async fn driver_spec(&self, driver: &str, max_age: Duration) -> anyhow::Result<CSIDriverSpec> {
         let cached = self.lock().specs.get(driver).cloned();
         if let Some((_, spec)) = cached.filter(|(read, _)| read.elapsed() < max_age) {
             return Ok(spec);
@@ -83,7 +87,7 @@ impl CsiManager {
     }
 
     /// The metadata of the volume's VolumeAttachment; an error until it is attached.
-    async fn attachment_metadata(&self, record: &VolumeRecord) -> Result<Map, String> {
+    async fn attachment_metadata(&self, record: &VolumeRecord) -> anyhow::Result<Map> {
         let VolumeRecord { driver_name: driver, volume_handle: handle, .. } = record;
         let name = attachments::name(driver, handle, &self.node);
         let api = Api::<VolumeAttachment>::all(self.context.client.clone());
@@ -99,7 +103,7 @@ impl CsiManager {
             let waiting = match found.await? {
                 None => format!("waiting for VolumeAttachment {name} of volume {handle} to be created"),
                 Some(found) if found.metadata.deletion_timestamp.is_some() => {
-                    return Err(format!("volume attachment {name} is being deleted"));
+                    bail!("volume attachment {name} is being deleted");
                 }
                 Some(found) => {
                     let status = found.status.unwrap_or_default();
@@ -114,7 +118,7 @@ impl CsiManager {
                 }
             };
             if Instant::now() >= deadline {
-                return Err(waiting);
+                bail!(waiting);
             }
             tokio::time::sleep(ATTACH_POLL_INTERVAL).await;
         }
@@ -126,7 +130,7 @@ impl CsiManager {
         pod: &Pod,
         wanted: &CsiVolume,
         about: &CSIDriverSpec,
-    ) -> Result<Map, String> {
+    ) -> anyhow::Result<Map> {
         let mut context = wanted.attributes.clone();
         let mut add =
             |key: &str, value: String| drop(context.insert(format!("csi.storage.k8s.io/{key}"), value));
@@ -156,7 +160,7 @@ impl CsiManager {
 
     /// Waits until the Node's `volumesInUse` lists the volume, which keeps the attach/detach controller from detaching
     /// it.
-    async fn wait_until_reported_in_use(&self, volume: &String) -> Result<(), String> {
+    async fn wait_until_reported_in_use(&self, volume: &String) -> anyhow::Result<()> {
         self.changed.send_modify(|_| ());
         let api = Api::<Node>::all(self.context.client.clone());
         let shown = async {
@@ -170,7 +174,7 @@ impl CsiManager {
         };
         let shown = tokio::time::timeout(REQUEST_TIMEOUT, shown).await;
         shown.unwrap_or_else(|_| {
-            Err(format!("volume {volume} is not yet listed in the node's status.volumesInUse"))
+            Err(anyhow!("volume {volume} is not yet listed in the node's status.volumesInUse"))
         })
     }
 
@@ -178,7 +182,7 @@ impl CsiManager {
     pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, PublishError> {
         use PublishError::NotReady;
         let record = &wanted.record;
-        let driver = self.driver(&record.driver_name).map_err(NotReady)?;
+        let driver = self.driver(&record.driver_name)?;
         let lock = self.lock_volume(record).await;
         let about = self.driver_spec(&record.driver_name, Duration::ZERO).await.map_err(NotReady)?;
         check_lifecycle_mode(record, &about).map_err(NotReady)?;
@@ -241,12 +245,12 @@ impl CsiManager {
     }
 
     /// Whether a driver's CSIDriver has `requiresRepublish`.
-    pub async fn requires_republish(&self, driver: &str) -> Result<bool, String> {
+    pub async fn requires_republish(&self, driver: &str) -> anyhow::Result<bool> {
         Ok(self.driver_spec(driver, CHECK_INTERVAL).await?.requires_republish == Some(true))
     }
 
     /// Publishes a mounted volume again, with current tokens and Secrets. A failure leaves it mounted.
-    pub async fn republish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<(), String> {
+    pub async fn republish(&self, pod: &Pod, wanted: &CsiVolume) -> anyhow::Result<()> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
         let about = self.driver_spec(&record.driver_name, CHECK_INTERVAL).await?;
@@ -259,8 +263,7 @@ impl CsiManager {
         };
         tokio::time::timeout(REPUBLISH_TIMEOUT, publish)
             .await
-            .map_err(|_| format!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))?
-            .map_err(|error| error.to_string())?;
+            .map_err(|_| anyhow!("the CSI driver did not respond within {REPUBLISH_TIMEOUT:?}"))??;
         // The driver may have replaced the files of an inline volume. A persistent one is too large to walk each time.
         if record.ephemeral && wanted.needs_fs_group(about.fs_group_policy.as_deref(), &driver) {
             let target = pod_volume(pod, wanted).target(&self.paths);
@@ -276,7 +279,7 @@ impl CsiManager {
         driver: &Driver,
         about: &CSIDriverSpec,
         publish_context: Map,
-    ) -> Result<NodePublishVolumeRequest, String> {
+    ) -> anyhow::Result<NodePublishVolumeRequest> {
         let volume = pod_volume(pod, wanted);
         let mut request = NodePublishVolumeRequest {
             volume_id: wanted.record.volume_handle.clone(),
@@ -318,16 +321,16 @@ impl CsiManager {
     }
 
     /// Unpublishes the pod's volumes, and starts unstaging those that no other pod uses. Its containers must have stopped.
-    pub async fn unpublish_all(self: &Arc<Self>, uid: &str) -> Result<(), String> {
+    pub async fn unpublish_all(self: &Arc<Self>, uid: &str) -> anyhow::Result<()> {
         let mut result = Ok(());
         // A driver that is down must not keep another one's volumes attached.
-        for volume in records::of_pod(&self.paths, uid).map_err(|error| error.to_string())? {
+        for volume in records::of_pod(&self.paths, uid)? {
             result = result.and(self.unpublish(&volume).await);
         }
         result
     }
 
-    async fn unpublish(self: &Arc<Self>, volume: &PodVolume) -> Result<(), String> {
+    async fn unpublish(self: &Arc<Self>, volume: &PodVolume) -> anyhow::Result<()> {
         let record = &volume.record;
         let lock = self.lock_volume(record).await;
         if record.publication != Publication::Absent {
@@ -338,9 +341,9 @@ impl CsiManager {
             };
             let call =
                 self.call_locked::<_, Empty>(&lock, &driver, "/csi.v1.Node/NodeUnpublishVolume", request);
-            call.await.map_err(|error| error.to_string())?;
+            call.await?;
         }
-        self.release(volume).map_err(|error| error.to_string())
+        Ok(self.release(volume)?)
     }
 
     /// Removes what the kubelet keeps for an unpublished volume. The caller holds its lock.
@@ -373,14 +376,14 @@ fn is_attached(record: &VolumeRecord, driver: &CSIDriverSpec) -> bool {
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
-fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> Result<(), String> {
+fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> anyhow::Result<()> {
     let mode = if record.ephemeral { "Ephemeral" } else { "Persistent" };
     let supported = driver.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
     let supported = supported.unwrap_or_else(|| vec!["Persistent".to_owned()]);
     if supported.iter().any(|supported| supported == mode) {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "volume mode {mode:?} not supported by driver {} (only supports {supported:?})",
         record.driver_name
     ))

@@ -10,6 +10,27 @@ use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALT
 
 pub(super) type Ids = BTreeSet<String>;
 
+/// Why a container cannot have its devices, with upstream's messages.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum AllocationError {
+    #[error("cannot allocate unregistered device {resource}")]
+    Unregistered { resource: String },
+    #[error("no healthy devices present; cannot allocate unhealthy devices {resource}")]
+    NoHealthyDevices { resource: String },
+    #[error(
+        "requested number of devices unavailable for {resource}. Requested: {needed}, Available: {available}"
+    )]
+    NotEnoughDevices { resource: String, needed: usize, available: usize },
+    #[error("unknown Device Plugin {resource}")]
+    UnknownPlugin { resource: String },
+    #[error("device plugin GetPreferredAllocation rpc failed with err: {0}")]
+    GetPreferredAllocation(grpc::Error),
+    #[error(transparent)]
+    Allocate(grpc::Error),
+    #[error("no containers return in allocation response")]
+    EmptyResponse,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allocation {
     pub ids: Ids,
@@ -126,13 +147,13 @@ impl DeviceAllocations {
     }
 
     /// The candidates for a request, or why it cannot be satisfied.
-    pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, String> {
+    pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
         let DeviceRequest { resource: name, count, left, .. } = *request;
         let Some(resource) = self.resources.get(name) else {
-            return Err(format!("cannot allocate unregistered device {name}"));
+            return Err(AllocationError::Unregistered { resource: name.to_owned() });
         };
         if resource.usable().next().is_none() {
-            return Err(format!("no healthy devices present; cannot allocate unhealthy devices {name}"));
+            return Err(AllocationError::NoHealthyDevices { resource: name.to_owned() });
         }
         let kept: Ids = left.iter().take(count).cloned().collect_btree();
         let held = self.pods.values().flat_map(BTreeMap::values).filter_map(|container| container.get(name));
@@ -141,16 +162,21 @@ impl DeviceAllocations {
         let free: Ids = free.cloned().collect_btree();
         let needed = count - kept.len();
         if free.len() < needed {
-            let there = free.len();
-            return Err(format!(
-                "requested number of devices unavailable for {name}. Requested: {needed}, Available: {there}"
-            ));
+            return Err(AllocationError::NotEnoughDevices {
+                resource: name.to_owned(),
+                needed,
+                available: free.len(),
+            });
         }
         Ok(Offer { kept, free })
     }
 
     /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
-    pub fn take(&mut self, request: &DeviceRequest<'_>, preferred: &[String]) -> Result<Ids, String> {
+    pub fn take(
+        &mut self,
+        request: &DeviceRequest<'_>,
+        preferred: &[String],
+    ) -> Result<Ids, AllocationError> {
         let Offer { kept, free } = self.offer(request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
         let mut ids = kept;

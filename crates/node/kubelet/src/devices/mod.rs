@@ -39,7 +39,7 @@ use crate::runtime::{POD_UID, Runtime};
 
 #[cfg(test)]
 pub(crate) use self::allocations::Amount;
-pub(crate) use self::allocations::Amounts;
+pub(crate) use self::allocations::{AllocationError, Amounts};
 pub(crate) use self::run_options::DeviceRunOptions;
 
 /// How long after a kubelet start pods wait for plugins to register again.
@@ -170,7 +170,7 @@ impl DeviceManager {
 
     /// Allocates the devices that the pod's containers request. A running pod keeps its allocation. Resources that no
     /// plugin ever advertised are ignored.
-    pub async fn admit(&self, pod: &Pod) -> Result<(), String> {
+    pub async fn admit(&self, pod: &Pod) -> Result<(), AllocationError> {
         let uid = uid(pod);
         if self.lock().allocations.holdings(uid).is_some() {
             return Ok(());
@@ -200,21 +200,22 @@ impl DeviceManager {
         Ok(())
     }
 
-    async fn give(&self, request: &DeviceRequest<'_>) -> Result<Ids, String> {
+    async fn give(&self, request: &DeviceRequest<'_>) -> Result<Ids, AllocationError> {
         self.wait_for_plugin(request.resource).await;
         let (offer, plugin) = {
             let state = self.lock();
             let plugin = state.plugins.get(request.resource).map(|(plugin, _)| plugin.clone());
             (state.allocations.offer(request)?, plugin)
         };
-        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", request.resource))?;
-        let preferred = plugin.preferred(&offer, request.count).await;
-        let preferred = preferred
-            .map_err(|error| format!("device plugin GetPreferredAllocation rpc failed with err: {error}"))?;
+        let plugin =
+            plugin.ok_or_else(|| AllocationError::UnknownPlugin { resource: request.resource.to_owned() })?;
+        let preferred =
+            plugin.preferred(&offer, request.count).await.map_err(AllocationError::GetPreferredAllocation)?;
+        // The lock was released for that call, so the devices are chosen from those that are free now.
         let ids = self.lock().allocations.take(request, &preferred)?;
-        let with = plugin.allocate(&ids).await.map_err(|error| error.to_string())?;
-        let with = with.ok_or("no containers return in allocation response")?;
-        self.lock().allocations.equip(request, with);
+        let response = plugin.allocate(&ids).await.map_err(AllocationError::Allocate)?;
+        let response = response.ok_or(AllocationError::EmptyResponse)?;
+        self.lock().allocations.equip(request, response);
         Ok(ids)
     }
 
@@ -240,7 +241,7 @@ impl DeviceManager {
             })?;
         }
         let record = (!holdings.is_empty()).then(|| serde_json::to_string(&holdings)).transpose();
-        let record = record.map_err(|error| ConfigError::new(error.to_string()))?;
+        let record = record.map_err(ConfigError::caused_by)?;
         Ok(DeviceRunOptions::new(
             given.into_iter().flat_map(BTreeMap::values).map(|given| &given.with),
             record,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_machinery::names::is_qualified_name;
 use grpc::{Service, Status};
 use pod_rules::resources::is_extended;
@@ -23,24 +24,24 @@ pub(super) fn service(devices: Arc<DeviceManager>) -> Service {
         .unary("/v1beta1.Registration/Register", move |request| register(devices.clone(), request))
 }
 
-fn check(request: &RegisterRequest) -> Result<(), String> {
+fn check(request: &RegisterRequest) -> anyhow::Result<()> {
     let RegisterRequest { version, endpoint, resource_name: name } = request;
     if version != VERSION {
-        return Err(format!(
+        bail!(
             "requested API version {version:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
-        ));
+        );
     }
     check_name(name)?;
     // The endpoint must be in the plugin directory.
     if Path::new(endpoint).file_name().is_none_or(|file| file != endpoint.as_str()) {
-        return Err(format!("the Endpoint {endpoint:?} is invalid"));
+        bail!("the Endpoint {endpoint:?} is invalid");
     }
     Ok(())
 }
 
-fn check_name(name: &str) -> Result<(), String> {
+fn check_name(name: &str) -> anyhow::Result<()> {
     if !is_extended(name) || !is_qualified_name(&format!("requests.{name}")).is_empty() {
-        return Err(format!("the ResourceName {name:?} is invalid"));
+        bail!("the ResourceName {name:?} is invalid");
     }
     Ok(())
 }
@@ -52,22 +53,20 @@ impl DeviceManager {
         resource: &str,
         socket: &Path,
         versions: &[String],
-    ) -> Result<DropGuard, String> {
+    ) -> anyhow::Result<DropGuard> {
         if !versions.iter().any(|version| version == VERSION) {
-            return Err(format!(
-                "manager version, {VERSION}, is not among plugin supported versions {versions:?}"
-            ));
+            bail!("manager version, {VERSION}, is not among plugin supported versions {versions:?}");
         }
         check_name(resource)?;
         let removed = CancellationToken::new();
         let connected = connect(self.clone(), resource.to_owned(), socket, removed.clone()).await;
-        connected.map_err(|status| status.message().to_owned())?;
+        connected.map_err(|status| anyhow!("{}", status.message()))?;
         Ok(removed.drop_guard())
     }
 }
 
 async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Result<Empty, Status> {
-    check(&request).map_err(Status::unknown)?;
+    check(&request).map_err(|error| Status::unknown(error.to_string()))?;
     let RegisterRequest { endpoint, resource_name: name, .. } = request;
     let socket = devices.directory.join(endpoint);
     connect(devices, name, &socket, CancellationToken::new()).await.map(|()| Empty {})
@@ -159,7 +158,7 @@ mod tests {
                 endpoint: endpoint.to_owned(),
                 resource_name: name.to_owned(),
             };
-            assert_eq!(check(&request).err().unwrap_or_default(), expected);
+            assert_eq!(check(&request).err().map(|error| error.to_string()).unwrap_or_default(), expected);
         }
     }
 }

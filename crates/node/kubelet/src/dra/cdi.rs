@@ -1,5 +1,6 @@
 //! Checks that the runtime injects CDI devices. One that does not would start the container without them and without an error.
 
+use anyhow::bail;
 use serde_json::Value;
 
 use crate::runtime::Runtime;
@@ -8,24 +9,24 @@ use crate::runtime::Runtime;
 const FIRST_CONTAINERD: [u32; 3] = [1, 7, 2];
 
 /// Fails if the runtime is known to ignore CDI devices.
-pub(crate) async fn check_runtime(runtime: &dyn Runtime) -> Result<(), String> {
-    let version = runtime.version().await.map_err(|error| error.to_string())?;
+pub(crate) async fn check_runtime(runtime: &dyn Runtime) -> anyhow::Result<()> {
+    let version = runtime.version().await?;
     if version.runtime_name != "containerd" {
         return Ok(());
     }
-    let status = runtime.status(true).await.map_err(|error| error.to_string())?;
+    let status = runtime.status(true).await?;
     check_containerd(&version.runtime_version, status.info.get("config").map(String::as_str))
 }
 
-fn check_containerd(version: &str, config: Option<&str>) -> Result<(), String> {
+fn check_containerd(version: &str, config: Option<&str>) -> anyhow::Result<()> {
     let parts = version.trim_start_matches('v').split(|character: char| !character.is_ascii_digit());
     let numbers: Vec<u32> = parts.map_while(|part| part.parse().ok()).take(3).collect();
     if numbers.len() == 3 && numbers.as_slice() < FIRST_CONTAINERD.as_slice() {
-        return Err(format!("containerd {version} does not support CDI devices; 1.7.2 or later is required"));
+        bail!("containerd {version} does not support CDI devices; 1.7.2 or later is required");
     }
     let config = config.and_then(|config| serde_json::from_str::<Value>(config).ok());
     if config.is_some_and(|config| config["enableCDI"] == false) {
-        return Err("CDI devices need enable_cdi = true in containerd's configuration".to_owned());
+        bail!("CDI devices need enable_cdi = true in containerd's configuration");
     }
     Ok(())
 }

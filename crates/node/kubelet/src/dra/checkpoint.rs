@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
+use anyhow::{anyhow, bail};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
@@ -127,32 +128,32 @@ impl Checkpoint {
     }
 
     /// Adds a claim, unless one of its devices may still be prepared for another.
-    pub fn add(&mut self, claim: &ClaimState) -> Result<(), String> {
+    pub fn add(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         if let Some(damage) = &self.damage {
-            return Err(format!("{damage}; repair or remove it and restart the kubelet"));
+            bail!("{damage}; repair or remove it and restart the kubelet");
         }
         if let Some(device) = self.claims.values().find_map(|other| claim.conflict(other)) {
-            return Err(format!("device {device} is still prepared for another ResourceClaim"));
+            bail!("device {device} is still prepared for another ResourceClaim");
         }
         self.save(claim)
     }
 
-    pub fn save(&mut self, claim: &ClaimState) -> Result<(), String> {
+    pub fn save(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         let write = || {
             host::files::make_dir(&self.directory, 0o700)?;
             host::files::write_atomic(&self.file(claim), &serde_json::to_vec(claim)?, 0o600)
         };
-        write().map_err(|error: io::Error| format!("checkpoint ResourceClaim {}: {error}", claim.name))?;
+        write().map_err(|error: io::Error| anyhow!("checkpoint ResourceClaim {}: {error}", claim.name))?;
         self.claims.insert(claim.key(), claim.clone());
         Ok(())
     }
 
-    pub fn remove(&mut self, claim: &ClaimState) -> Result<(), String> {
+    pub fn remove(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         let remove = || {
             files::remove_file(&self.file(claim))?;
             std::fs::File::open(&self.directory)?.sync_all()
         };
-        remove().map_err(|error: io::Error| format!("checkpoint ResourceClaim {}: {error}", claim.name))?;
+        remove().map_err(|error: io::Error| anyhow!("checkpoint ResourceClaim {}: {error}", claim.name))?;
         self.claims.remove(&claim.key());
         Ok(())
     }

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -79,15 +80,11 @@ impl DraManager {
     }
 
     /// Prepares all of the pod's claims, whether or not a container uses them.
-    pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
+    pub async fn prepare(&self, pod: &Pod) -> anyhow::Result<()> {
         for entry in resource_claims::entries(pod) {
             let reference = ClaimReference::of(pod, entry);
             if reference == ClaimReference::Pending {
-                return Err(format!(
-                    "pod \"{}/{}\": ResourceClaim not created yet",
-                    namespace(pod),
-                    name(pod)
-                ));
+                bail!("pod \"{}/{}\": ResourceClaim not created yet", namespace(pod), name(pod));
             }
             let Some(claim) = reference.name() else { continue };
             let key = (namespace(pod).to_owned(), claim.to_owned());
@@ -117,50 +114,48 @@ impl DraManager {
         pod: &Pod,
         reference: ClaimReference<'_>,
         claim: &str,
-    ) -> Result<ResourceClaim, String> {
+    ) -> anyhow::Result<ResourceClaim> {
         let api = Api::<ResourceClaim>::namespaced(self.context.client.clone(), namespace(pod));
         let object = match timeout(REQUEST_TIMEOUT, api.get(claim)).await {
             Ok(Ok(object)) => object,
             Ok(Err(kube::Error::Api(status))) => {
-                return Err(format!("fetch ResourceClaim {claim}: {}", status.message));
+                bail!("fetch ResourceClaim {claim}: {}", status.message);
             }
-            Ok(Err(error)) => return Err(format!("fetch ResourceClaim {claim}: {error}")),
+            Ok(Err(error)) => bail!("fetch ResourceClaim {claim}: {error}"),
             Err(_) => {
-                return Err(format!("fetch ResourceClaim {claim}: no response within {REQUEST_TIMEOUT:?}"));
+                bail!("fetch ResourceClaim {claim}: no response within {REQUEST_TIMEOUT:?}");
             }
         };
-        reference.check_owner(pod, &object)?;
+        reference.check_owner(pod, &object).map_err(anyhow::Error::msg)?;
         if !resource_claims::is_reserved_for(&object, pod) || resource_claims::allocation(&object).is_none() {
             let claim_uid = object.metadata.uid.unwrap_or_default();
-            return Err(format!(
+            bail!(
                 "pod {} ({}) is not allowed to use ResourceClaim {claim} ({claim_uid})",
                 name(pod),
                 uid(pod)
-            ));
+            );
         }
         Ok(object)
     }
 
     /// Records that the pod uses the claim. The caller holds the claim's lock.
-    async fn add_pod(&self, pod: &Pod, claim: &ResourceClaim) -> Result<ClaimState, String> {
+    async fn add_pod(&self, pod: &Pod, claim: &ResourceClaim) -> anyhow::Result<ClaimState> {
         // After a restart, the kubelet finds the pods that were deleted meanwhile by their directories.
         let directory = self.pods_dir.join(uid(pod));
         host::files::make_dir(&directory, 0o750)
-            .map_err(|error| format!("{}: {error}", directory.display()))?;
+            .map_err(|error| anyhow!("{}: {error}", directory.display()))?;
         let mut new = ClaimState::of(claim);
         match self.state(&new.key()) {
             Some(old) if old.uid != new.uid => {
-                return Err(format!(
+                bail!(
                     "old ResourceClaim with same name {} and different UID {} still exists (previous pod force-deleted?!)",
-                    old.name, old.uid
-                ));
+                    old.name,
+                    old.uid
+                );
             }
             Some(old) if old.is_released => self.unprepare_claim(old).await?,
             Some(old) if old.allocated != new.allocated => {
-                return Err(format!(
-                    "ResourceClaim {} is still prepared with its previous allocation",
-                    old.name
-                ));
+                bail!("ResourceClaim {} is still prepared with its previous allocation", old.name);
             }
             Some(mut old) => {
                 old.pods.insert(uid(pod).to_owned());
@@ -177,7 +172,7 @@ impl DraManager {
     }
 
     /// Unprepares the claims of a pod that has stopped, unless other pods use them.
-    pub async fn unprepare(&self, pod_uid: &str) -> Result<(), String> {
+    pub async fn unprepare(&self, pod_uid: &str) -> anyhow::Result<()> {
         let mut result = Ok(());
         for key in self.keys(|claim| claim.pods.contains(pod_uid)) {
             let _lock = self.locks.lock(key.clone()).await;
@@ -195,7 +190,7 @@ impl DraManager {
     }
 
     /// The caller holds the claim's lock.
-    async fn unprepare_claim(&self, mut state: ClaimState) -> Result<(), String> {
+    async fn unprepare_claim(&self, mut state: ClaimState) -> anyhow::Result<()> {
         if !state.is_released {
             state.is_released = true;
             self.checkpoint().save(&state)?;
@@ -217,7 +212,7 @@ impl DraManager {
                     && let Err(error) = self.unprepare_claim(state).await
                 {
                     tracing::warn!(
-                        error,
+                        error = error.to_string(),
                         namespace = key.0,
                         claim = key.1,
                         "failed to unprepare ResourceClaim"
@@ -242,7 +237,7 @@ impl DraManager {
 
     /// The claims that a container uses, with the devices of the requests that it names. Fails if one of them is not
     /// prepared for this pod.
-    pub fn resources(&self, pod: &Pod, container: &Container) -> Result<Vec<DynamicResource>, String> {
+    pub fn resources(&self, pod: &Pod, container: &Container) -> anyhow::Result<Vec<DynamicResource>> {
         let used = container
             .resources
             .as_ref()
@@ -261,7 +256,7 @@ impl DraManager {
             let state = state
                 .filter(|state| state.has_devices && !state.is_released && state.pods.contains(uid(pod)));
             let state =
-                state.ok_or_else(|| format!("the ResourceClaim for {:?} is not prepared", entry.name))?;
+                state.ok_or_else(|| anyhow!("the ResourceClaim for {:?} is not prepared", entry.name))?;
             let mut claim_resources = Vec::new();
             for (driver, part) in state.drivers {
                 let devices = part.devices.into_iter().filter(|device| is_for_any(device, &requests));
@@ -281,7 +276,7 @@ impl DraManager {
         Ok(resources)
     }
 
-    pub async fn cdi_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
+    pub async fn cdi_devices(&self, pod: &Pod, container: &Container) -> anyhow::Result<Vec<String>> {
         // The sandbox may be from a release that did not prepare claims.
         if self.resources(pod, container).is_err() {
             self.prepare(pod).await?;

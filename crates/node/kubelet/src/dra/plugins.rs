@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use grpc::Connection;
 use small_code::CollectBTree;
 use tokio::sync::watch;
@@ -52,8 +53,8 @@ pub(crate) struct Plugins {
     registered: watch::Sender<()>,
 }
 
-fn not_registered(driver: &str) -> String {
-    format!("DRA driver {driver} is not registered")
+fn not_registered(driver: &str) -> anyhow::Error {
+    anyhow!("DRA driver {driver} is not registered")
 }
 
 impl Plugins {
@@ -64,16 +65,16 @@ impl Plugins {
     }
 
     /// Registers a plugin that serves some of the `services` at a socket.
-    pub fn register(&self, driver: &str, socket: &Path, services: &[String]) -> Result<Arc<Plugin>, String> {
+    pub fn register(&self, driver: &str, socket: &Path, services: &[String]) -> anyhow::Result<Arc<Plugin>> {
         if let Some(problem) = api_machinery::names::is_dns1123_subdomain(&driver.to_lowercase()).first() {
-            return Err(format!("invalid DRA driver name {driver:?}: {problem}"));
+            bail!("invalid DRA driver name {driver:?}: {problem}");
         }
         let Some(service) = SERVICES.iter().find(|service| services.iter().any(|name| name == service.name))
         else {
             let supported: Vec<&str> = SERVICES.iter().map(|service| service.name).collect();
-            return Err(format!(
+            bail!(
                 "none of services supported by the plugin ({services:?}) are supported by the kubelet ({supported:?})"
-            ));
+            );
         };
         let plugin = Arc::new(Plugin { connection: Connection::new(socket), service });
         self.lock().entry(driver.to_owned()).or_default().push(Arc::downgrade(&plugin));
@@ -97,7 +98,7 @@ impl Plugins {
         sockets
     }
 
-    pub fn require(&self, driver: &str) -> Result<(), String> {
+    pub fn require(&self, driver: &str) -> anyhow::Result<()> {
         let plugins = self.lock().get(driver).cloned().unwrap_or_default();
         if plugins.iter().any(|plugin| plugin.upgrade().is_some()) {
             Ok(())
@@ -112,44 +113,45 @@ impl Plugins {
         driver: &str,
         method: fn(&Service) -> &'static str,
         claim: &Claim,
-    ) -> Result<A, String> {
+    ) -> anyhow::Result<A> {
         let plugins = self.lock().get(driver).cloned().unwrap_or_default();
         let mut failure = not_registered(driver);
         for plugin in plugins.into_iter().rev() {
             let target = plugin.upgrade().map(|plugin| (plugin.connection.clone(), method(plugin.service)));
             let Some((connection, path)) = target else { continue };
             match connection.unary(path, ClaimsRequest { claims: vec![claim.clone()] }, CALL_TIMEOUT).await {
-                Err(error) if error.is_unavailable() => failure = error.to_string(),
-                result => return result.map_err(|error| error.to_string()),
+                Err(error) if error.is_unavailable() => failure = error.into(),
+                result => return Ok(result?),
             }
         }
         Err(failure)
     }
 
-    pub(super) async fn prepare(&self, driver: &str, claim: &Claim) -> Result<Vec<Device>, String> {
+    pub(super) async fn prepare(&self, driver: &str, claim: &Claim) -> anyhow::Result<Vec<Device>> {
         let response =
             self.call::<NodePrepareResourcesResponse>(driver, |service| service.prepare, claim).await;
-        let mut response = response.map_err(|error| format!("NodePrepareResources: {error}"))?;
+        let mut response = response.map_err(|error| anyhow!("NodePrepareResources: {error}"))?;
         match response.claims.remove(&claim.uid) {
             Some(result) if result.error.is_empty() => Ok(result.devices),
             Some(result) => {
-                Err(format!("NodePrepareResources failed for ResourceClaim {}: {}", claim.name, result.error))
+                Err(anyhow!("NodePrepareResources failed for ResourceClaim {}: {}", claim.name, result.error))
             }
-            None => Err(format!("NodePrepareResources skipped ResourceClaim {}", claim.name)),
+            None => Err(anyhow!("NodePrepareResources skipped ResourceClaim {}", claim.name)),
         }
     }
 
-    pub(super) async fn unprepare(&self, driver: &str, claim: &Claim) -> Result<(), String> {
+    pub(super) async fn unprepare(&self, driver: &str, claim: &Claim) -> anyhow::Result<()> {
         let response =
             self.call::<NodeUnprepareResourcesResponse>(driver, |service| service.unprepare, claim).await;
-        let mut response = response.map_err(|error| format!("NodeUnprepareResources: {error}"))?;
+        let mut response = response.map_err(|error| anyhow!("NodeUnprepareResources: {error}"))?;
         match response.claims.remove(&claim.uid) {
             Some(result) if result.error.is_empty() => Ok(()),
-            Some(result) => Err(format!(
+            Some(result) => Err(anyhow!(
                 "NodeUnprepareResources failed for ResourceClaim {}: {}",
-                claim.name, result.error
+                claim.name,
+                result.error
             )),
-            None => Err(format!("NodeUnprepareResources skipped ResourceClaim {}", claim.name)),
+            None => Err(anyhow!("NodeUnprepareResources skipped ResourceClaim {}", claim.name)),
         }
     }
 }

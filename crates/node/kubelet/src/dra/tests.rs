@@ -133,7 +133,8 @@ async fn a_shared_claim_is_prepared_once_and_unprepared_after_its_last_pod_even_
         node.claim("c", "u1", &["one", "two"]);
         let one = pod("one", "c");
         let two = pod("two", "c");
-        assert_eq!(tokio::join!(manager.prepare(&one), manager.prepare(&two)), (Ok(()), Ok(())));
+        let results = tokio::join!(manager.prepare(&one), manager.prepare(&two));
+        assert!(matches!(results, (Ok(()), Ok(()))), "{results:?}");
         assert_eq!(node.calls(), "prepare u1");
 
         node.api.set_away(true);
@@ -161,7 +162,7 @@ async fn a_pod_needs_a_reservation_and_a_working_driver() {
     let manager = node.manager();
     let pod = pod("one", "c");
     let refused = async |text: &str| {
-        let error = manager.prepare(&pod).await.unwrap_err();
+        let error = manager.prepare(&pod).await.unwrap_err().to_string();
         assert!(error.contains(text), "{error}");
     };
     refused("fetch ResourceClaim c").await;
@@ -195,7 +196,7 @@ async fn a_claim_that_is_not_unprepared_blocks_its_name_and_its_devices() {
     assert_eq!(status.phase, None, "the pod has not finished while its claim is prepared");
     node.claim("c", "u2", &["new"]);
     node.claim("d", "u3", &["new"]);
-    let error = manager.prepare(&pod("new", "c")).await.unwrap_err();
+    let error = manager.prepare(&pod("new", "c")).await.unwrap_err().to_string();
     assert!(
         error.contains("old ResourceClaim with same name c and different UID u1 still exists"),
         "{error}"
@@ -225,7 +226,7 @@ async fn a_damaged_checkpoint_is_reported_and_kept() {
     node.claim("c", "u1", &["one"]);
     let manager = node.manager();
     let _plugin = node.register(&manager, V1);
-    let error = manager.prepare(&pod("one", "c")).await.unwrap_err();
+    let error = manager.prepare(&pod("one", "c")).await.unwrap_err().to_string();
     assert!(error.contains("u0.json") && file.exists(), "{error}");
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use api_client::Context;
 use api_client::events::EventType;
 use api_client::rate_limit::RateLimiter;
@@ -241,8 +242,8 @@ impl ImageManager {
             Err(error) => {
                 event(EventType::Warning, "Failed", format!("Failed to pull image {name:?}: {error}"));
                 event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-                self.failed(key, error.clone(), self.context.clock.now());
-                Err(Waiting::new("ErrImagePull", error))
+                self.failed(key, error.to_string(), self.context.clock.now());
+                Err(Waiting::new("ErrImagePull", error.to_string()))
             }
         }
     }
@@ -294,32 +295,31 @@ impl ImageManager {
         pod: &Pod,
         wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
-    ) -> Result<(Image, Duration), String> {
+    ) -> anyhow::Result<(Image, Duration)> {
         let name = with_tag(wanted.name);
         let pulled = &self.pulled;
-        let _place = self.pull_slots.acquire().await.map_err(|error| error.to_string())?;
+        let _place = self.pull_slots.acquire().await?;
         self.pull_rate.acquire().await;
         let begun = Instant::now();
         let held = self.credentials(pod, &name).await;
         if held.iter().any(|held| held.holder.is_some()) {
-            let present = self.runtime.image(&name).await.map_err(|error| error.to_string())?;
+            let present = self.runtime.image(&name).await?;
             pulled.begin(&name, present.as_ref()).map_err(|error| {
-                format!("Failed to record image pull intent for container image {:?}: {error}", wanted.name)
+                anyhow!("Failed to record image pull intent for container image {:?}: {error}", wanted.name)
             })?;
         }
         match self.try_each(pod, wanted, sandbox, held).await {
             Ok(with) => {
-                let found = self.runtime.image(&name).await.map_err(|error| error.to_string())?;
-                let found =
-                    found.ok_or_else(|| "the runtime does not list the image that it pulled".to_owned())?;
+                let found = self.runtime.image(&name).await?;
+                let found = found.context("the runtime does not list the image that it pulled")?;
                 let took = begun.elapsed();
-                let present = self.runtime.images().await.map_err(|error| error.to_string())?;
+                let present = self.runtime.images().await?;
                 let holder = with.and_then(|with| with.holder);
-                pulled.succeed(&name, &found, holder, &present).map_err(|error| error.to_string())?;
+                pulled.succeed(&name, &found, holder, &present)?;
                 Ok((found, took))
             }
             Err(error) => {
-                pulled.fail(&name).map_err(|error| error.to_string())?;
+                pulled.fail(&name)?;
                 Err(error)
             }
         }
@@ -332,7 +332,7 @@ impl ImageManager {
         wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
         held: Vec<Credentials>,
-    ) -> Result<Option<Credentials>, String> {
+    ) -> anyhow::Result<Option<Credentials>> {
         let name = with_tag(wanted.name);
         // Runtimes pass the pod's annotations on to snapshotters that pull lazily.
         let annotations = pod.metadata.annotations.clone().unwrap_or_default();
@@ -361,7 +361,10 @@ impl ImageManager {
         }
         // The first credentials are the pod's own, and their error is the one that its author needs.
         errors.dedup();
-        Err(if errors.len() > 1 { format!("[{}]", errors.join(", ")) } else { errors.concat() })
+        if errors.len() > 1 {
+            bail!("[{}]", errors.join(", "));
+        }
+        bail!(errors.concat())
     }
 
     /// Pulls, and reports progress periodically.

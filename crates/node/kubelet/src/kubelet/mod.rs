@@ -58,7 +58,7 @@ pub enum Error {
     },
     /// The host contradicts the configuration.
     #[error("{0}")]
-    Host(String),
+    Host(anyhow::Error),
     /// Skiff's own containerd cannot be set up.
     #[error(transparent)]
     Containerd(#[from] ContainerdError),
@@ -104,7 +104,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
     let runtime = Arc::new(runtime);
     let mounts = Arc::new(LinuxMounts);
-    let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.to_string()))?;
+    let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.into()))?;
     let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     kubelet.cpus = Arc::new(cpus);
     if kubelet.config.host.iptables_util_chains {

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::bail;
 use api_client::events::EventType;
 use api_client::freshness::Freshness;
 use api_client::informer::{Change, Informer, Selection};
@@ -57,7 +58,7 @@ pub(crate) struct Facts {
     /// The machine is shutting down.
     pub ending: bool,
     /// The runtime's version and status, or why they are unavailable.
-    pub runtime: Result<(VersionResponse, StatusResponse), String>,
+    pub runtime: anyhow::Result<(VersionResponse, StatusResponse)>,
     /// What else keeps pods from working, such as a missing program.
     pub unmet: Vec<String>,
     pub devices: Amounts,
@@ -283,13 +284,12 @@ impl NodeStatusManager {
     async fn query_runtime(
         &self,
         images: &mut Vec<Image>,
-    ) -> Result<(VersionResponse, StatusResponse), String> {
+    ) -> anyhow::Result<(VersionResponse, StatusResponse)> {
         if let RuntimeHealth::Down(detail) = &*self.health.borrow() {
-            return Err(detail.clone());
+            bail!("{detail}");
         }
-        let text = |error: cri::Error| error.to_string();
-        let version = self.runtime.version().await.map_err(text)?;
-        let status = self.runtime.status(self.imported.is_some()).await.map_err(text)?;
+        let version = self.runtime.version().await?;
+        let status = self.runtime.status(self.imported.is_some()).await?;
         // A runtime that is slow to list many images still runs pods.
         match self.runtime.images().await {
             Ok(listed) => *images = listed,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
 use small_code::CollectBTree;
@@ -137,18 +137,18 @@ fn time(field: &str, text: &str) -> Result<Duration> {
 }
 
 /// `signal<amount`
-fn below(text: &str) -> Result<(String, String), String> {
+fn below(text: &str) -> Result<(String, String)> {
     pair(text, '<')
 }
 
 /// `name=value`
-pub(super) fn equal(text: &str) -> Result<(String, String), String> {
+pub(super) fn equal(text: &str) -> Result<(String, String)> {
     pair(text, '=')
 }
 
-fn pair(text: &str, between: char) -> Result<(String, String), String> {
+fn pair(text: &str, between: char) -> Result<(String, String)> {
     let (name, value) =
-        text.split_once(between).ok_or_else(|| format!("{text:?} is not of the form name{between}value"))?;
+        text.split_once(between).ok_or_else(|| anyhow!("{text:?} is not of the form name{between}value"))?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::names;
 use clap::Args;
 use field_support::flags::Program;
@@ -95,20 +95,20 @@ impl SharedFlags {
 }
 
 /// `key=value`
-fn label(text: &str) -> Result<(String, String), String> {
+fn label(text: &str) -> Result<(String, String)> {
     let (key, value) =
-        text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form key=value"))?;
+        text.split_once('=').ok_or_else(|| anyhow!("{text:?} is not of the form key=value"))?;
     let key = key.trim();
     let value = value.trim();
     let problems = [names::is_qualified_name(key), names::is_valid_label_value(value)].concat();
     if !problems.is_empty() {
-        return Err(problems.join("; "));
+        bail!(problems.join("; "));
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// `key=value:Effect` or `key:Effect`
-fn taint(text: &str) -> Result<Taint, String> {
+fn taint(text: &str) -> Result<Taint> {
     let bad = || format!("{text:?} is not of the form key=value:NoSchedule");
     let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
     let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::quantity::Quantity;
 use serde::Deserialize;
 
@@ -25,13 +25,14 @@ pub(super) fn non_empty(text: &str) -> Option<String> {
 pub(super) struct Interval(pub Option<Duration>);
 
 impl TryFrom<String> for Interval {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self> {
         if text.is_empty() {
             return Ok(Self(None));
         }
-        Ok(Self(Some(api_machinery::duration::parse_setting(&text)?).filter(|time| !time.is_zero())))
+        let interval = api_machinery::duration::parse_setting(&text).map_err(anyhow::Error::msg)?;
+        Ok(Self((!interval.is_zero()).then_some(interval)))
     }
 }
 
@@ -41,13 +42,13 @@ impl TryFrom<String> for Interval {
 pub(super) struct Bounded<const MIN: i32, const MAX: i32>(pub i32);
 
 impl<const MIN: i32, const MAX: i32> TryFrom<i32> for Bounded<MIN, MAX> {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(number: i32) -> Result<Self, String> {
+    fn try_from(number: i32) -> Result<Self> {
         if (MIN..=MAX).contains(&number) {
             Ok(Self(number))
         } else {
-            Err(format!("must be between {MIN} and {MAX}"))
+            Err(anyhow!("must be between {MIN} and {MAX}"))
         }
     }
 }
@@ -58,22 +59,22 @@ impl<const MIN: i32, const MAX: i32> TryFrom<i32> for Bounded<MIN, MAX> {
 pub(super) struct CgroupName(pub String);
 
 impl TryFrom<String> for CgroupName {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(name: String) -> Result<Self, String> {
+    fn try_from(name: String) -> Result<Self> {
         if name.is_empty() || name.trim_matches('/').split('/').all(|part| !["", ".", ".."].contains(&part)) {
             return Ok(Self(name.trim_end_matches('/').to_owned()));
         }
-        Err(format!("{name:?} is not a cgroup such as /system.slice"))
+        Err(anyhow!("{name:?} is not a cgroup such as /system.slice"))
     }
 }
 
-pub(super) fn size(text: &str) -> Result<u64, String> {
-    let bytes = Quantity::parse(text).map(Quantity::units).map_err(|error| error.to_string())?;
+pub(super) fn size(text: &str) -> Result<u64> {
+    let bytes = Quantity::parse(text).map(Quantity::units)?;
     u64::try_from(bytes)
         .ok()
         .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| format!("{text:?} is not a positive size"))
+        .ok_or_else(|| anyhow!("{text:?} is not a positive size"))
 }
 
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.

@@ -8,16 +8,17 @@ use std::time::Duration;
 use api_client::events::EventType;
 use host::cgroup::Limits;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::Pod;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use super::PodWorker;
+use crate::devices::AllocationError;
 use crate::isolation::IsolationError;
 use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
 use crate::podspec::pod_limits;
-use crate::runtime_manager::{Kill, Resize, Start, StartGuard};
+use crate::runtime_manager::{AppliedResize, Kill, Resize, ResizedContainer, Start, StartGuard};
 use crate::worker_registry::{Eviction, Signal};
 
 /// The delay after an operation's first failure; it doubles with each further one.
@@ -29,21 +30,28 @@ const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const ERR_IMAGE_PULL_DURATION: Duration = Duration::from_secs(3);
 
 pub(super) enum Outcome {
-    Admitted(Result<(), String>),
-    /// The node does not admit the pod: a reason and a message.
-    Rejected(&'static str, &'static str),
-    Volumes(Result<Option<Timestamp>, String>),
-    Started(Backoff, Result<(), Waiting>),
-    /// The new resources of the containers, and the limits of the pod's cgroup.
-    Resized(Result<(ResizedContainers, Limits), String>),
-    Stopped(Vec<String>, Result<(), String>),
+    DevicesAllocated(Result<(), AllocationError>),
+    /// The node does not admit the pod.
+    Rejected {
+        reason: &'static str,
+        message: &'static str,
+    },
+    /// With the time at which the volumes must be refreshed.
+    Volumes(anyhow::Result<Option<Timestamp>>),
+    Started {
+        crash: Backoff,
+        result: Result<(), Waiting>,
+    },
+    Resized(anyhow::Result<AppliedResize>),
+    SandboxesStopped {
+        ids: Vec<String>,
+        result: anyhow::Result<()>,
+    },
     /// The pod's ResourceClaims could not be prepared, so no sandbox was created.
-    ClaimsFailed(String),
-    Plain(Result<(), String>),
+    ClaimsFailed(anyhow::Error),
+    /// Of an operation that only succeeds or fails.
+    Plain(anyhow::Result<()>),
 }
-
-/// The name, ID and new resources of each resized container.
-type ResizedContainers = Vec<(String, String, ResourceRequirements)>;
 
 pub(super) type Done = Result<(Id, Outcome), JoinError>;
 
@@ -135,23 +143,23 @@ impl PodWorker {
         let ips = deps.node.pod_ips(&pod, runtime);
         let mut limit = None;
         match action {
-            Action::Admit => {
-                self.ops.start(op.clone(), async move { Outcome::Admitted(deps.devices.admit(&pod).await) })
-            }
+            Action::Admit => self
+                .ops
+                .start(op.clone(), async move { Outcome::DevicesAllocated(deps.devices.admit(&pod).await) }),
             Action::PrepareVolumes => self.prepare(ips),
             Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
             Action::StopSandboxes { ids } => {
                 self.ops.start(op.clone(), async move {
                     let result = deps.containers.stop_sandboxes(&ids).await;
-                    Outcome::Stopped(ids, result)
+                    Outcome::SandboxesStopped { ids, result }
                 });
             }
             Action::Start { name, restart_count, sandbox, crash } => {
                 let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
                 self.ops.start_guards.insert(op.clone(), start.guard.clone());
-                let future =
-                    async move { Outcome::Started(crash, deps.containers.start(&pod, &start).await) };
-                self.ops.start(op.clone(), future);
+                self.ops.start(op.clone(), async move {
+                    Outcome::Started { crash, result: deps.containers.start(&pod, &start).await }
+                });
             }
             Action::Kill { name, id, grace, message, replace } => {
                 limit = Some(now + grace);
@@ -217,7 +225,7 @@ impl PodWorker {
         !matches!(action, Action::Finish)
     }
 
-    fn plain(&mut self, op: Op, future: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn plain(&mut self, op: Op, future: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.ops.start(op, async move { Outcome::Plain(future.await) });
     }
 
@@ -230,7 +238,7 @@ impl PodWorker {
             }
             match deps.containers.create_sandbox(&pod, attempt).await {
                 Ok(()) => Outcome::Plain(Ok(())),
-                Err(IsolationError::Rejected { reason, message }) => Outcome::Rejected(reason, message),
+                Err(IsolationError::Rejected { reason, message }) => Outcome::Rejected { reason, message },
                 Err(IsolationError::Failed(error)) => Outcome::Plain(Err(error)),
             }
         });
@@ -271,66 +279,59 @@ impl PodWorker {
     }
 
     pub(super) fn complete(&mut self, done: Done) {
-        let (id, outcome) = match done {
-            Ok((id, outcome)) => (id, outcome),
-            Err(error) => {
-                let text = error.to_string();
-                (error.id(), Outcome::Plain(Err(text)))
-            }
-        };
+        let (id, outcome) = done.unwrap_or_else(|error| (error.id(), Outcome::Plain(Err(error.into()))));
         let Some(op) = self.ops.ended(id) else { return };
         tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.memory.in_flight.remove(&op);
         // Setting up and refreshing volumes changes nothing in the runtime.
         self.stale |= op != Op::Volumes;
         let now = self.now();
-        match (&op, outcome) {
-            (_, Outcome::Admitted(result)) => self.admitted(result),
-            (_, Outcome::Rejected(reason, message)) => self.reject(reason, message),
-            (_, Outcome::Volumes(Ok(refresh))) => {
+        match outcome {
+            Outcome::DevicesAllocated(result) => self.admitted(result),
+            Outcome::Rejected { reason, message } => self.reject(reason, message),
+            Outcome::Volumes(Ok(refresh)) => {
                 self.memory.volumes_ready = !self.has_new_volumes;
                 self.refresh_at = self.refresh_at.into_iter().chain(refresh).min();
                 self.succeeded(&op);
             }
-            (_, Outcome::Volumes(Err(error))) => {
-                self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error);
+            Outcome::Volumes(Err(error)) => {
+                self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error.to_string());
                 let delay = self.ops.failed(&op);
                 self.memory.retry_at.insert(op, now + delay);
+                // `lifecycle` retries only the first set-up, so a failed refresh is scheduled here.
                 if self.memory.volumes_ready {
                     self.refresh_at = Some(now + delay);
                 }
             }
-            (Op::Start(name), Outcome::Started(crash, result)) => {
-                self.memory.containers.entry(name.clone()).or_default().crash = crash;
-                self.started(name, result, now);
-            }
-            (_, Outcome::Stopped(ids, result)) => {
-                let all = result.is_ok();
-                self.memory.stopped.extend(ids.into_iter().filter(|_| all));
-                match result {
-                    Ok(()) => self.succeeded(&op),
-                    Err(error) => {
-                        let note = format!("error killing pod: failed to \"KillPodSandbox\": {error}");
-                        self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedKillPod", note);
-                        self.later(op, now);
-                    }
+            Outcome::Started { crash, result } => {
+                if let Op::Start(name) = &op {
+                    self.memory.containers.entry(name.clone()).or_default().crash = crash;
+                    self.started(name, result, now);
                 }
             }
-            (_, Outcome::Resized(Ok((has, limits)))) => {
-                self.memory.limits = Some(limits);
-                for (name, id, resources) in has {
+            Outcome::SandboxesStopped { ids, result: Ok(()) } => {
+                self.memory.stopped.extend(ids);
+                self.succeeded(&op);
+            }
+            Outcome::SandboxesStopped { result: Err(error), .. } => {
+                let note = format!("error killing pod: failed to \"KillPodSandbox\": {error}");
+                self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedKillPod", note);
+                self.later(op, now);
+            }
+            Outcome::Resized(Ok(applied)) => {
+                self.memory.limits = Some(applied.pod_limits);
+                for ResizedContainer { name, id, resources } in applied.containers {
                     self.memory.containers.entry(name).or_default().has = Some((id, resources));
                 }
                 self.succeeded(&op);
             }
-            (_, Outcome::Resized(Err(error))) => {
-                self.not_resized(&error);
+            Outcome::Resized(Err(error)) => {
+                self.not_resized(&error.to_string());
                 self.later(op, now);
             }
-            (_, Outcome::ClaimsFailed(error)) => self.claims_failed(op, &error, now),
-            (_, Outcome::Plain(Ok(()))) => self.succeeded(&op),
-            (_, Outcome::Plain(Err(error))) => self.failed(op, &error, now),
-            (_, Outcome::Started(..)) => {}
+            Outcome::ClaimsFailed(error) => self.claims_failed(op, &error, now),
+            Outcome::Plain(Ok(())) => self.succeeded(&op),
+            Outcome::Plain(Err(error)) => self.failed(op, &error, now),
         }
     }
 
@@ -350,7 +351,7 @@ impl PodWorker {
         }
     }
 
-    fn failed(&mut self, op: Op, error: &str, now: Timestamp) {
+    fn failed(&mut self, op: Op, error: &anyhow::Error, now: Timestamp) {
         let deps = &self.deps;
         let pod = &self.pod;
         match &op {
@@ -369,7 +370,7 @@ impl PodWorker {
         self.later(op, now);
     }
 
-    fn claims_failed(&mut self, op: Op, error: &str, now: Timestamp) {
+    fn claims_failed(&mut self, op: Op, error: &anyhow::Error, now: Timestamp) {
         let note = format!("Failed to prepare dynamic resources: {error}");
         self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedPrepareDynamicResources", note);
         self.later(op, now);
@@ -408,17 +409,14 @@ impl PodWorker {
             }
         }
     }
-}
 
-const UNEXPECTED_ADMISSION_ERROR: &str = "UnexpectedAdmissionError";
-impl PodWorker {
     /// Handles the result of device allocation. A failure rejects the pod.
-    fn admitted(&mut self, result: Result<(), String>) {
+    fn admitted(&mut self, result: Result<(), AllocationError>) {
         self.memory.awaits_devices = false;
-        let Err(detail) = result else { return };
+        let Err(error) = result else { return };
         self.reject(
-            UNEXPECTED_ADMISSION_ERROR,
-            &format!("Allocate failed due to {detail}, which is unexpected"),
+            "UnexpectedAdmissionError",
+            &format!("Allocate failed due to {error}, which is unexpected"),
         );
     }
 

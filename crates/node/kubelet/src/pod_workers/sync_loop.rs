@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::bail;
 use api_client::events::EventType;
 use api_client::informer::{Change, Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
@@ -409,7 +410,7 @@ impl SyncLoop {
     }
 
     /// Terminates the pods that the API server does not have, and removes their files. The informer must have synced.
-    async fn clean_up_orphans(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn clean_up_orphans(&mut self) -> anyhow::Result<()> {
         let unreadable = self.informer.unreadable();
         // Mirror pods do not count: static pods are known by their workers.
         let pods = self.informer.list();
@@ -434,7 +435,7 @@ impl SyncLoop {
         }
         if let Some(pod) = unreadable.first() {
             // Its UID is unknown, so any pod directory may be its.
-            return Err(format!("pod {pod} is unreadable").into());
+            bail!("pod {pod} is unreadable");
         }
         // Workers tear these down: they retry, and do not hold up this loop.
         for uid in self.deps.setup.with_remote_volumes()? {

@@ -2,14 +2,29 @@
 
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
 
-/// The first value of `key`. Errors name a line but never quote it: the file may hold secrets.
-pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, String> {
+/// Names a line but never quotes it: the file may hold secrets.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid environment variable format at line {line}: {reason}")]
+pub(super) struct SyntaxError {
+    line: usize,
+    reason: &'static str,
+}
+
+struct Assignment<'a> {
+    name: &'a str,
+    value: &'a str,
+    /// The text from which to look for the next line.
+    after: &'a str,
+}
+
+/// The first value of `key`.
+pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, SyntaxError> {
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         if !rest.starts_with('#') {
-            let (name, value, after) = assignment(rest).map_err(|reason| {
+            let Assignment { name, value, after } = assignment(rest).map_err(|reason| {
                 let line = text[..text.len() - rest.len()].matches('\n').count() + 1;
-                format!("invalid environment variable format at line {line}: {reason}")
+                SyntaxError { line, reason }
             })?;
             if name == key {
                 return Ok(Some(value));
@@ -26,7 +41,7 @@ fn first_line(text: &str) -> &str {
 }
 
 /// The name and value at the start of `text`, and what follows the value.
-fn assignment(text: &str) -> Result<(&str, &str, &str), &'static str> {
+fn assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
     let (name, raw) = first_line(text).split_once('=').ok_or("missing '='")?;
     if name.is_empty() {
         return Err("empty variable name");
@@ -38,7 +53,7 @@ fn assignment(text: &str) -> Result<(&str, &str, &str), &'static str> {
     if let Some(quoted) = rest.strip_prefix('\'') {
         let (value, after) = quoted.split_once('\'').ok_or("unclosed single quote")?;
         return match first_line(after).trim_start().chars().next() {
-            None | Some('#') => Ok((name, value, after)),
+            None | Some('#') => Ok(Assignment { name, value, after }),
             Some(_) => Err("unexpected content after closing quote"),
         };
     }
@@ -47,7 +62,7 @@ fn assignment(text: &str) -> Result<(&str, &str, &str), &'static str> {
     if !value.chars().all(|letter| letter.is_alphanumeric() || "_-+=.,:/@%".contains(letter)) {
         return Err("value must be enclosed in single quotes");
     }
-    Ok((name, value, rest))
+    Ok(Assignment { name, value, after: rest })
 }
 
 #[cfg(test)]

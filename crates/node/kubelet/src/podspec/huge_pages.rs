@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{anyhow, bail};
 use api_machinery::quantity::Quantity;
 use cri::messages::HugepageLimit;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
@@ -35,7 +36,7 @@ pub(super) fn container_limits(pod: &Pod, container: &Container, page_sizes: u64
 }
 
 /// The page size and capacity of an emptyDir whose medium is `HugePages` or `HugePages-<size>`.
-pub(crate) fn volume_size(pod: &Pod, medium: &str) -> Result<(u64, u64), String> {
+pub(crate) fn volume_size(pod: &Pod, medium: &str) -> anyhow::Result<(u64, u64)> {
     let mut totals = BTreeMap::<u64, u64>::new();
     for (size, limit) in all_containers(pod).flat_map(|container| limits(container.resources.as_ref())) {
         let total = totals.entry(size).or_default();
@@ -43,14 +44,14 @@ pub(crate) fn volume_size(pod: &Pod, medium: &str) -> Result<(u64, u64), String>
     }
     totals.extend(limits(spec(pod).resources.as_ref()));
     if let Some(named) = medium.strip_prefix("HugePages-") {
-        let named = bytes(named).ok_or_else(|| format!("invalid page size in medium {medium:?}"))?;
+        let named = bytes(named).ok_or_else(|| anyhow!("invalid page size in medium {medium:?}"))?;
         totals.retain(|size, _| *size == named);
     }
     if totals.len() > 1 {
-        return Err(format!("medium: {medium} can't be used if container requests multiple huge page sizes"));
+        bail!("medium: {medium} can't be used if container requests multiple huge page sizes");
     }
     totals.pop_first().ok_or_else(|| {
-        format!(
+        anyhow!(
             "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
         )
     })

@@ -47,6 +47,10 @@ impl ConfigError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self(message.into())
     }
+
+    pub(crate) fn caused_by(error: impl std::fmt::Display) -> Self {
+        Self(error.to_string())
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

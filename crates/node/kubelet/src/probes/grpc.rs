@@ -1,12 +1,12 @@
-//! `grpc.health.v1.Health/Check`, the one call that a gRPC probe makes. Its two messages have one field each, so they are
-//! written and read by hand over plain HTTP/2.
+//! `grpc.health.v1.Health/Check`, the one call that a gRPC probe makes. It is sent over plain HTTP/2.
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
-
+use prost::Message as _;
 use tokio::net::TcpStream;
 
 use super::{Outcome, join, words};
@@ -18,29 +18,43 @@ const MAX_RESPONSE_BYTES: usize = 4 << 10;
 const UNIMPLEMENTED: &str = "12";
 /// A service's state, by its number on the wire.
 const SERVING_STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+/// gRPC puts a compression flag and a 32-bit length before each message.
+const FRAME_HEADER_BYTES: usize = 5;
+
+#[derive(prost::Message)]
+struct HealthCheckRequest {
+    #[prost(string, tag = "1")]
+    service: String,
+}
+
+#[derive(prost::Message)]
+struct HealthCheckResponse {
+    #[prost(int32, tag = "1")]
+    status: i32,
+}
 
 /// Checks a service once. An empty name checks the whole server.
 pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
     let address = join(host, port);
     let requesting = async {
         let stream = TcpStream::connect(&address).await.map_err(|error| {
-            let words = words(&error);
-            format!("error: failed to connect service at {address:?}: dial tcp {address}: connect: {words}")
+            let reason = words(&error);
+            anyhow!("error: failed to connect service at {address:?}: dial tcp {address}: connect: {reason}")
         })?;
         send_request(stream, &address, service).await
     };
     match tokio::time::timeout(limit, requesting).await {
         Ok(Ok("SERVING")) => Outcome::Success,
         Ok(Ok(state)) => Outcome::Failure(format!("service unhealthy (responded with {state:?})")),
-        Ok(Err(words)) => Outcome::Failure(words),
+        Ok(Err(error)) => Outcome::Failure(error.to_string()),
         Err(_) => {
             Outcome::Failure(format!("timeout: health rpc did not complete within {}s", limit.as_secs()))
         }
     }
 }
 
-async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result<&'static str, String> {
-    let failed = |words: &dyn std::fmt::Display| format!("error: health rpc probe failed: {words}");
+async fn send_request(stream: TcpStream, address: &str, service: &str) -> anyhow::Result<&'static str> {
+    let failed = |cause: &dyn std::fmt::Display| anyhow!("error: health rpc probe failed: {cause}");
     let (mut sender, driver) =
         super::http::http2_handshake(Box::new(stream)).await.map_err(|error| failed(&error))?;
     let request = Request::post(format!("http://{address}{METHOD}"))
@@ -61,7 +75,7 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result
         };
         match metadata("grpc-status").as_str() {
             "0" => state(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
-            UNIMPLEMENTED => Err(format!(
+            UNIMPLEMENTED => Err(anyhow!(
                 "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
                 metadata("grpc-message")
             )),
@@ -74,33 +88,20 @@ async fn send_request(stream: TcpStream, address: &str, service: &str) -> Result
     }
 }
 
-/// A message with its length: `HealthCheckRequest { service }`.
+/// The request in an uncompressed gRPC frame.
 fn request(service: &str) -> Bytes {
-    let mut message = BytesMut::new();
-    if !service.is_empty() {
-        message.put_u8(0x0a);
-        let mut length = service.len();
-        while length >= 0x80 {
-            message.put_u8((length & 0x7f) as u8 | 0x80);
-            length >>= 7;
-        }
-        message.put_u8(length as u8);
-        message.put_slice(service.as_bytes());
-    }
-    let mut frame = BytesMut::with_capacity(5 + message.len());
+    let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
+    let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + message.len());
     frame.put_u8(0);
     frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
-    frame.put(message);
+    frame.put_slice(&message);
     frame.freeze()
 }
 
-/// Decodes `HealthCheckResponse { status }`, which omits a status of zero.
+/// The name of the serving status in a response's frame.
 fn state(frame: &[u8]) -> Option<&'static str> {
-    match frame.get(5..)? {
-        [] => Some(SERVING_STATUSES[0]),
-        [0x08, number, ..] => SERVING_STATUSES.get(usize::from(*number)).copied(),
-        _ => None,
-    }
+    let response = HealthCheckResponse::decode(frame.get(FRAME_HEADER_BYTES..)?).ok()?;
+    SERVING_STATUSES.get(usize::try_from(response.status).ok()?).copied()
 }
 
 #[cfg(test)]

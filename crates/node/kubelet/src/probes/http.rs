@@ -29,8 +29,40 @@ const MAX_BODY_BYTES: usize = 10 << 10;
 const MAX_REQUESTS: usize = 10;
 /// Go limits only the size of a response's headers; hyper's default is 100 of them.
 const MAX_HEADERS: usize = 2000;
-/// Go's error for a server that does not speak TLS.
-const NOT_TLS: &str = "http: server gave HTTP response to HTTPS client";
+
+/// A request that got no response, as Go's client reports it.
+#[derive(Debug, thiserror::Error)]
+#[error("Get {url:?}: {cause}")]
+pub(crate) struct GetError {
+    url: String,
+    cause: HttpError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum HttpError {
+    #[error("dial tcp {address}: connect: {}", words(cause))]
+    Connect { address: String, cause: std::io::Error },
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout,
+    #[error("http: server gave HTTP response to HTTPS client")]
+    NotTls,
+    #[error("failed to parse Location header {location:?}: {cause}")]
+    InvalidLocation { location: String, cause: http::uri::InvalidUri },
+    #[error("unsupported protocol scheme {0:?}")]
+    UnsupportedScheme(String),
+    #[error("stopped after {MAX_REQUESTS} redirects")]
+    TooManyRedirects,
+    #[error(transparent)]
+    ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    TlsConfig(#[from] rustls::Error),
+    #[error(transparent)]
+    TlsHandshake(std::io::Error),
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Protocol(#[from] hyper::Error),
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTarget {
@@ -86,7 +118,7 @@ impl HttpTarget {
     }
 
     /// The request that a `Location` header leads to; `None` if that is on another host.
-    fn redirected(&self, location: &str) -> Result<Option<Self>, String> {
+    fn redirected(&self, location: &str) -> Result<Option<Self>, HttpError> {
         let mut location = escape(location);
         if location.starts_with("//") {
             location = format!("{}:{location}", self.scheme());
@@ -94,16 +126,14 @@ impl HttpTarget {
         if !location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':')) {
             return Ok(Some(Self { path: resolve(&self.path, &location), ..self.clone() }));
         }
-        let uri: Uri = location
-            .parse()
-            .map_err(|error| format!("failed to parse Location header {location:?}: {error}"))?;
+        let uri: Uri = location.parse().map_err(|cause| HttpError::InvalidLocation { location, cause })?;
         if uri.host().map(|host| host.trim_matches(['[', ']'])) != Some(self.host.as_str()) {
             return Ok(None);
         }
         let (tls, default_port) = match uri.scheme_str().unwrap_or_default() {
             "http" => (false, 80),
             "https" => (true, 443),
-            other => return Err(format!("unsupported protocol scheme {other:?}")),
+            other => return Err(HttpError::UnsupportedScheme(other.to_owned())),
         };
         let path = absolute(uri.path_and_query().map_or("", |path| path.as_str()));
         let mut next = Self { tls, port: uri.port_u16().unwrap_or(default_port), path, ..self.clone() };
@@ -193,17 +223,17 @@ pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
         Ok(Response { status, .. }) => {
             Outcome::Failure(format!("HTTP probe failed with statuscode: {status}"))
         }
-        Err(words) => Outcome::Failure(words),
+        Err(error) => Outcome::Failure(error.to_string()),
     }
 }
 
 /// Sends a hook's request; any status counts as success. As upstream, an HTTPS request to a plain HTTP server is repeated
 /// without TLS and without its `Authorization` header. Returns the note about that for an event.
-pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option<String>, String> {
+pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option<String>, GetError> {
     let began = Instant::now();
     let error = match get(target, limit).await {
         Ok(_) => return Ok(None),
-        Err(error) if target.tls && error.ends_with(NOT_TLS) => error,
+        Err(error) if target.tls && matches!(error.cause, HttpError::NotTls) => error,
         Err(error) => return Err(error),
     };
     let mut plain = HttpTarget { tls: false, ..target.clone() };
@@ -215,17 +245,17 @@ pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<Option
     )))
 }
 
-async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, String> {
+async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, GetError> {
     let mut target = target.clone();
     let response = follow(&mut target, Instant::now() + limit).await;
-    response.map_err(|reason| format!("Get {:?}: {reason}", target.url()))
+    response.map_err(|cause| GetError { url: target.url(), cause })
 }
 
 /// Follows redirects, leaving the last request in `target`.
-async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, String> {
+async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, HttpError> {
     for _ in 0..MAX_REQUESTS {
-        let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-        let (response, driver) = timeout_at(deadline, send(target)).await.map_err(|_| late)??;
+        let (response, driver) =
+            timeout_at(deadline, send(target)).await.map_err(|_| HttpError::Timeout)??;
         let response = read_response(response, driver, deadline).await;
         let location =
             response.location.as_deref().filter(|_| matches!(response.status, 301..=303 | 307 | 308));
@@ -234,28 +264,26 @@ async fn follow(target: &mut HttpTarget, deadline: Instant) -> Result<Response, 
             None => return Ok(response),
         }
     }
-    Err(format!("stopped after {MAX_REQUESTS} redirects"))
+    Err(HttpError::TooManyRedirects)
 }
 
-async fn send(target: &HttpTarget) -> Result<(http::Response<Incoming>, Driver), String> {
+async fn send(target: &HttpTarget) -> Result<(http::Response<Incoming>, Driver), HttpError> {
     let address = join(&target.host, target.port);
-    let stream = TcpStream::connect(&address)
-        .await
-        .map_err(|error| format!("dial tcp {address}: connect: {}", words(&error)))?;
+    let stream = TcpStream::connect(&address).await.map_err(|cause| HttpError::Connect { address, cause })?;
     if !target.tls {
         return send_http1(Box::new(stream), target).await;
     }
-    let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let mut config = super::tls::unauthenticated_config().map_err(|error| error.to_string())?;
+    let name = ServerName::try_from(target.host.clone())?;
+    let mut config = super::tls::unauthenticated_config()?;
     // Some servers, such as those that also serve gRPC, speak only HTTP/2 or refuse a client without ALPN.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-                NOT_TLS.to_owned()
+                HttpError::NotTls
             }
-            _ => error.to_string(),
+            _ => HttpError::TlsHandshake(error),
         }
     })?;
     if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
@@ -280,7 +308,7 @@ impl HttpTarget {
 async fn send_http1(
     stream: Stream,
     target: &HttpTarget,
-) -> Result<(http::Response<Incoming>, Driver), String> {
+) -> Result<(http::Response<Incoming>, Driver), HttpError> {
     let mut builder = http1::Builder::new();
     // As Go's client does. Health endpoints are often written by hand, and tested only against that.
     builder
@@ -290,23 +318,21 @@ async fn send_http1(
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true);
     let ClientConnection { mut sender, driver } =
-        http_connection::handshake(Box::new(WriteFirst::new(stream)), builder)
-            .await
-            .map_err(|error| error.to_string())?;
+        http_connection::handshake(Box::new(WriteFirst::new(stream)), builder).await?;
     let (request, host) = target.request();
     let request = request.uri(&target.path).header("Host", host).body(Empty::<Bytes>::new());
-    let response = sender.send_request(request.map_err(|error| error.to_string())?);
+    let response = sender.send_request(request?);
     await_headers(response.boxed(), into_driver(driver)).await
 }
 
 async fn send_http2(
     stream: Stream,
     target: &HttpTarget,
-) -> Result<(http::Response<Incoming>, Driver), String> {
-    let (mut sender, driver) = http2_handshake(stream).await.map_err(|error| error.to_string())?;
+) -> Result<(http::Response<Incoming>, Driver), HttpError> {
+    let (mut sender, driver) = http2_handshake(stream).await?;
     let (request, host) = target.request();
     let request = request.uri(format!("https://{host}{}", target.path)).body(Full::default());
-    let response = sender.send_request(request.map_err(|error| error.to_string())?);
+    let response = sender.send_request(request?);
     await_headers(response.boxed(), driver).await
 }
 
@@ -329,9 +355,9 @@ fn into_driver(connection: impl Future<Output = hyper::Result<()>> + Send + 'sta
 async fn await_headers(
     response: BoxFuture<'_, hyper::Result<http::Response<Incoming>>>,
     mut driver: Driver,
-) -> Result<(http::Response<Incoming>, Driver), String> {
+) -> Result<(http::Response<Incoming>, Driver), HttpError> {
     let response = tokio::select! {
-        response = response => response.map_err(|error| error.to_string())?,
+        response = response => response?,
         never = &mut driver => match never {},
     };
     Ok((response, driver))

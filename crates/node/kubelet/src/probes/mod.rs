@@ -12,6 +12,7 @@ mod write_first;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cri::messages::ExecSyncRequest;
 use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -61,21 +62,21 @@ pub(crate) async fn probe(
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {
             Ok(port) => http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), limit).await,
-            Err(words) => Outcome::Unknown(words),
+            Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     if let Some(socket) = &spec.tcp_socket {
         let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.pod_ip);
         return match port_number(container, &socket.port) {
             Ok(port) => tcp(host, port, limit).await,
-            Err(words) => Outcome::Unknown(words),
+            Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     if let Some(found) = &spec.grpc {
         let service = found.service.as_deref().unwrap_or_default();
         return match port_number(container, &IntOrString::Int(found.port)) {
             Ok(port) => grpc::grpc(&target.pod_ip, port, service, limit).await,
-            Err(words) => Outcome::Unknown(words),
+            Err(error) => Outcome::Unknown(error.to_string()),
         };
     }
     Outcome::Failure("missing probe handler".to_owned())
@@ -121,19 +122,19 @@ pub(crate) fn words(error: &std::io::Error) -> String {
 }
 
 /// A port given by number or by its name in the container's spec.
-pub(crate) fn port_number(container: &Container, port: &IntOrString) -> Result<u16, String> {
+pub(crate) fn port_number(container: &Container, port: &IntOrString) -> anyhow::Result<u16> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
             let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
             match named {
                 Some(port) => port.container_port,
-                None => name.parse().map_err(|_| format!("port {name:?} not found"))?,
+                None => name.parse().map_err(|_| anyhow!("port {name:?} not found"))?,
             }
         }
     };
     u16::try_from(number)
         .ok()
         .filter(|port| *port > 0)
-        .ok_or_else(|| format!("invalid port number: {number}"))
+        .ok_or_else(|| anyhow!("invalid port number: {number}"))
 }

@@ -3,6 +3,7 @@
 //! Skiff's own network does not use the CNI bandwidth plugin. containerd gives that a burst of 512 MiB, so a limit would take
 //! minutes to apply, and every pod would pay for running it.
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use api_client::events::EventType;
 use api_machinery::quantity::Quantity;
 use host::process::{Command, LinuxRunner, Runner};
@@ -25,26 +26,25 @@ impl RuntimeManager {
         }
     }
 
-    async fn try_limit_bandwidth(&self, pod: &Pod, sandbox: &str) -> Result<(), String> {
+    async fn try_limit_bandwidth(&self, pod: &Pod, sandbox: &str) -> anyhow::Result<()> {
         let ingress = rate(pod, INGRESS)?;
         let egress = rate(pod, EGRESS)?;
         if ingress.is_none() && egress.is_none() {
             return Ok(());
         }
         if is_host_network(pod) {
-            return Err("the pod uses the host's network".to_owned());
+            bail!("the pod uses the host's network");
         }
         if !self.own_containerd {
             // The runtime passes the annotations to the administrator's CNI plugins.
-            let info = self.runtime.status(true).await.map_err(|error| error.to_string())?.info;
+            let info = self.runtime.status(true).await?.info;
             let has_plugin = info.get("cniconfig").is_some_and(|config| config.contains("\"bandwidth\""));
-            return has_plugin
-                .then_some(())
-                .ok_or_else(|| "the runtime reports no CNI bandwidth plugin".to_owned());
+            ensure!(has_plugin, "the runtime reports no CNI bandwidth plugin");
+            return Ok(());
         }
-        let info = self.runtime.sandbox_info(sandbox).await.map_err(|error| error.to_string())?;
+        let info = self.runtime.sandbox_info(sandbox).await?;
         let (host_interface, namespace) =
-            info.get("info").and_then(|info| veth_pair(info)).ok_or("the pod has no veth pair")?;
+            info.get("info").and_then(|info| veth_pair(info)).context("the pod has no veth pair")?;
         if let Some(rate) = ingress {
             shape(Command::new("tc"), &host_interface, rate).await?;
         }
@@ -61,11 +61,11 @@ impl RuntimeManager {
 }
 
 /// Bits per second.
-fn rate(pod: &Pod, key: &str) -> Result<Option<i64>, String> {
+fn rate(pod: &Pod, key: &str) -> anyhow::Result<Option<i64>> {
     let Some(text) = pod.metadata.annotations.as_ref().and_then(|all| all.get(key)) else { return Ok(None) };
     match Quantity::parse(text).map(Quantity::units) {
         Ok(rate @ 1000..=1_000_000_000_000_000) => Ok(Some(rate)),
-        _ => Err(format!("{key} must be a quantity between 1k and 1P")),
+        _ => Err(anyhow!("{key} must be a quantity between 1k and 1P")),
     }
 }
 
@@ -77,10 +77,11 @@ fn veth_pair(info: &str) -> Option<(String, String)> {
     Some((host.clone(), interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned()))
 }
 
-async fn shape(tc: Command, interface: &str, rate: i64) -> Result<(), String> {
+async fn shape(tc: Command, interface: &str, rate: i64) -> anyhow::Result<()> {
     // 100 ms of traffic. The bucket must hold a jumbo frame, and the queue two segmentation offload batches.
     let burst = (rate / 80).clamp(16 << 10, 1 << 30);
     let bucket = format!("root tbf rate {rate}bit burst {burst} limit {}", burst.max(128 << 10));
     let command = tc.args(["qdisc", "replace", "dev", interface]).args(bucket.split(' '));
-    LinuxRunner.run(&command).await.map(drop).map_err(|error| error.to_string())
+    LinuxRunner.run(&command).await?;
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cri::messages::ExecSyncRequest;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 
@@ -12,14 +13,14 @@ use crate::runtime::Runtime;
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
 pub(crate) struct HookError {
-    cause: String,
+    cause: anyhow::Error,
     /// What an exec hook printed.
     output: String,
 }
 
 impl HookError {
-    fn without_output(cause: String) -> Self {
-        Self { cause, output: String::new() }
+    fn without_output(cause: impl Into<anyhow::Error>) -> Self {
+        Self { cause: cause.into(), output: String::new() }
     }
 
     /// Upstream's message for the container's status.
@@ -52,14 +53,13 @@ pub(crate) async fn run(
         let cmd = exec.command.clone().unwrap_or_default();
         let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
         let request = ExecSyncRequest { container_id: container_id.to_owned(), cmd: cmd.clone(), timeout };
-        let response =
-            runtime.exec(request).await.map_err(|error| HookError::without_output(error.to_string()))?;
+        let response = runtime.exec(request).await.map_err(HookError::without_output)?;
         if response.exit_code == 0 {
             return Ok(None);
         }
         let stderr = String::from_utf8_lossy(&response.stderr);
         return Err(HookError {
-            cause: format!("command '{}' exited with {}: {stderr}", cmd.join(" "), response.exit_code),
+            cause: anyhow!("command '{}' exited with {}: {stderr}", cmd.join(" "), response.exit_code),
             output: format!("{}{stderr}", String::from_utf8_lossy(&response.stdout)),
         });
     }

@@ -25,7 +25,7 @@ pub(crate) struct Kill {
 
 impl RuntimeManager {
     /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
-    pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> Result<(), String> {
+    pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> anyhow::Result<()> {
         let Kill { name, id, grace, again, .. } = kill;
         let begun = Instant::now();
         if !again {
@@ -36,7 +36,7 @@ impl RuntimeManager {
         let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
         let seconds = whole.max(MIN_STOP_SECONDS);
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
-        stop(self.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
+        Ok(stop(self.runtime.as_ref(), id, signal, seconds).await?)
     }
 
     /// Records the `Killing` event and runs the preStop hook.

@@ -16,6 +16,7 @@ mod start_guard;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use api_client::events::EventType;
 use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
 use k8s_openapi::api::core::v1::Pod;
@@ -45,7 +46,7 @@ use crate::{files, log_rotation};
 pub(crate) use self::env::EnvResolver;
 pub(crate) use self::kill::Kill;
 pub(crate) use self::metrics::UserNamespaceCounts;
-pub(crate) use self::resize::Resize;
+pub(crate) use self::resize::{AppliedResize, Resize, ResizedContainer};
 pub(crate) use self::start::Start;
 pub(crate) use self::start_guard::StartGuard;
 
@@ -70,10 +71,6 @@ pub(crate) struct RuntimeManager {
     pub resolv_conf: PathBuf,
     /// The kubelet runs its own containerd, with its own CNI configuration.
     pub own_containerd: bool,
-}
-
-fn text(error: cri::Error) -> String {
-    error.to_string()
 }
 
 impl RuntimeManager {
@@ -116,21 +113,22 @@ impl RuntimeManager {
         }
     }
 
-    async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> Result<(), String> {
+    async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> anyhow::Result<()> {
         if attempt > 0 {
             let note = "Pod sandbox changed, it will be killed and re-created.";
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
-        host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(|error| error.to_string())?;
+        host::files::make_dir(&self.paths.log_dir(pod), 0o755)?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);
-        check_hostname_length(&config).map_err(|error| error.to_string())?;
+        check_hostname_length(&config)?;
         isolation.apply_to_sandbox(&mut config);
-        self.add_volume_groups_to_sandbox(pod, &mut config).map_err(|error| error.to_string())?;
+        self.add_volume_groups_to_sandbox(pod, &mut config)?;
         let runtime_handler = self.classes.handler(pod).await?;
         let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
-        self.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
+        self.runtime.run_sandbox(request).await?;
+        Ok(())
     }
 
     fn add_volume_groups_to_sandbox(
@@ -155,18 +153,18 @@ impl RuntimeManager {
         Ok(())
     }
 
-    pub async fn stop_sandboxes(&self, ids: &[String]) -> Result<(), String> {
+    pub async fn stop_sandboxes(&self, ids: &[String]) -> anyhow::Result<()> {
         for id in ids {
-            self.runtime.stop_sandbox(id).await.map_err(|error| error.to_string())?;
+            self.runtime.stop_sandbox(id).await?;
         }
         Ok(())
     }
 
     /// Removes containers with their logs and termination messages, then sandboxes.
-    pub async fn collect(&self, pod: &Pod, containers: &[Found], sandboxes: &[String]) -> Result<(), String> {
-        let file = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
+    pub async fn collect(&self, pod: &Pod, containers: &[Found], sandboxes: &[String]) -> anyhow::Result<()> {
+        let file = |path: &Path, error: std::io::Error| anyhow!("{}: {error}", path.display());
         for dead in containers {
-            self.runtime.remove_container(&dead.id).await.map_err(text)?;
+            self.runtime.remove_container(&dead.id).await?;
             if !dead.log_path.is_empty() {
                 let log = Path::new(&dead.log_path);
                 log_rotation::remove(log).map_err(|error| file(log, error))?;
@@ -176,8 +174,8 @@ impl RuntimeManager {
         }
         self.paths.remove_dead_links();
         for id in sandboxes {
-            self.runtime.stop_sandbox(id).await.map_err(|error| error.to_string())?;
-            self.runtime.remove_sandbox(id).await.map_err(|error| error.to_string())?;
+            self.runtime.stop_sandbox(id).await?;
+            self.runtime.remove_sandbox(id).await?;
         }
         Ok(())
     }

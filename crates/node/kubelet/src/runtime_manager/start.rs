@@ -63,7 +63,7 @@ impl RuntimeManager {
         }
         let image = self.images.ensure(pod, &ImageRequest::of(container), &sandbox).await?;
         let isolation = self.isolation.resolve(pod, Some(container)).await;
-        let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
+        let isolation = isolation.map_err(|error| config_error(ConfigError::caused_by(error)))?;
         isolation.apply_to_sandbox(&mut sandbox);
         stop_signal::validate(container).map_err(config_error)?;
         check_user(pod, container, &image).map_err(config_error)?;
@@ -147,9 +147,9 @@ impl RuntimeManager {
         container: &Container,
         config: &mut ContainerConfig,
     ) -> Result<(), ConfigError> {
-        let names = self.dra.cdi_devices(pod, container).await.map_err(ConfigError)?;
+        let names = self.dra.cdi_devices(pod, container).await.map_err(ConfigError::caused_by)?;
         if !names.is_empty() {
-            crate::dra::cdi::check_runtime(self.runtime.as_ref()).await.map_err(ConfigError)?;
+            crate::dra::cdi::check_runtime(self.runtime.as_ref()).await.map_err(ConfigError::caused_by)?;
         }
         config.cdi_devices.extend(names.into_iter().map(|name| cri::messages::CdiDevice { name }));
         Ok(())
@@ -183,7 +183,9 @@ impl RuntimeManager {
             message: "FailedPostStartHook".to_owned(),
             again: false,
         };
-        self.kill(pod, &end, pod_ip).await.map_err(|error| Waiting::new("PostStartHookError", error))?;
+        self.kill(pod, &end, pod_ip)
+            .await
+            .map_err(|error| Waiting::new("PostStartHookError", error.to_string()))?;
         Err(Waiting::new("PostStartHookError", error.describe(pod, container, hook)))
     }
 

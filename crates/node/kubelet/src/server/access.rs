@@ -121,8 +121,8 @@ impl Authorizer {
         found.ok_or_else(nobody)
     }
 
-    async fn may(&self, user: &UserInfo, verb: &str, subresource: &str) -> Result<bool, String> {
-        let user_text = serde_json::to_string(user).map_err(|error| error.to_string())?;
+    async fn may(&self, user: &UserInfo, verb: &str, subresource: &str) -> anyhow::Result<bool> {
+        let user_text = serde_json::to_string(user)?;
         let key = format!("{verb} {subresource} {user_text}");
         if let Some(known) = self.verdicts.get(&key) {
             return Ok(known);
@@ -136,8 +136,7 @@ impl Authorizer {
             ..ResourceAttributes::default()
         }));
         let requested = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, wanted)).await;
-        let allowed =
-            requested.map_err(|_| crate::api::TIMED_OUT.to_owned())?.map_err(|error| error.to_string())?;
+        let allowed = requested.map_err(|_| crate::api::RequestError::TimedOut)??;
         self.verdicts.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)
     }

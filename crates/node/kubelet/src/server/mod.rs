@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use api_client::http_connection::{self, Body, Handler};
 use api_client::informer::Informer;
 use api_client::reload::Reloading;
@@ -65,7 +66,7 @@ pub enum ServerError {
     },
     /// The certificates or the key cannot be used.
     #[error("invalid kubelet TLS configuration: {0}")]
-    Tls(String),
+    Tls(anyhow::Error),
 }
 
 #[derive(Clone)]
@@ -119,36 +120,29 @@ pub(crate) async fn bind(
     Ok((listener, acceptor))
 }
 
-fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> Result<Reloading<TlsAcceptor>, String> {
+fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<TlsAcceptor>> {
     let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
         return acceptor(&tls, &options).map(Reloading::fixed);
     };
     Reloading::from_files([path.clone()], move || {
-        let client_ca = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let client_ca = std::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
         acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
     })
 }
 
-fn acceptor(tls: &ServerTls, options: &TlsOptions) -> Result<TlsAcceptor, String> {
-    let text = |error: rustls::Error| error.to_string();
-    let certificates = |pem: &[u8]| -> Result<Vec<_>, String> {
-        CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| error.to_string())
-    };
+fn acceptor(tls: &ServerTls, options: &TlsOptions) -> anyhow::Result<TlsAcceptor> {
+    let authorities: Vec<_> = CertificateDer::pem_slice_iter(&tls.client_ca).collect::<Result<_, _>>()?;
     let mut roots = RootCertStore::empty();
-    for authority in certificates(&tls.client_ca)? {
-        roots.add(authority).map_err(text)?;
+    for authority in authorities {
+        roots.add(authority)?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
         // A client without a certificate may have a token, or gets a 401.
         .allow_unauthenticated()
-        .build()
-        .map_err(|error| error.to_string())?;
-    let mut config = options
-        .builder()
-        .map_err(text)?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(tls.identity.clone());
+        .build()?;
+    let mut config =
+        options.builder()?.with_client_cert_verifier(verifier).with_cert_resolver(tls.identity.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
@@ -235,7 +229,7 @@ fn log(
     container: &str,
     query: &str,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let bad = |detail: String| (StatusCode::BAD_REQUEST, detail);
+    let bad = |error: anyhow::Error| (StatusCode::BAD_REQUEST, error.to_string());
     let options = LogOptions::parse(query, source.context.clock.now()).map_err(bad)?;
     let found = source.find_pod(namespace, pod);
     let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod:?} does not exist")))?;
@@ -269,12 +263,12 @@ fn subject(
     pod: &Pod,
     container: &str,
     previous: bool,
-) -> Result<(PathBuf, LogSource), String> {
+) -> anyhow::Result<(PathBuf, LogSource)> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let waiting = || {
         // The containers of a finished pod may have been removed, or never created.
         if is_terminal(pod) {
-            return format!("container {container:?} in pod {name:?} is terminated");
+            return anyhow!("container {container:?} in pod {name:?} is terminated");
         }
         let reason = waiting_reason(pod, container).unwrap_or_else(|| "ContainerCreating".to_owned());
         let detail = match reason.as_str() {
@@ -282,7 +276,7 @@ fn subject(
             "ImagePullBackOff" => "trying and failing to pull image",
             other => other,
         };
-        format!("container {container:?} in pod {name:?} is waiting to start: {detail}")
+        anyhow!("container {container:?} in pod {name:?} is waiting to start: {detail}")
     };
     let observed = source.workers.observed(pod).ok_or_else(waiting)?;
     let seen = observed.borrow().clone();
@@ -294,12 +288,12 @@ fn subject(
     let found = match wanted {
         Some(found) => found,
         None if previous => {
-            return Err(format!("previous terminated container {container:?} in pod {name:?} not found"));
+            bail!("previous terminated container {container:?} in pod {name:?} not found");
         }
         None => return Err(waiting()),
     };
     if found.log_path.is_empty() {
-        return Err(format!("failed to get log path for container {container:?} in pod {name:?}"));
+        bail!("failed to get log path for container {container:?} in pod {name:?}");
     }
     Ok((PathBuf::from(&found.log_path), LogSource { id: found.id.clone(), observed }))
 }

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 
 use api_client::http_connection::{self, ClientConnection};
@@ -236,16 +237,16 @@ fn has_tty(pod: &Pod, container: &str) -> bool {
 }
 
 /// Parses the runtime's URL. That of cri-dockerd has no scheme, and by default the address of all interfaces.
-fn streaming_url(text: &str) -> Result<Uri, String> {
-    let (scheme, rest) = text.split_once("//").ok_or("it has no host")?;
+fn streaming_url(text: &str) -> anyhow::Result<Uri> {
+    let (scheme, rest) = text.split_once("//").context("it has no host")?;
     let scheme = match scheme {
         "" | "http:" => "http",
         "https:" => "https",
-        _ => return Err("the scheme must be http or https".to_owned()),
+        _ => bail!("the scheme must be http or https"),
     };
     let port = ["[::]:", "0.0.0.0:", ":"].into_iter().find_map(|any| rest.strip_prefix(any));
     let (host, rest) = port.map_or(("", rest), |port| ("127.0.0.1:", port));
-    format!("{scheme}://{host}{rest}").parse().map_err(|error: http::uri::InvalidUri| error.to_string())
+    Ok(format!("{scheme}://{host}{rest}").parse()?)
 }
 
 /// As upstream, the certificate is not verified: runtimes sign their own, and the address came from the CRI socket.
@@ -260,7 +261,7 @@ async fn connect(
     if !tls {
         return Ok(Box::new(stream));
     }
-    let config = api_client::connect::any_certificate().map_err(|error| error.to_string())?;
+    let config = api_client::connect::any_certificate()?;
     let name = ServerName::try_from(host.to_owned())?;
     Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
 }
@@ -270,7 +271,7 @@ async fn dial(
     url: &Uri,
     request: Request<Incoming>,
 ) -> Result<(Response<Body>, Option<Upgraded>), Box<dyn std::error::Error + Send + Sync>> {
-    let authority = url.authority().ok_or("the streaming URL has no host")?;
+    let authority = url.authority().context("the streaming URL has no host")?;
     let stream = connect(authority, url.scheme_str() == Some("https")).await?;
     let ClientConnection { mut sender, driver } =
         http_connection::handshake(stream, http1::Builder::new()).await?;

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::api::{delete_pod, request};
+use crate::api::{RequestError, delete_pod, request};
 use crate::config::Config;
 use crate::pod::{is_mirror, namespace, uid};
 
@@ -167,7 +167,7 @@ pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -
 pub(crate) struct MirrorPodWriter {
     client: Client,
     node_name: String,
-    tasks: JoinSet<(ObjectKey, Result<(), String>)>,
+    tasks: JoinSet<(ObjectKey, Result<(), RequestError>)>,
     busy: BTreeSet<ObjectKey>,
     /// The consecutive failures of each name, and its earliest next write.
     held: BTreeMap<ObjectKey, (u32, Instant)>,
@@ -222,14 +222,14 @@ impl MirrorPodWriter {
         }
     }
 
-    fn ended(&mut self, key: ObjectKey, response: Result<(), String>) {
+    fn ended(&mut self, key: ObjectKey, response: Result<(), RequestError>) {
         self.busy.remove(&key);
         match response {
             Ok(()) => {
                 self.held.insert(key, (0, Instant::now() + REWRITE_DELAY));
             }
             Err(error) => {
-                tracing::warn!(pod = %key, error, "failed to write the mirror pod; retrying");
+                tracing::warn!(pod = %key, error = error.to_string(), "failed to write the mirror pod; retrying");
                 let times = self.held.get(&key).map_or(0, |(times, _)| *times);
                 let delay = WRITE_BACKOFF.delay(times);
                 self.held.insert(key, (times + 1, Instant::now() + delay));

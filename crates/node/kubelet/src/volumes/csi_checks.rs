@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use anyhow::bail;
 use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
@@ -14,7 +15,12 @@ impl VolumeManager {
     /// Checks a volume that `driver` has published at `target`.
     pub(super) async fn check_csi_volume(&self, pod: &Pod, volume: &Volume, driver: &str, target: &Path) {
         if let Err(error) = self.republish_and_expand(pod, volume, driver, target).await {
-            tracing::warn!(error, pod = full_name(pod), volume = volume.name, "failed to check a CSI volume");
+            tracing::warn!(
+                error = error.to_string(),
+                pod = full_name(pod),
+                volume = volume.name,
+                "failed to check a CSI volume"
+            );
         }
     }
 
@@ -31,7 +37,7 @@ impl VolumeManager {
         volume: &Volume,
         driver: &str,
         target: &Path,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let republish = self.csi.requires_republish(driver).await?;
         if let Some(wanted) = csi::of_pod(pod, volume) {
             if republish {
@@ -50,7 +56,7 @@ impl VolumeManager {
         let found = self.bound_volume(&claim).await?;
         let wanted = csi::of_volume(&found, &claim, pvc::is_read_only(volume));
         let Some(wanted) = wanted.filter(|wanted| self.csi.is_published_at(pod, wanted, target)) else {
-            return Err(format!("PVC {name} is no longer bound to the volume that is mounted"));
+            bail!("PVC {name} is no longer bound to the volume that is mounted");
         };
         self.csi.expand(pod, &wanted, &claim, target).await;
         if republish {

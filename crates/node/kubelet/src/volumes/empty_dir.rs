@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use anyhow::{Context as _, bail};
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 
@@ -25,7 +26,7 @@ impl VolumeManager {
         pod: &Pod,
         source: &EmptyDirVolumeSource,
         path: &Path,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let positive = |bytes: i64| u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
         let limit =
             source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok()).map(Quantity::units);
@@ -40,12 +41,12 @@ impl VolumeManager {
                 let size = limit.and_then(positive).map_or(size, |limit| limit.min(size));
                 (Medium::HugePages { page_size, size }, 0o777)
             }
-            other => return Err(format!("unknown storage medium {other:?}")),
+            other => bail!("unknown storage medium {other:?}"),
         };
         let mode = source.mode.map_or(Some(default_mode), |mode| u32::try_from(mode).ok());
-        let mode = mode.filter(|mode| *mode <= 0o1777).ok_or("mode must be between 0 and 01777")?;
-        if self.create_directory(path, medium).map_err(|error| error.to_string())? {
-            volume_ownership::set_root(pod, path, mode).map_err(|error| error.to_string())?;
+        let mode = mode.filter(|mode| *mode <= 0o1777).context("mode must be between 0 and 01777")?;
+        if self.create_directory(path, medium)? {
+            volume_ownership::set_root(pod, path, mode)?;
         }
         Ok(())
     }

@@ -66,12 +66,12 @@ impl VolumeManager {
     }
 
     /// Removes the snapshot views of a pod's image volumes, which must be unmounted.
-    pub(super) async fn release_images(&self, uid: &str) -> Result<(), String> {
+    pub(super) async fn release_images(&self, uid: &str) -> anyhow::Result<()> {
         let parent = self.paths.pod_dir(uid).join("volumes/kubernetes.io~image");
-        for path in files::list(&parent).map_err(|error| error.to_string())? {
+        for path in files::list(&parent)? {
             let volume = path.file_name().unwrap_or_default();
             let key = key(uid, &volume.to_string_lossy());
-            self.runtime.remove_view(&key).await.map_err(|error| error.to_string())?;
+            self.runtime.remove_view(&key).await?;
         }
         Ok(())
     }

@@ -151,9 +151,9 @@ impl VolumeManager {
     /// The periodic check of a volume that is set up at `target`. A failure never keeps containers from starting.
     pub(super) async fn check_local_volume(&self, pod: &Pod, volume: &Volume, target: &Path) {
         let Some(claim_name) = pvc::claim_name(pod, volume) else { return };
-        let failed = |error: String| {
+        let failed = |error: anyhow::Error| {
             tracing::warn!(
-                error,
+                error = error.to_string(),
                 pod = full_name(pod),
                 volume = volume.name,
                 "failed to check a local volume"

@@ -21,6 +21,7 @@ mod projected;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use api_client::Context;
 use host::mount::Mounts;
 use jiff::Timestamp;
@@ -49,27 +50,27 @@ pub(crate) use pvc::claim_name;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
-    SetUp { volume: String, reason: String },
+    SetUp { volume: String, reason: anyhow::Error },
     /// Staging a CSI volume failed, or mounting a local device.
     #[error("MountVolume.MountDevice failed for volume {volume:?} : {reason}")]
-    MountDevice { volume: String, reason: String },
+    MountDevice { volume: String, reason: anyhow::Error },
     #[error("MountVolume.NodeAffinity check failed for volume {volume:?} : {reason}")]
-    NodeAffinity { volume: String, reason: String },
+    NodeAffinity { volume: String, reason: anyhow::Error },
     /// Its PVC or PersistentVolume could not be resolved.
     #[error(
         "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], failed to process \
          volumes=[{volume}]: {reason}"
     )]
-    Unprocessed { volume: String, reason: String },
+    Unprocessed { volume: String, reason: anyhow::Error },
 }
 
 impl VolumeError {
     fn set_up(volume: &str, reason: impl std::fmt::Display) -> Self {
-        Self::SetUp { volume: volume.to_owned(), reason: format!("{reason:#}") }
+        Self::SetUp { volume: volume.to_owned(), reason: anyhow!("{reason:#}") }
     }
 
     fn mount_device(volume: &str, reason: impl std::fmt::Display) -> Self {
-        Self::MountDevice { volume: volume.to_owned(), reason: format!("{reason:#}") }
+        Self::MountDevice { volume: volume.to_owned(), reason: anyhow!("{reason:#}") }
     }
 }
 
@@ -215,13 +216,13 @@ impl VolumeManager {
         SetUpResult { volume, was_mounted, prepared }
     }
 
-    fn is_mount_point(&self, path: &Path) -> Result<bool, String> {
-        Ok(self.mounts.under(path).map_err(|error| error.to_string())?.iter().any(|at| at == path))
+    fn is_mount_point(&self, path: &Path) -> std::io::Result<bool> {
+        Ok(self.mounts.under(path)?.iter().any(|at| at == path))
     }
 
     /// Whether this process has set the volume up, or finds it mounted by a set-up that completed. Not every CSI driver
     /// publishes with a mount.
-    fn is_mounted(&self, pod: &Pod, volume: &Volume, path: &Path) -> Result<bool, String> {
+    fn is_mounted(&self, pod: &Pod, volume: &Volume, path: &Path) -> std::io::Result<bool> {
         Ok(self.states.is_mounted(uid(pod), &volume.name)
             || (self.is_mount_point(path)? && !self.csi.is_incomplete_at(path)))
     }
@@ -231,13 +232,12 @@ impl VolumeManager {
         pod: &Pod,
         pod_ips: &[String],
         volume: &Volume,
-    ) -> Result<Option<Timestamp>, String> {
+    ) -> anyhow::Result<Option<Timestamp>> {
         let path = volume_path(&self.paths.pod_dir(uid(pod)), volume);
         if let Some(source) = &volume.host_path {
             // Only once, as upstream: a refresh must not create what an administrator has removed or unmounted.
             if !self.states.is_mounted(uid(pod), &volume.name) {
-                host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())
-                    .map_err(|error| error.to_string())?;
+                host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())?;
             }
             return Ok(None);
         }
@@ -247,7 +247,7 @@ impl VolumeManager {
         }
         if let Some(wanted) = csi::of_pod(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
-                self.csi.publish(pod, &wanted).await.map_err(|error| error.to_string())?;
+                self.csi.publish(pod, &wanted).await?;
             }
             return Ok(None);
         }
@@ -259,10 +259,9 @@ impl VolumeManager {
             self.set_up_empty_dir(pod, source, &path)?;
             return Ok(None);
         }
-        let gathered =
-            self.projector.gather(pod, pod_ips, volume).await.map_err(|error| error.to_string())?;
+        let gathered = self.projector.gather(pod, pod_ips, volume).await?;
         let Some((files, refresh)) = gathered else { return Err(unsupported(volume)) };
-        self.write_files(pod, volume, &path, files).map_err(|error| error.to_string())?;
+        self.write_files(pod, volume, &path, files)?;
         Ok(refresh)
     }
 
@@ -287,14 +286,14 @@ impl VolumeManager {
     }
 
     /// Unmounts and removes the pod's volumes. Its containers must have stopped.
-    pub async fn teardown(&self, uid: &str) -> Result<(), String> {
+    pub async fn teardown(&self, uid: &str) -> anyhow::Result<()> {
         let started = Instant::now();
         let result = self.unmount_all(uid).await;
         self.states.torn_down(uid, started, result.is_ok());
         result
     }
 
-    async fn unmount_all(&self, uid: &str) -> Result<(), String> {
+    async fn unmount_all(&self, uid: &str) -> anyhow::Result<()> {
         let directory = self.paths.pod_dir(uid);
         let _no_set_up_in_progress = self.set_ups.lock(uid.to_owned()).await;
         let _no_mount_in_progress = self.device_mounts.lock(uid.to_owned()).await;
@@ -304,12 +303,12 @@ impl VolumeManager {
         self.unmount_under(directory.clone()).await?;
         self.release_images(uid).await?;
         for part in ["volumes", "volumeDevices", "volume-subpaths"] {
-            host::remove::remove_tree(&directory.join(part)).map_err(|error| error.to_string())?;
+            host::remove::remove_tree(&directory.join(part))?;
         }
         Ok(())
     }
 
-    async fn unmount_under(&self, directory: PathBuf) -> Result<(), String> {
+    async fn unmount_under(&self, directory: PathBuf) -> std::io::Result<()> {
         if !directory.exists() {
             return Ok(());
         }
@@ -325,15 +324,14 @@ impl VolumeManager {
 
 /// Runs work that blocks for as long as a volume's server is down. The kubelet's shutdown does not wait for it. There is no
 /// timeout, so that each operation of a pod holds at most one thread.
-async fn blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Result<(), String> {
-    let result = small_code::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
-    result.map_err(|error| error.to_string())
+async fn blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> std::io::Result<()> {
+    small_code::spawn_blocking(work).await?
 }
 
-fn unsupported(volume: &Volume) -> String {
+fn unsupported(volume: &Volume) -> anyhow::Error {
     let fields = serde_json::json!(volume);
     let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));
-    format!(
+    anyhow!(
         "volume type {:?} is not supported; use configMap, csi, downwardAPI, emptyDir, ephemeral, hostPath, image, nfs, \
          persistentVolumeClaim, projected or secret",
         kind.map_or("", String::as_str)

@@ -86,7 +86,7 @@ impl VolumeManager {
         // Written in place: containers that have it mounted hold on to the file, not to its name.
         std::fs::write(&path, text)
             .map_err(|error| ConfigError::new(format!("{}: {error}", path.display())))?;
-        host::files::set_mode(&path, 0o644).map_err(|error| ConfigError::new(error.to_string()))?;
+        host::files::set_mode(&path, 0o644).map_err(ConfigError::caused_by)?;
         Ok(path)
     }
 
@@ -192,7 +192,7 @@ impl VolumeManager {
             let is_in_storage_dir = path.parent() == Some(self.paths.storage_dir().as_path());
             return Ok(is_in_storage_dir || self.paths.is_node_path_volume(path));
         }
-        let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
+        let table = host::mount::table().map_err(ConfigError::caused_by)?;
         let mount = table.into_iter().rfind(|mount| mount.at == path);
         let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
         Ok(has("seclabel") && has("rw") && !pvc::is_read_only(volume))

@@ -7,6 +7,7 @@ use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume};
 use pod_rules::volumes::annotation;
@@ -37,11 +38,11 @@ fn mount_command(
     options: &[String],
     read_only: bool,
     at: &Path,
-) -> Result<Command, String> {
+) -> anyhow::Result<Command> {
     let NFSVolumeSource { server, path, .. } = source;
     // A pod's author must not be able to pass options to the program.
     if server.starts_with('-') || server.contains(|letter: char| letter.is_whitespace() || letter == ',') {
-        return Err(format!("nfs server {server:?} is not a host name or an IP address"));
+        bail!("nfs server {server:?} is not a host name or an IP address");
     }
     let export = if server.parse::<Ipv6Addr>().is_ok() {
         format!("[{server}]:{path}")
@@ -70,19 +71,19 @@ impl VolumeManager {
         options: &[String],
         read_only: bool,
         at: &Path,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if self.is_mount_point(at)? {
             return Ok(());
         }
         let command = mount_command(source, options, read_only, at)?;
-        host::files::make_dir_if_missing(at, 0o750).map_err(|error| error.to_string())?;
+        host::files::make_dir_if_missing(at, 0o750)?;
         match LinuxRunner.run(&command).await {
             Err(ProcessError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-                Err("mount.nfs is not installed on the node: install nfs-common or nfs-utils".to_owned())
+                Err(anyhow!("mount.nfs is not installed on the node: install nfs-common or nfs-utils"))
             }
-            Err(error) => Err(format!("mount failed: {error}")),
+            Err(error) => Err(anyhow!("mount failed: {error}")),
             // Otherwise the pod would write to the node's disk, and lose that when it is deleted.
-            Ok(_) if !self.is_mount_point(at)? => Err("mount.nfs succeeded but mounted nothing".to_owned()),
+            Ok(_) if !self.is_mount_point(at)? => Err(anyhow!("mount.nfs succeeded but mounted nothing")),
             Ok(_) => Ok(()),
         }
     }
@@ -109,7 +110,10 @@ mod tests {
             "[fd00::1]:/a b|/at|-o|vers=4.1,rw,bg,fg,ro"
         );
         for server in ["-oremount", "a,b", "a b"] {
-            assert!(arguments(server, &[], false).unwrap_err().contains("is not a host name"), "{server}");
+            assert!(
+                arguments(server, &[], false).unwrap_err().to_string().contains("is not a host name"),
+                "{server}"
+            );
         }
     }
 }

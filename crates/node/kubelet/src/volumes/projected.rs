@@ -129,7 +129,7 @@ impl Source<'_> {
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
         let Projector { certificates, context, node_name, .. } = self.projector;
         let issued = certificates.get(context, node_name, self.pod, wanted).await;
-        let issued = issued.map_err(ConfigError::new)?;
+        let issued = issued.map_err(ConfigError::caused_by)?;
         let access = access.of_credential(self.pod, wanted.user);
         let both = format!("{}{}", issued.key, issued.chain);
         let wanted = [
@@ -168,7 +168,7 @@ impl Source<'_> {
             let audience = found.audience.as_deref().unwrap_or_default();
             let wanted = TokenSpec { audience, lifetime: found.expiration_seconds, ..TokenSpec::default() };
             let token = self.projector.tokens.get(&self.projector.context, self.pod, wanted).await;
-            let token = token.map_err(ConfigError::new)?;
+            let token = token.map_err(ConfigError::caused_by)?;
             return Ok((
                 payload::credential_file(
                     &found.path,

@@ -7,6 +7,7 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use api_client::Api;
 use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{
@@ -90,15 +91,13 @@ fn plugin_name(driver: Option<&str>, is_nfs: bool) -> String {
 }
 
 /// Upstream's message if a container uses a volume in the other mode.
-fn check_volume_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), String> {
+fn check_volume_mode(pod: &Pod, volume: &str, block: bool) -> anyhow::Result<()> {
     for container in all_containers(pod) {
         if block && container.volume_mounts.iter().flatten().any(|mount| mount.name == volume) {
-            return Err(mounted_block_volume(volume));
+            bail!(mounted_block_volume(volume));
         }
         if !block && container.volume_devices.iter().flatten().any(|device| device.name == volume) {
-            return Err(format!(
-                "volume {volume} has volumeMode Filesystem, but is specified in volumeDevices"
-            ));
+            bail!("volume {volume} has volumeMode Filesystem, but is specified in volumeDevices");
         }
     }
     Ok(())
@@ -136,7 +135,7 @@ impl VolumeManager {
         }
         let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };
         let (claim, persistent) = self.usable_claim(pod, volume, &claim_name).await.map_err(|reason| {
-            unprocessed(format!("error processing PVC {}/{claim_name}: {reason}", namespace(pod)))
+            unprocessed(anyhow!("error processing PVC {}/{claim_name}: {reason}", namespace(pod)))
         })?;
         let bound = BoundVolume { volume, claim, persistent };
         check_volume_mode(pod, &volume.name, bound.is_block()).map_err(unprocessed)?;
@@ -162,11 +161,12 @@ impl VolumeManager {
         }
         let failed = |reason| VolumeError::NodeAffinity { volume: bound.name().to_owned(), reason };
         let nodes = Api::<Node>::all(self.context.client.clone());
-        let node = request(nodes.get(&self.projector.node_name)).await.map_err(failed)?;
+        let node =
+            request(nodes.get(&self.projector.node_name)).await.map_err(|error| failed(error.into()))?;
         if volumes::reaches(&node, &bound.persistent) {
             return Ok(());
         }
-        Err(failed("no matching NodeSelectorTerms".to_owned()))
+        Err(failed(anyhow!("no matching NodeSelectorTerms")))
     }
 
     /// Records that the pod has the volume, unless that is ReadWriteOncePod and another pod has it.
@@ -183,7 +183,7 @@ impl VolumeManager {
 
     /// Returns the directory or the device that containers get.
     async fn set_up_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<PathBuf, VolumeError> {
-        let failed = |reason: String| VolumeError::set_up(bound.name(), reason);
+        let failed = |reason| VolumeError::SetUp { volume: bound.name().to_owned(), reason };
         let read_only = is_read_only(bound.volume);
         if let Some(wanted) = csi::of_volume(&bound.persistent, &bound.claim, read_only) {
             let target = self.csi.publish(pod, &wanted).await.map_err(|error| match error {
@@ -208,9 +208,9 @@ impl VolumeManager {
             self.check_mount_options(pod, bound.name(), &options).map_err(failed)?;
             self.host_directory(pod, &bound.persistent, source).map_err(failed)
         } else {
-            Err(failed(
-                "this PersistentVolume type is not supported; use csi, hostPath, local or nfs".to_owned(),
-            ))
+            Err(failed(anyhow!(
+                "this PersistentVolume type is not supported; use csi, hostPath, local or nfs"
+            )))
         }
     }
 
@@ -224,9 +224,11 @@ impl VolumeManager {
         Err(ConfigError::new(format!("path {} of volume {:?} does not exist", target.display(), volume.name)))
     }
 
-    pub(super) async fn read_claim(&self, pod: &Pod, name: &str) -> Result<PersistentVolumeClaim, String> {
+    pub(super) async fn read_claim(&self, pod: &Pod, name: &str) -> anyhow::Result<PersistentVolumeClaim> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.context.client.clone(), namespace(pod));
-        request(claims.get(name)).await.map_err(|why| format!("failed to fetch PVC from API server: {why}"))
+        request(claims.get(name))
+            .await
+            .map_err(|error| anyhow!("failed to fetch PVC from API server: {error}"))
     }
 
     /// A PVC that the pod may start to use, and its PersistentVolume.
@@ -235,13 +237,13 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         name: &str,
-    ) -> Result<(PersistentVolumeClaim, PersistentVolume), String> {
+    ) -> anyhow::Result<(PersistentVolumeClaim, PersistentVolume)> {
         let claim = self.read_claim(pod, name).await?;
         if volume.ephemeral.is_some() {
-            volumes::made_for(pod, &claim)?;
+            volumes::made_for(pod, &claim).map_err(anyhow::Error::msg)?;
         }
         if claim.metadata.deletion_timestamp.is_some() {
-            return Err("PVC is being deleted".to_owned());
+            bail!("PVC is being deleted");
         }
         let found = self.bound_volume(&claim).await?;
         Ok((claim, found))
@@ -250,15 +252,15 @@ impl VolumeManager {
     pub(super) async fn bound_volume(
         &self,
         claim: &PersistentVolumeClaim,
-    ) -> Result<PersistentVolume, String> {
+    ) -> anyhow::Result<PersistentVolume> {
         // The phase is not checked: it only follows the binding of both sides.
         let Some(name) = volumes::volume_name(claim).filter(|_| volumes::is_bound(claim)) else {
-            return Err("PVC is not bound".to_owned());
+            bail!("PVC is not bound");
         };
         let found = request(Api::<PersistentVolume>::all(self.context.client.clone()).get(name)).await;
-        let found = found.map_err(|why| format!("failed to fetch PV {name} from API server: {why}"))?;
+        let found = found.map_err(|error| anyhow!("failed to fetch PV {name} from API server: {error}"))?;
         if !volumes::is_promised(&found, claim) {
-            return Err(format!("PV {name} is bound to another claim"));
+            bail!("PV {name} is bound to another claim");
         }
         Ok(found)
     }
@@ -269,7 +271,7 @@ impl VolumeManager {
         pod: &Pod,
         volume: &PersistentVolume,
         source: &HostPathVolumeSource,
-    ) -> Result<PathBuf, String> {
+    ) -> anyhow::Result<PathBuf> {
         let path = PathBuf::from(&source.path);
         if !path.exists() && local_path::was_probably_used(volume, pod) {
             let note = format!(
@@ -282,15 +284,14 @@ impl VolumeManager {
             self.events.pod_event(pod, EventType::Warning, "VolumeDataMissing", note);
         }
         local_path::create_directory(&self.paths, volume, &path).map_err(|error| {
-            format!("failed to create the volume's directory {}: {error}", path.display())
+            anyhow!("failed to create the volume's directory {}: {error}", path.display())
         })?;
-        host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())
-            .map_err(|error| error.to_string())?;
+        host_path::create_or_check(&path, source.type_.as_deref().unwrap_or_default())?;
         Ok(path)
     }
 
     /// hostPath volumes take no mount options. Those that restrict access fail closed.
-    fn check_mount_options(&self, pod: &Pod, volume: &str, options: &[String]) -> Result<(), String> {
+    fn check_mount_options(&self, pod: &Pod, volume: &str, options: &[String]) -> anyhow::Result<()> {
         if options.is_empty() {
             return Ok(());
         }
@@ -299,7 +300,7 @@ impl VolumeManager {
         );
         let mut each = options.iter().flat_map(|option| option.split(','));
         if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
-            return Err(note);
+            bail!(note);
         }
         self.events.pod_event(pod, EventType::Warning, "UnsupportedMountOption", note);
         Ok(())
@@ -307,14 +308,14 @@ impl VolumeManager {
 }
 
 /// The device of a local block volume.
-fn local_device(volume: &PersistentVolume) -> Result<PathBuf, String> {
+fn local_device(volume: &PersistentVolume) -> anyhow::Result<PathBuf> {
     let Some(source) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) else {
-        return Err("volumeMode Block is supported only for csi and local PersistentVolumes".to_owned());
+        bail!("volumeMode Block is supported only for csi and local PersistentVolumes");
     };
     match std::fs::metadata(&source.path) {
         Ok(found) if found.file_type().is_block_device() => Ok(PathBuf::from(&source.path)),
-        Ok(_) => Err(format!("path {:?} is not a block device", source.path)),
-        Err(error) => Err(format!("path {:?}: {error}", source.path)),
+        Ok(_) => Err(anyhow!("path {:?} is not a block device", source.path)),
+        Err(error) => Err(anyhow!("path {:?}: {error}", source.path)),
     }
 }
 
